@@ -46,7 +46,7 @@ pub mod extensions {
 /// Link files, and the page client that checks their cluster.
 pub mod link_files {
     pub use crate::client::link_file::*;
-    pub use crate::client::pages::{Options, Session};
+    pub use crate::client::pages::{LINGER, Options, Session};
 }
 
 /// Log lines on standard error.

@@ -18,10 +18,12 @@
 //!    Delaying only the answer to the writer would not do: followers and other sessions show what is
 //!    committed.
 //! 3. A holder leaves by a request, which its client sends after it has stopped using the lease, or at the
-//!    end of the lease, which the client's clock reaches first.
+//!    end of the lease, which the client's clock reaches first. The end of its socket does not count: a lease
+//!    lingers after the last connection of a program, which may close all descriptors and then read again.
 //! 4. A later leader or process may commit the entry without knowing the holders. The core keeps both away
 //!    until the last lease has ended ([`crate::raft::read_leases`]).
 //! 5. Clients get only pages of committed states, so a transaction that fails leaves nothing in their caches.
+//!    Any server may send them, because a request names its state by the digest.
 //!
 //! A held entry also holds the later ones of other databases. So a writer waits *before* it executes for
 //! holders that are known to be lost, and holders that delay commits prevent leases for a while.
@@ -236,13 +238,19 @@ impl Promise {
         Some(Promise::ask(resources, resources.try_read_place()?))
     }
 
+    /// Asks unless a lease of this database would have to wait.
+    pub(super) fn for_reader(resources: &Resources, database: &ReplicatedDatabase) -> Option<Promise> {
+        let is_paused = || database.leases.update(|holders, now| holders.no_lease_before(now)).is_some();
+        if database.is_between_transactions() && !is_paused() { Promise::try_ask(resources) } else { None }
+    }
+
     /// Returns the answer if it has arrived.
     pub(super) fn if_given(mut self) -> Option<Promised> {
         let duration = self.answer.try_recv().ok()?.ok()?;
         Some(self.lasting(duration))
     }
 
-    async fn given(mut self) -> Result<Promised, Refused> {
+    pub(super) async fn given(mut self) -> Result<Promised, Refused> {
         let Ok(Ok(duration)) = (&mut self.answer).await else { return Err(Refused::NotLeader) };
         Ok(self.lasting(duration))
     }
@@ -380,8 +388,9 @@ impl ReadLease {
 impl Drop for ReadLease {
     fn drop(&mut self) {
         let end = self.end();
-        let Some(tenure) = self.tenure.take() else { return };
-        if end <= Instant::now() {
+        let Some(mut tenure) = self.tenure.take() else { return };
+        tenure.is_returned = tenure.database.vfs.has(DatabaseDefect::LeaseOutlivesSocket);
+        if tenure.is_returned || end <= Instant::now() {
             return;
         }
         tenure.database.leases.update(|holders, _| {

@@ -28,6 +28,10 @@ defects! {
     LeaseBeforeOutcome,
     /// An idle lock and its lease last longer than the promise of the leader.
     IdleLockOutlivesLeader,
+    /// A leader takes the end of a connection for the return of its lease, which the client goes on using.
+    LeaseOutlivesSocket,
+    /// A follower that lacks a version answers with the pages that it has.
+    LaggingServerSendsPages,
     /// A response brings the pages of a transaction that is not committed, and may fail.
     ImagesAreSpeculative,
     /// Reads are not confirmed.

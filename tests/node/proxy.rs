@@ -82,7 +82,7 @@ pub struct State {
     pub keeps_leases: bool,
     /// Whether a client has got such a lease.
     pub has_kept_lease: bool,
-    /// Whether a LOCK or VERSION is forwarded only when the next request follows it, or after a moment.
+    /// Whether a LOCK, VERSION or READ is forwarded only when the next request follows it, or after a moment.
     pub delays_locks: bool,
     /// Whether a request has followed such a LOCK, whose client had no answer.
     pub has_overtaken_lock: bool,
@@ -275,8 +275,11 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, relay: &Relay) -> io::R
         let mut is_delayed = false;
         let mut lateness = None;
         if let Ok(Request::Pages(PageRequest { mut operation, .. })) = decoded {
-            is_delayed =
-                state.delays_locks && matches!(operation, Operation::Lock { .. } | Operation::Version { .. });
+            is_delayed = state.delays_locks
+                && matches!(
+                    operation,
+                    Operation::Lock { .. } | Operation::Version { .. } | Operation::Read { .. }
+                );
             lateness = state.lateness.take();
             let mut cut = None;
             if let Operation::Commit(commit) = &mut operation {

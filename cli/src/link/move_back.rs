@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use dqlite::tooling::link_files::{Options, Uri, is_link, record_path};
+use dqlite::tooling::link_files::{LINGER, Options, Uri, is_link, record_path};
 use dqlite::tooling::page_copy::{Current, PAGE_SIZE, PageCopy};
 use dqlite::{Client, Error};
 use serde::Serialize;
@@ -27,8 +27,8 @@ use crate::output::progress::{counted, megabytes};
 use crate::output::{print_json, printable, program_name};
 use crate::sqlite_file::unchecked_note;
 
-/// Time for which the connections of programs that have just ended may still be listed.
-const CLOSING_TIME: Duration = Duration::from_secs(2);
+/// Time for which the connections of programs that have just closed the database may still be listed.
+const CLOSING_TIME: Duration = LINGER.saturating_add(Duration::from_secs(2));
 /// Pause between two looks at them.
 const PAUSE: Duration = Duration::from_millis(100);
 

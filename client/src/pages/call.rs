@@ -86,13 +86,16 @@ impl<'a> Call<'a> {
         &mut self,
         send: impl FnOnce(&mut Link, Wait<'_>) -> Result<(), CallError>,
     ) -> Result<Response, CallError> {
+        let may_list = self.link.is_none() && !self.is_commit;
         let mut link = self.link().map_err(CallError::NotSent)?;
         self.sent = now();
+        let lists = may_list && self.add_list_request(&mut link);
         let address = link.address.clone();
         self.replaced.take_if(|(_, until)| *until <= self.sent);
         let late_renewal = self.renewal.max(self.keeps_lock_until);
         let sent = send(&mut link, &mut self.supervision(&address, late_renewal));
         let renewal = if self.is_commit { self.renewal } else { late_renewal };
+        let sent = sent.and_then(|()| if lists { self.receive_list(&mut link, renewal) } else { Ok(()) });
         let answer = match sent.and_then(|()| link.receive(&mut self.supervision(&address, renewal))) {
             Ok(Response::Servers(_)) => Err(unsupported(&address)),
             Err(error) if error.is_unknown_format() => Err(unsupported(&address)),
@@ -167,23 +170,10 @@ impl<'a> Call<'a> {
         if let Some(link) = self.link.take() {
             return Ok(link);
         }
-        let (idle, needs_list) = self.database.with_entry(|entry| {
-            let needs_list = entry.needs_list(self.sent);
-            if needs_list {
-                // Other threads need not ask meanwhile.
-                entry.listed_at = self.sent;
-            }
-            entry.idle.retain(|link| link.stands_in_until.is_none_or(|until| self.sent < until));
-            (entry.idle.pop(), needs_list)
-        });
+        let (idle, needs_list) =
+            self.database.with_entry(|entry| (entry.take_link(self.sent), entry.needs_list(self.sent)));
         let (link, listed) = match idle {
-            Some(link) if !needs_list || link.stands_in_until.is_some() => return Ok(link),
-            Some(mut link) => {
-                let address = link.address.clone();
-                let listed = link.call(&Request::Members, &mut self.supervision(&address, self.renewal));
-                let forget = |_: &_| self.database.with_entry(|entry| entry.forget_leader(&address));
-                (link, listed.and_then(listing).inspect_err(forget).map_err(cause)?)
-            }
+            Some(link) => return Ok(link),
             None if self.database.identity.max_age.is_none() => self.connect(self.deadline, needs_list)?,
             None => {
                 let half = now() + self.deadline.saturating_sub(now()) / 2;
@@ -194,7 +184,33 @@ impl<'a> Call<'a> {
                 }
             }
         };
-        self.meet(&link, &listed)?;
+        self.note_list(&link, listed)?;
+        Ok(link)
+    }
+
+    /// Puts a request for the list of servers before the next one, if it is time. Returns whether it has.
+    fn add_list_request(&self, link: &mut Link) -> bool {
+        let is_due = self.database.with_entry(|entry| {
+            let is_due = link.stands_in_until.is_none() && entry.needs_list(self.sent);
+            if is_due {
+                // Other threads need not ask meanwhile.
+                entry.listed_at = self.sent;
+            }
+            is_due
+        });
+        is_due && Request::Members.encode(&mut link.out).is_ok()
+    }
+
+    /// Takes the answer to that request. Any failure ends the link, on which another answer follows.
+    fn receive_list(&self, link: &mut Link, renewal: Duration) -> Result<(), CallError> {
+        let address = link.address.clone();
+        let listed = link.receive(&mut self.supervision(&address, renewal)).and_then(listing);
+        listed.map_err(cause).and_then(|listed| self.note_list(link, listed)).map_err(CallError::Lost)
+    }
+
+    /// Takes the list of the leader.
+    fn note_list(&self, link: &Link, listed: Listing) -> Result<(), Cause> {
+        self.meet(link, &listed)?;
         self.database.with_entry(|entry| {
             entry.idle.retain(|idle| idle.address == link.address);
             entry.known.leader = Some(link.address.clone());
@@ -204,7 +220,7 @@ impl<'a> Call<'a> {
                 entry.known.servers = listed.servers;
             }
         });
-        Ok(link)
+        Ok(())
     }
 
     /// Takes the id that a server has told. Gives the server up if it belongs to another cluster.

@@ -2,17 +2,21 @@
 //! many programs open a connection for each request.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Condvar, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::core::{Cache, Snapshot};
+use super::core::{Cache, Miss, Snapshot};
 use super::options::Identity;
 use super::route::Route;
 use crate::wire::pages::{Operation, PageRequest, Wants};
 use crate::wire::request::Request;
+
+/// Size of a database, as a multiple of its cache, above which a prefetched page is hardly ever read.
+const PREFETCH_SIZE_FACTOR: usize = 4;
 
 // `fork` has the order of all locks.
 static CACHES: RwLock<Caches> = RwLock::new(Caches::new());
@@ -85,6 +89,17 @@ impl Database {
     /// Runs a function that changes the cache.
     pub(super) fn change_cache<T: Default>(&self, change: impl FnOnce(&mut Cache) -> T) -> T {
         caches_mut().change(self, change)
+    }
+
+    /// Returns the pages that a miss in a snapshot should fetch.
+    pub(super) fn pages_to_fetch(&self, snapshot: &Snapshot, miss: &Miss) -> Range<u32> {
+        let caches = caches();
+        let Some(Share { cache, capacity, .. }) = caches.shares.get(&self.id) else {
+            return miss.pages_to_fetch(0, |_| false);
+        };
+        let pays = cache.takes_pages_of(snapshot) && miss.size as usize / PREFETCH_SIZE_FACTOR <= *capacity;
+        let spare_pages = if pays { capacity.saturating_sub(caches.pages()) } else { 0 };
+        miss.pages_to_fetch(spare_pages, |number| cache.serves(snapshot, number))
     }
 
     /// Returns the state for a transaction that begins under the lease. Takes no lock if that is `last`.
@@ -160,11 +175,15 @@ impl Caches {
         result
     }
 
+    fn pages(&self) -> usize {
+        self.shares.values().map(|share| share.cache.pages()).sum()
+    }
+
     /// Evicts pages until all caches together are within the limit: first those of closed databases, then
     /// those of the largest cache.
     fn trim(&mut self) {
         let limit = self.shares.values().filter(|share| share.is_open).map(|share| share.capacity).max();
-        let total: usize = self.shares.values().map(|share| share.cache.pages()).sum();
+        let total = self.pages();
         let mut excess = total.saturating_sub(limit.unwrap_or(total));
         while excess > 0 {
             let filled = self.shares.values_mut().filter(|share| share.cache.pages() > 0);

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, RwLockWriteGuard};
 
 use super::database::{Caches, caches_mut};
-use super::process::{FORKS, Inode, certificates, sockets};
+use super::process::{CHILDREN, FORKS, Inode, certificates, sockets};
 use super::registry::{Registry, registry};
 use super::slow_readers::{Slots, slots};
 use crate::net::resolver;
@@ -46,6 +46,7 @@ pub fn before_fork() {
 
 /// Releases the locks of [`before_fork`].
 pub fn after_fork_in_parent() {
+    CHILDREN.fetch_add(1, Ordering::Relaxed);
     resolver::after_fork();
     drop(HELD.try_with(RefCell::take));
 }

@@ -1,5 +1,5 @@
-//! Thread that renews the read leases of a process, and returns them when the leader recalls them. It ends
-//! with the last session.
+//! Thread that renews the read leases of a process, and returns them when the leader recalls them. It also
+//! closes the links that have lingered, and ends with the last of them.
 //!
 //! The thread never connects and never waits for one server, which would delay the recalls of other
 //! databases. Sessions hand it links that have just worked, and may take them back at any time.
@@ -38,10 +38,15 @@ impl LeaseThread {
         Some(LeaseThread { bell, thread })
     }
 
+    /// Whether the thread can be woken. The program may have closed the descriptor for that.
+    pub(super) fn is_intact(&self) -> bool {
+        self.bell.is_ours()
+    }
+
     /// Makes the thread look at the links of all databases.
     pub(super) fn wake(&self) {
         // If the socket is full, the thread has enough reasons to wake up.
-        if self.bell.is_ours() {
+        if self.is_intact() {
             let _ = (&self.bell).write(&[0]);
         }
     }
@@ -70,7 +75,7 @@ fn run(mut ear: &Socket, turn: Turn) {
         let mut polled: Vec<_> = all.map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
         let is_ready = wait_for_any(&mut polled, now() + TICK);
         let has_rung = !polled[0].revents().is_empty();
-        // A program may also have closed these descriptors beside an open connection.
+        // The program may have closed these descriptors.
         is_intact =
             ear.is_ours() && is_ready.is_ok() && (!has_rung || matches!(ear.read(&mut [0; 64]), Ok(1..)));
     }

@@ -1,9 +1,9 @@
 //! Read leases of one database, and the links on which the process holds them.
 //!
 //! ```text
-//! WATCH or COMMIT -> lease -> EMPTY, at a recall or at half of the lease -> WATCH, if the lease is used
-//!                      |                                                 -> UNLOCK, which only returns it
-//!                      +----> LOCK: a session takes the link, and begins a transaction with the idle lock
+//! VERSION, WATCH, COMMIT -> lease -> EMPTY, at a recall or at half of it -> WATCH, if the lease is used
+//!                             |                                          -> UNLOCK, which only returns it
+//!                             +----> LOCK: a session takes the link, and begins with the idle lock
 //! ```
 //!
 //! The cache never uses a lease that is returned. So the lease of the cache ends before a wanted link sends a
@@ -39,6 +39,8 @@ const BUSY_READER_GAP: Duration = Duration::from_micros(200);
 pub(super) struct Leases {
     watches: Vec<Watch>,
     pub(super) demand: Demand,
+    /// Whether a read that asks for a lease is under way.
+    pub(super) is_asking: bool,
     /// Time until which readers wait for the next lease, which is on its way.
     pause_end: Duration,
     /// Duration of the last VERSION.
@@ -56,6 +58,14 @@ pub(super) struct Grant {
 }
 
 impl Grant {
+    /// Returns the lease of a VERSION or WATCH that was sent at this time. It is only good for its return
+    /// unless the answer `is_applied` to the cache.
+    pub(super) fn of_version(current: &Current, is_applied: bool, sent: Duration) -> Grant {
+        let Current { version, has_idle_lock, has_firm_lock, .. } = *current;
+        let lease_us = if is_applied { current.lease_us } else { 0 };
+        Grant { version, lease_us, has_idle_lock, has_firm_lock, sent }
+    }
+
     /// Returns the lease of a commit that was sent at this time, if it has one.
     pub(super) fn of_commit(committed: &Committed, sent: Duration) -> Option<Grant> {
         let Committed { lease_us, has_idle_lock, has_firm_lock, .. } = *committed;
@@ -72,6 +82,14 @@ pub(super) struct IdleLock {
     pub(super) end: Duration,
     /// Whether the leader keeps it for a LOCK that arrives after that.
     pub(super) is_firm: bool,
+}
+
+/// Most that the process may ask for when it returns a lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Renewal {
+    Nothing,
+    Lease,
+    LeaseAndLock,
 }
 
 /// Link with a lease, or with a request for one.
@@ -106,12 +124,30 @@ impl Leases {
         self.watches.iter().map(|watch| watch.link.socket.clone())
     }
 
-    /// Notes a read that had to ask the leader. Returns whether the process should ask for a lease.
+    /// Whether a read that must ask the leader should ask for a lease too.
+    pub(super) fn is_wanted_with_read(&self) -> bool {
+        !self.is_asking && !self.has_wanted_link() && self.demand.wants_lease_with_read()
+    }
+
+    fn has_wanted_link(&self) -> bool {
+        self.watches.iter().any(|watch| watch.is_wanted)
+    }
+
+    /// Ends the lease of the cache. Returns whether a transaction has used it.
+    fn stop_using(&mut self, database: &Database) -> bool {
+        let was_used = database.end_lease();
+        if was_used {
+            self.demand.note_use();
+        }
+        was_used
+    }
+
+    /// Notes a read that had to ask the leader. Returns whether the process should send WATCH.
     pub(super) fn note_read(&mut self, found_change: bool, sent: Duration) -> bool {
         let now = now();
         self.round_trip = now.saturating_sub(sent).min(ROUND_TRIP_MAX);
         self.demand.note_round_trip(self.round_trip);
-        self.demand.note_read(found_change, now) && self.watches.iter().all(|watch| !watch.is_wanted)
+        self.demand.note_read(found_change, now) && !self.has_wanted_link()
     }
 
     /// Adds a link on which the lease thread is to ask for a lease.
@@ -119,7 +155,7 @@ impl Leases {
         self.watches.push(Watch { link, awaited: Awaited::Nothing, sent: now(), is_wanted: true });
     }
 
-    /// Takes the lease that a commit has brought on this link, in the place of any other.
+    /// Takes the lease that an answer has brought on this link, in the place of any other.
     pub(super) fn adopt(&mut self, database: &Database, link: Link, grant: &Grant) {
         self.give_up(database);
         self.demand.note_answer(true, now());
@@ -128,8 +164,8 @@ impl Leases {
 
     /// Stops using the lease. The lease thread returns it.
     pub(super) fn give_up(&mut self, database: &Database) {
-        if self.watches.iter().any(|watch| watch.is_wanted) {
-            database.end_lease();
+        if self.has_wanted_link() {
+            self.stop_using(database);
         }
         self.watches.iter_mut().for_each(|watch| watch.is_wanted = false);
         self.end_pause(database);
@@ -151,7 +187,7 @@ impl Leases {
     /// Stops using the lease, and takes its link for a request that returns it.
     pub(super) fn take_holder(&mut self, database: &Database) -> Option<Link> {
         let position = self.holder()?;
-        database.end_lease();
+        self.stop_using(database);
         Some(self.take_link(position))
     }
 
@@ -188,10 +224,10 @@ impl Leases {
     }
 
     /// Handles what has arrived. Returns the links that are free for other requests now.
-    pub(super) fn proceed(&mut self, database: &Database, may_renew: bool) -> Vec<Link> {
+    pub(super) fn proceed(&mut self, database: &Database, renewal: Renewal) -> Vec<Link> {
         let mut free = Vec::new();
         for mut watch in std::mem::take(&mut self.watches) {
-            let is_waiting = self.exchange(database, &mut watch, may_renew);
+            let is_waiting = self.exchange(database, &mut watch, renewal);
             if matches!(is_waiting, Ok(true)) && now() < watch.sent + ANSWER_TIMEOUT {
                 self.watches.push(watch);
                 continue;
@@ -213,7 +249,7 @@ impl Leases {
         &mut self,
         database: &Database,
         watch: &mut Watch,
-        may_renew: bool,
+        renewal: Renewal,
     ) -> Result<bool, CallError> {
         if let Awaited::Nothing = watch.awaited {
             watch.ask(database, Wants::default())?;
@@ -228,19 +264,16 @@ impl Leases {
                     }
                     watch.awaited = Awaited::Recall(None);
                     if watch.is_wanted {
-                        let version = current.version;
-                        let lease_us = if is_applied { current.lease_us } else { 0 };
-                        let Current { has_idle_lock, has_firm_lock, .. } = current;
-                        let grant =
-                            Grant { version, lease_us, has_idle_lock, has_firm_lock, sent: watch.sent };
-                        watch.awaited = take(database, &grant);
+                        watch.awaited = take(database, &Grant::of_version(&current, is_applied, watch.sent));
                         self.end_pause(database);
                     }
                 }
                 (Awaited::Recall(lock), Response::Empty) => {
+                    let lock = lock.filter(|_| renewal == Renewal::LeaseAndLock);
                     if watch.is_wanted {
-                        let was_used = database.end_lease();
-                        watch.is_wanted = self.demand.note_recall(was_used, lock.is_some()) && may_renew;
+                        let was_used = self.stop_using(database);
+                        watch.is_wanted =
+                            self.demand.note_recall(was_used, lock.is_some()) && renewal != Renewal::Nothing;
                     }
                     if watch.is_wanted {
                         self.begin_pause();
@@ -278,7 +311,7 @@ impl Watch {
             true => (Operation::Watch { held: held.version }, Awaited::Lease(held)),
             false => (Operation::Unlock, Awaited::Receipt),
         };
-        let wants = Wants { images_max: IMAGES_MAX, ..wants };
+        let wants = Wants { images_max: IMAGES_MAX, first_pages: true, ..wants };
         self.awaited = awaited;
         self.sent = now();
         // The socket has room for a small request, because the last one has been answered.

@@ -7,12 +7,13 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use rustix::event::PollFlags;
 #[cfg(feature = "tls")]
-use tokio_rustls::rustls::ClientConnection;
+use tokio_rustls::rustls::Connection;
 
 use super::socket::Socket;
 use super::{Page, now};
 use crate::net::addr::BindAddress;
 use crate::net::resolver;
+use crate::net::stream::Detached;
 #[cfg(feature = "tls")]
 use crate::net::tls::{Tls, explained};
 use crate::rules::framing::{Frame, end_of_stream, first_frame, refusal_as_error};
@@ -25,8 +26,8 @@ use crate::wire::response::{ClusterFormat, Response};
 
 /// Size of the buffer for answers in bytes: enough for one page.
 const RECEIVE_SIZE: usize = 8 << 10;
-/// Size of the pieces in which the pages of a transaction are sent, in bytes.
-const SEND_SIZE: usize = 64 << 10;
+/// Size of the pieces in which many pages are sent and received, in bytes.
+const PIECE_SIZE: usize = 64 << 10;
 /// Largest answer in bytes: the numbers of 16 million changed pages.
 const ANSWER_SIZE_MAX: u64 = 64 << 20;
 /// Time for which a thread polls for an answer if the last one took less. A node on the same machine answers
@@ -54,7 +55,10 @@ pub(super) struct Link {
     /// an old state.
     pub(super) stands_in_until: Option<Duration>,
     #[cfg(feature = "tls")]
-    tls: Option<Box<ClientConnection>>,
+    tls: Option<Box<Connection>>,
+    /// Buffer for bytes that are about to be decrypted. The library would read only 4 KiB at a time.
+    #[cfg(feature = "tls")]
+    encrypted: Vec<u8>,
     received: Vec<u8>,
     /// Bytes that are sent next.
     pub(super) out: BytesMut,
@@ -71,18 +75,42 @@ impl Link {
     pub(super) fn dial(address: &Arc<str>, deadline: Duration) -> Result<Link, Cause> {
         let socket = connect(address, deadline)
             .map_err(|error| Cause::Connection(format!("cannot connect to {address}: {error}")))?;
-        Ok(Link {
+        let mut link = Link::over(socket, address);
+        link.out.extend_from_slice(&Protocol::Current.encode());
+        Ok(link)
+    }
+
+    /// Continues a connection of the search. `children` is for [`Socket::adopt`].
+    pub(super) fn adopt(stream: Detached, address: &Arc<str>, children: u64) -> Option<Link> {
+        let over = |descriptor| Some(Link::over(Socket::adopt(descriptor, children)?, address));
+        match stream {
+            Detached::Tcp(socket) => over(socket.into()),
+            Detached::Unix(socket) => over(socket.into()),
+            #[cfg(feature = "tls")]
+            Detached::Tls(stream) => {
+                let (socket, connection) = stream.into_parts()?;
+                let mut link = over(socket.into())?;
+                link.tls = Some(Box::new(connection));
+                Some(link)
+            }
+        }
+    }
+
+    fn over(socket: Socket, address: &Arc<str>) -> Link {
+        Link {
             socket: Arc::new(socket),
             address: address.clone(),
             stands_in_until: None,
             #[cfg(feature = "tls")]
             tls: None,
+            #[cfg(feature = "tls")]
+            encrypted: Vec::new(),
             received: Vec::new(),
-            out: BytesMut::from(&Protocol::Current.encode()[..]),
+            out: BytesMut::new(),
             was_quick: false,
             skipped_answers: 0,
             program: None,
-        })
+        }
     }
 
     /// Performs the handshake of TLS.
@@ -93,7 +121,7 @@ impl Link {
             let _certificates = super::process::certificates();
             tls.begin(&self.address)
         };
-        let mut connection = Box::new(begun.map_err(failed)?);
+        let mut connection = Box::new(Connection::from(begun.map_err(failed)?));
         while connection.is_handshaking() {
             let progress = {
                 let _certificates = super::process::certificates();
@@ -112,9 +140,7 @@ impl Link {
 
     /// Whether the idle connection can take a request, as far as this host knows.
     pub(super) fn is_open(&mut self) -> bool {
-        !self.socket.is_inherited()
-            && matches!(self.try_receive(), Ok(None))
-            && (self.received.is_empty() || self.skipped_answers > 0)
+        matches!(self.try_receive(), Ok(None)) && (self.received.is_empty() || self.skipped_answers > 0)
     }
 
     /// Sends a request and returns its answer.
@@ -152,9 +178,10 @@ impl Link {
         tail: &[u8],
         wait: Wait<'_>,
     ) -> Result<(), CallError> {
+        self.check_descriptor().map_err(CallError::NotSent)?;
         let mut out = std::mem::take(&mut self.out);
         for (_, page) in pages {
-            if out.len() >= SEND_SIZE {
+            if out.len() >= PIECE_SIZE {
                 self.write_all(&out, wait).map_err(CallError::NotSent)?;
                 out.clear();
             }
@@ -162,11 +189,18 @@ impl Link {
         }
         out.extend_from_slice(tail);
         self.write_all(&out, wait).map_err(CallError::NotSent)?;
-        if out.capacity() <= SEND_SIZE {
+        if out.capacity() <= PIECE_SIZE {
             out.clear();
             self.out = out;
         }
         Ok(())
+    }
+
+    fn check_descriptor(&self) -> Result<(), Cause> {
+        match self.socket.is_ours() {
+            true => Ok(()),
+            false => Err(failed(&self.address, &io::Error::other("the program has closed its descriptor"))),
+        }
     }
 
     fn write_all(&mut self, mut bytes: &[u8], wait: Wait<'_>) -> Result<(), Cause> {
@@ -204,7 +238,7 @@ impl Link {
             } else if matches!(self.first_frame()?, Frame::Missing(_)) {
                 wait(&self.socket, PollFlags::IN).map_err(CallError::Lost)?;
             }
-            if let Some(response) = self.try_receive()? {
+            if let Some(response) = self.next_answer()? {
                 self.was_quick = now() < polling_end;
                 return Ok(response);
             }
@@ -218,6 +252,11 @@ impl Link {
 
     /// Returns the next answer if it has arrived. FAILURE is an error.
     pub(super) fn try_receive(&mut self) -> Result<Option<Response>, CallError> {
+        self.check_descriptor().map_err(CallError::Lost)?;
+        self.next_answer()
+    }
+
+    fn next_answer(&mut self) -> Result<Option<Response>, CallError> {
         while let Some(response) = self.next_response()? {
             match self.skipped_answers.checked_sub(1) {
                 Some(left) => self.skipped_answers = left,
@@ -262,20 +301,16 @@ impl Link {
     fn read(&mut self) -> io::Result<usize> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &mut self.tls {
-            loop {
-                // All that is decrypted is taken, because the socket gives no further sign of it.
-                let state = tls.process_new_packets().map_err(|error| explained(io::Error::other(error)))?;
-                let start = self.received.len();
-                let size = state.plaintext_bytes_to_read();
-                if size > 0 {
-                    self.received.resize(start + size, 0);
-                    return io::Read::read_exact(&mut tls.reader(), &mut self.received[start..])
-                        .map(|()| size);
+            let start = self.received.len();
+            while self.received.len() == start {
+                self.encrypted.clear();
+                self.encrypted.reserve((self.received.capacity() - start).clamp(RECEIVE_SIZE, PIECE_SIZE));
+                if self.socket.receive(&mut self.encrypted)? == 0 {
+                    break;
                 }
-                if tls.read_tls(&mut &*self.socket)? == 0 {
-                    return Ok(0);
-                }
+                decrypt(tls, &self.encrypted, &mut self.received)?;
             }
+            return Ok(self.received.len() - start);
         }
         self.socket.receive(&mut self.received)
     }
@@ -294,6 +329,22 @@ impl Drop for Link {
             self.socket.shut_down();
         }
     }
+}
+
+/// Appends all that these bytes complete, because the socket gives no further sign of it.
+#[cfg(feature = "tls")]
+fn decrypt(tls: &mut Connection, mut encrypted: &[u8], plain: &mut Vec<u8>) -> io::Result<()> {
+    use io::BufRead;
+    while !encrypted.is_empty() && tls.read_tls(&mut encrypted)? > 0 {
+        tls.process_new_packets().map_err(|error| explained(io::Error::other(error)))?;
+        let mut reader = tls.reader();
+        while let Ok(piece @ [_, ..]) = reader.fill_buf() {
+            let size = piece.len();
+            plain.extend_from_slice(piece);
+            reader.consume(size);
+        }
+    }
+    Ok(())
 }
 
 fn failed(address: &str, error: &io::Error) -> Cause {

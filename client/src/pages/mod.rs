@@ -7,7 +7,8 @@
 //!     Link, Socket    frames and TLS on one connection
 //!   Database          the cache that the sessions of a process share
 //!     core            cache and lease, without input and output
-//!   Registry          all else that they share: idle links, servers
+//!   Registry, Entry   all else that they share: idle links, servers
+//!     Nearby          link to a follower that is nearer than the leader
 //!     Leases          links with a read lease or the idle lock, and the pause between two leases
 //!     Writer          the open write transaction, which outlives a lost lock
 //!   LeaseThread       answers recalls while the program does something else
@@ -18,11 +19,13 @@
 mod call;
 pub mod core;
 mod database;
+mod entry;
 mod error;
 mod fork;
 mod lease_thread;
 mod leases;
 mod link;
+mod nearby;
 mod options;
 mod process;
 mod registry;
@@ -38,7 +41,7 @@ pub use self::core::set_memory_low;
 pub use database::empty_caches;
 pub use error::{Denial, Error};
 pub use fork::{after_fork_in_child, after_fork_in_parent, before_fork};
-pub use options::Options;
+pub use options::{LINGER, Options};
 pub use process::Inode;
 pub use registry::before_exit;
 pub use session::{CommitTicket, Session, View};

@@ -7,6 +7,7 @@
 //! | `timeout` | seconds, or as in `500ms`, `30s`, `2m` | `20s` |
 //! | `cache_size` | bytes with a unit, as in `500kB`, `64MiB` | `64MiB` |
 //! | `lease` | `0` or `1` | `1` |
+//! | `linger` | like `timeout`, or `0` | `5s` in the extension, else `0` |
 //! | `max_age` | milliseconds, a duration with a unit, or `any` | none |
 //! | `copies` | `warn` or `refuse`: what a copy of a link file does | `warn` |
 //! | `cluster` | id of the cluster | the first one that is met |
@@ -20,14 +21,16 @@ use super::error::{CANTOPEN, Error};
 use crate::cluster_id::{ClusterId, InvalidClusterId};
 use crate::config::{CALL_TIMEOUT_MS, DATABASE_NAME_MAX};
 
+/// Time for which sockets outlive the last connection of a program, unless its URI says otherwise.
+pub const LINGER: Duration = Duration::from_secs(5);
 const CACHE_SIZE: u64 = 64 << 20;
 /// Memory of a cached page with the entries that find it, in bytes.
 const CACHED_PAGE_SIZE: u64 = PAGE_SIZE as u64 + 96;
 /// Longest duration. Adding it to the time of a clock cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-const OWN: [&str; 9] =
-    ["servers", "cert", "key", "timeout", "cache_size", "lease", "max_age", "copies", "cluster"];
+const OWN: [&str; 10] =
+    ["servers", "cert", "key", "timeout", "cache_size", "lease", "linger", "max_age", "copies", "cluster"];
 /// Parameters that SQLite documents or that its VFS for files reads, and that change nothing here.
 const OF_SQLITE: [&str; 5] = ["vfs", "psow", "modeof", "8_3_names", "exclusive"];
 
@@ -74,6 +77,7 @@ pub struct Options {
     pub(super) timeout: Duration,
     pub(super) cache_pages: usize,
     pub(super) uses_leases: bool,
+    pub(super) linger: Option<Duration>,
     has_read_only_mode: bool,
     wants_no_locks: bool,
 }
@@ -94,6 +98,7 @@ impl Options {
             timeout: Duration::from_millis(CALL_TIMEOUT_MS),
             cache_pages: pages_in(CACHE_SIZE),
             uses_leases: true,
+            linger: None,
             has_read_only_mode: false,
             wants_no_locks: false,
         };
@@ -141,6 +146,10 @@ impl Options {
                 self.cache_pages = pages_in(size);
             }
             "lease" => self.uses_leases = boolean(value).ok_or("expected 0 or 1")?,
+            "linger" => {
+                let linger = duration(value, Duration::from_secs(1));
+                self.linger = Some(linger.ok_or("expected 0 or a duration, as in 500ms, 30s or 2m")?);
+            }
             "max_age" if value == "any" => self.identity.max_age = Some(MaxAge::Any),
             "max_age" => {
                 let age = duration(value, Duration::from_millis(1));
@@ -165,6 +174,11 @@ impl Options {
             _ => return Err(format!("it is unknown: beside those of SQLite there are {}", OWN.join(", "))),
         }
         Ok(())
+    }
+
+    /// Makes [`LINGER`] the default. The process must call [`super::before_exit`].
+    pub fn lingering(self) -> Options {
+        Options { linger: self.linger.or(Some(LINGER)), ..self }
     }
 
     /// Returns the id of the cluster that the URI names.
@@ -284,7 +298,7 @@ mod tests {
     fn a_wrong_parameter_is_named_in_the_error() {
         let wrong = "servers= servers=a servers=a:0 servers=a:1, servers=http://a:1 server=a:1 timeout=0 \
             timeout=-1 timeout=nan timeout=1y cache_size=2000 cache_size=-1M lease=2 max_age=all cert= \
-            cert=a key=a mode=memory mode=r cache=1 copies=no cluster=7 nolock=yes";
+            cert=a key=a mode=memory mode=r cache=1 copies=no linger=no cluster=7 nolock=yes";
         for pair in wrong.split(' ') {
             let error = parsed(&format!("{pair}&servers=a:1")).unwrap_err();
             assert_eq!(error.code, CANTOPEN);

@@ -10,6 +10,8 @@ static CERTIFICATES: Mutex<()> = Mutex::new(());
 /// Descriptors and inodes of all open sockets.
 static SOCKETS: Mutex<Vec<(RawFd, Inode)>> = Mutex::new(Vec::new());
 pub(super) static FORKS: AtomicU64 = AtomicU64::new(0);
+/// Number of calls of `fork` in this process. It changes under the lock of the sockets.
+pub(super) static CHILDREN: AtomicU64 = AtomicU64::new(0);
 
 /// Device and number of an inode, which tell a socket from whatever gets its descriptor later.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -35,4 +37,9 @@ pub(super) fn sockets() -> MutexGuard<'static, Vec<(RawFd, Inode)>> {
 /// Returns the number of forks that lead to this process. A thing with a lower one belongs to an ancestor.
 pub(super) fn forks() -> u64 {
     FORKS.load(Ordering::Relaxed)
+}
+
+/// Returns a number that changes whenever a child may have got copies of the descriptors.
+pub(super) fn children() -> u64 {
+    CHILDREN.load(Ordering::Relaxed)
 }

@@ -1,49 +1,39 @@
-//! Databases of a process with their sessions, links and leases. What is known of the servers outlives the
-//! last session. Sockets do not: a program that has closed its connections may close all descriptors, and get
-//! their numbers for its own files.
+//! Databases of a process with their sessions, links and leases.
+//!
+//! Many programs open a connection for each request, so all this belongs to the process:
+//!
+//! | after the last session | stays |
+//! |---|---|
+//! | cache, leader and servers | while the database is among the last ones that were closed |
+//! | links and the lease thread | for the time `linger` |
+//! | lease | like any other while it is used, but not after the first close |
+//!
+//! After its first close a process often calls `exec` or `_exit`, which cannot return a lease.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::core::{Cache, Demand};
+use super::core::Cache;
 use super::database::{Caches, Database, caches_mut};
+use super::entry::Entry;
 use super::error::{CANTOPEN, Error};
 use super::lease_thread::LeaseThread;
-use super::leases::{Grant, Leases};
+use super::leases::Grant;
 use super::link::Link;
 use super::now;
 use super::options::{Identity, Options};
-use super::route::{Known, Route};
+use super::route::Route;
 use super::socket::Socket;
-use super::writer::Writer;
 use crate::wire::pages::Wants;
 
-/// Number of databases without a session whose caches a process keeps.
-const CLOSED_DATABASES_MAX: usize = 8;
+/// Number of databases without a session whose caches and links a process keeps.
+const CLOSED_DATABASES_MAX: usize = 16;
 /// Longest wait of a process that closes a database or ends, until its leases are returned.
 const RETURN_TIMEOUT: Duration = Duration::from_millis(50);
-/// Age of the list of servers at which a client asks for it before a request.
-const LIST_REFRESH_PERIOD: Duration = Duration::from_secs(2);
 
 // `fork` has the order of all locks.
 static REGISTRY: Mutex<Registry> = Mutex::new(Registry::new());
-
-/// Connections of one database.
-pub(super) struct Entry {
-    database: Arc<Database>,
-    sessions: usize,
-    /// Time at which the last session was closed.
-    closed_at: Duration,
-    /// Links to the leader that have no request under way, and hold nothing.
-    pub(super) idle: Vec<Link>,
-    pub(super) known: Known,
-    /// Time of the last list of servers.
-    pub(super) listed_at: Duration,
-    pub(super) leases: Leases,
-    /// Latest write transaction, while it is open.
-    pub(super) writer: Weak<Writer>,
-}
 
 /// Databases of the process.
 pub(super) struct Registry {
@@ -72,35 +62,26 @@ impl Database {
         Ok(registry.join(options).expect("the entry exists"))
     }
 
-    /// Notes the end of a session.
-    pub(super) fn close(&self) {
+    /// Notes the end of a session, whose links may linger for this time.
+    pub(super) fn close(&self, linger: Duration) {
         let mut registry = registry();
+        let has_links = registry.entry(self).is_some_and(|entry| entry.has_links());
+        let lingers = has_links && !linger.is_zero() && registry.start_lease_thread();
         let Some(entry) = registry.entry(self) else { return };
-        entry.sessions -= 1;
-        entry.idle.truncate(entry.sessions + 2);
-        if entry.sessions > 0 {
+        entry.close(if lingers { linger } else { Duration::ZERO });
+        if entry.is_open() {
             return;
         }
-        entry.closed_at = now();
-        entry.idle.clear();
-        entry.leases.demand = Demand::default();
-        let is_watched = entry.leases.has_links();
-        let mut caches = caches_mut();
-        caches.close(self.id);
-        let closed = registry.entries.iter().filter(|(_, entry)| entry.sessions == 0);
-        let mut closed: Vec<_> = closed.map(|(id, entry)| (entry.closed_at, *id)).collect();
-        closed.sort();
-        for (_, id) in closed.iter().rev().skip(CLOSED_DATABASES_MAX) {
-            registry.entries.remove(id);
-            caches.remove(*id);
+        let keeps_lease = lingers && std::mem::replace(&mut entry.has_lingered, true);
+        caches_mut().close(self.id);
+        registry.evict_closed();
+        drop(registry);
+        if keeps_lease {
+            return;
         }
-        drop((caches, registry));
-        if is_watched {
-            return_leases(|database| database.id == self.id);
-        }
+        return_leases(|database| database.id == self.id);
         let mut registry = self::registry();
-        let is_last = registry.entries.values().all(|entry| entry.sessions == 0);
-        let thread = if is_last { registry.take_lease_thread() } else { None };
+        let thread = if registry.is_in_use() { None } else { registry.take_lease_thread() };
         drop(registry);
         if let Some(thread) = thread {
             thread.end();
@@ -121,10 +102,26 @@ impl Database {
         }
     }
 
-    /// Notes a read that has asked the leader at the time `sent`, and asks for a lease if it is time.
-    pub(super) fn note_read(&self, found_change: bool, sent: Duration) {
+    /// Returns whether a read should ask for a lease. The caller must then reset `Leases::is_asking`.
+    pub(super) fn begin_asking_for_lease(&self) -> bool {
         let mut registry = registry();
-        if registry.entry(self).is_some_and(|entry| entry.leases.note_read(found_change, sent)) {
+        let is_wanted = registry.entry(self).is_some_and(|entry| entry.leases.is_wanted_with_read());
+        let asks = is_wanted && registry.start_lease_thread();
+        registry.entry(self).into_iter().for_each(|entry| entry.leases.is_asking |= asks);
+        asks
+    }
+
+    /// Notes a read that has asked the leader at the time `sent`. Takes the lease that it has brought, or
+    /// asks for one if it is time.
+    pub(super) fn note_read(&self, found_change: bool, sent: Duration, lease: Option<(Link, Grant)>) {
+        let mut registry = registry();
+        let is_due = registry.entry(self).is_some_and(|entry| entry.leases.note_read(found_change, sent));
+        if let Some((link, grant)) = lease {
+            registry.hand_over(self, |entry| {
+                entry.leases.adopt(self, link, &grant);
+                entry.leases.demand.note_lease_with_read();
+            });
+        } else if is_due {
             registry.hand_over(self, |entry| {
                 entry.idle.pop().into_iter().for_each(|link| entry.leases.watch(link))
             });
@@ -181,43 +178,16 @@ fn proceed_with_leases(is_intact: bool) -> Option<Vec<Arc<Socket>>> {
     if !registry.lease_thread.as_ref().is_some_and(LeaseThread::is_current) {
         return None;
     }
-    if !is_intact {
+    if is_intact {
+        let now = now();
+        registry.entries.values_mut().for_each(|entry| entry.proceed(now));
+    }
+    let is_needed = registry.is_in_use() || registry.entries.values().any(Entry::has_links);
+    if !is_intact || !is_needed {
         registry.take_lease_thread();
         return None;
     }
-    for entry in registry.entries.values_mut().filter(|entry| entry.leases.has_links()) {
-        let may_renew = !entry.needs_list(now());
-        entry.leases.proceed(&entry.database, may_renew).into_iter().for_each(|link| entry.keep(link));
-    }
     Some(registry.entries.values().flat_map(|entry| entry.leases.sockets()).collect())
-}
-
-impl Entry {
-    /// Whether the list of servers is so old that the next request should ask for it. Leases end then,
-    /// because a process that only renewed them would never learn of new servers.
-    pub(super) fn needs_list(&self, now: Duration) -> bool {
-        now >= self.listed_at + LIST_REFRESH_PERIOD
-    }
-
-    /// Whether the process has only one connection to the database.
-    pub(super) fn has_one_session(&self) -> bool {
-        self.sessions == 1
-    }
-
-    /// Keeps a link for the next request, unless there are enough or the leader is another server.
-    pub(super) fn keep(&mut self, link: Link) {
-        let is_useful = link.stands_in_until.is_some() || self.known.leader.as_ref() == Some(&link.address);
-        if is_useful && self.sessions > 0 && self.idle.len() < self.sessions + 2 {
-            self.idle.push(link);
-        }
-    }
-
-    /// Forgets the leader if it has this address, so that the next request begins with a search.
-    pub(super) fn forget_leader(&mut self, address: &str) {
-        self.known.leader.take_if(|leader| **leader == *address);
-        self.leases.demand.forget_round_trip();
-        self.idle.retain(|link| *link.address != *address);
-    }
 }
 
 impl Registry {
@@ -229,8 +199,35 @@ impl Registry {
         self.entries.get_mut(&database.id)
     }
 
+    /// Whether any database is open or lingers.
+    fn is_in_use(&self) -> bool {
+        self.entries.values().any(Entry::keeps_links)
+    }
+
+    /// Drops the databases that were closed first, if there are too many. One with a lease returns that
+    /// first, and is dropped by a later call.
+    fn evict_closed(&mut self) {
+        let mut closed: Vec<_> = self.entries.values_mut().filter(|entry| !entry.is_open()).collect();
+        closed.sort_by_key(|entry| entry.closed_at);
+        let mut evicted = Vec::new();
+        for entry in closed.into_iter().rev().skip(CLOSED_DATABASES_MAX) {
+            entry.stop_lingering();
+            match entry.has_links() {
+                true => self.lease_thread.iter().for_each(LeaseThread::wake),
+                false => evicted.push(entry.database.id),
+            }
+        }
+        for id in evicted {
+            self.entries.remove(&id);
+            caches_mut().remove(id);
+        }
+    }
+
     /// Starts the lease thread unless it runs. Returns whether it does.
     fn start_lease_thread(&mut self) -> bool {
+        if self.lease_thread.as_ref().is_some_and(|thread| !thread.is_intact()) {
+            self.take_lease_thread();
+        }
         self.lease_thread = self.lease_thread.take().or_else(|| LeaseThread::start(proceed_with_leases));
         self.lease_thread.is_some()
     }
@@ -248,29 +245,23 @@ impl Registry {
 
     /// Takes the handle of the lease thread, and closes its links.
     fn take_lease_thread(&mut self) -> Option<LeaseThread> {
-        self.entries.values_mut().for_each(|entry| entry.leases.abandon(&entry.database));
+        for entry in self.entries.values_mut() {
+            entry.leases.abandon(&entry.database);
+            entry.stop_lingering();
+        }
         self.lease_thread.take()
     }
 
     fn add(&mut self, identity: &Identity, route: Route) {
         self.last_id += 1;
-        let entry = Entry {
-            database: Arc::new(Database::new(self.last_id, identity, route)),
-            sessions: 0,
-            closed_at: Duration::ZERO,
-            idle: Vec::new(),
-            known: Known { cluster: identity.cluster, ..Known::default() },
-            listed_at: Duration::ZERO,
-            leases: Leases::default(),
-            writer: Weak::new(),
-        };
+        let entry = Entry::new(Database::new(self.last_id, identity, route));
         self.entries.insert(self.last_id, entry);
     }
 
     /// Adds a session to a database that the process knows.
     fn join(&mut self, options: &Options) -> Option<Arc<Database>> {
         let entry = self.entries.values_mut().find(|entry| entry.database.identity == options.identity)?;
-        entry.sessions += 1;
+        entry.open();
         caches_mut().open(entry.database.id, options.cache_pages);
         Some(entry.database.clone())
     }
@@ -279,9 +270,7 @@ impl Registry {
     pub(super) fn forget_parent(&mut self, caches: &mut Caches) {
         self.lease_thread.take().into_iter().for_each(LeaseThread::forget);
         for entry in self.entries.values_mut() {
-            entry.idle.clear();
-            entry.leases = Leases::default();
-            entry.closed_at = Duration::ZERO;
+            entry.forget_parent();
             // A maximum staleness is no promise of the leader, and holds in the child too.
             if entry.database.identity.max_age.is_none() {
                 caches.change(&entry.database, Cache::end_lease);

@@ -1,7 +1,7 @@
 //! Way from a page client to the leader: what it knows about the servers, the search, and new links.
 //!
 //! The search is that of the SQL clients, on a thread and a runtime that live as long as it does. So neither
-//! exists between calls, which would not survive `fork`.
+//! exists between calls, which would not survive `fork`. Its connection to the leader becomes the first link.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -19,7 +19,7 @@ use crate::host;
 #[cfg(feature = "tls")]
 use crate::net::tls::Tls;
 use crate::routing::census::{Listing, entries};
-use crate::routing::search::{ANSWER_TIMEOUT, Search, listing};
+use crate::routing::search::{ANSWER_TIMEOUT, Found, Search, listing};
 use crate::routing::server_list::store::{ServerStore, YamlStore};
 use crate::rules::silence::CHECK_AFTER;
 use crate::transport::Dialer;
@@ -101,7 +101,42 @@ impl Route {
                 return Ok(found);
             }
         }
-        self.dial(&self.search(known, deadline, || false)?, deadline)
+        let children = super::process::children();
+        let (address, stream, listing) =
+            self.with_search(known, deadline, |search, deadline| async move {
+                let found = search.run(&self.dialer, deadline, &self.is_contested).await;
+                let Found { connection, listing } = found.map_err(cause)?;
+                let address = connection.address.clone();
+                Ok((
+                    address,
+                    connection.into_stream().and_then(|stream| stream.into_detached().ok()),
+                    listing,
+                ))
+            })?;
+        match stream.and_then(|stream| Link::adopt(stream, &address, children)) {
+            Some(link) => Ok((link, listing)),
+            None => self.dial(&address, deadline),
+        }
+    }
+
+    /// Connects to a follower whose machine accepts a connection within this time.
+    pub(super) fn follower_within(
+        &self,
+        round_trip: Duration,
+        known: &Known,
+        deadline: Duration,
+    ) -> Option<Link> {
+        let leader = known.leader.as_deref()?;
+        let dial = |server: &Server| {
+            let end = deadline.min(now() + round_trip);
+            let link = Link::dial(&Arc::from(&*server.address), end).ok()?;
+            // A thread that wakes up late finds a far server connected too.
+            (now() < end).then_some(link)
+        };
+        let is_follower = |server: &&Server| server.role != Role::Spare && server.address != leader;
+        let link = known.servers.iter().filter(is_follower).find_map(dial)?;
+        let (link, listing) = self.greet(link, deadline).ok()?;
+        listing.is_unchanged(known.cluster, &known.servers).then_some(link)
     }
 
     /// Returns the addresses of all servers that may have data, first those that the URI names.
@@ -135,7 +170,10 @@ impl Route {
 
     fn dial(&self, address: &Arc<str>, deadline: Duration) -> Result<(Link, Listing), Cause> {
         let deadline = deadline.min(now() + ANSWER_TIMEOUT);
-        let mut link = Link::dial(address, deadline)?;
+        self.greet(Link::dial(address, deadline)?, deadline)
+    }
+
+    fn greet(&self, mut link: Link, deadline: Duration) -> Result<(Link, Listing), Cause> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
             link.encrypt(tls, &mut until(deadline))?;

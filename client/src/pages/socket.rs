@@ -1,7 +1,9 @@
 //! Non-blocking socket that a child of `fork` does not keep. No call raises SIGPIPE or fails with EINTR.
 //!
-//! It never has the descriptors 0 to 2, to which a program may write although it has closed them. It is
-//! closed only if its descriptor is still the same socket, because a daemon may have closed all of them.
+//! A daemon may close all descriptors, and get their numbers for its own files. So a descriptor is used and
+//! closed only after a check that it is still the same socket. Its number is high, so that the next files of
+//! the program do not get it between that check and the use. It is never one of 0 to 2, to which a program
+//! may write although it has closed them.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,6 +21,8 @@ use super::process::{self, Inode};
 const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
 /// Lowest descriptor after those of the standard streams.
 const FIRST_DESCRIPTOR: RawFd = 3;
+/// Lowest descriptor of a socket, if the limit of the process allows that.
+const HIGH_DESCRIPTOR: RawFd = 700;
 /// Longest single wait. The clock of `poll` stops while the machine sleeps.
 const POLL_MAX: Duration = Duration::from_secs(1);
 
@@ -32,7 +36,9 @@ pub(super) struct Socket {
 impl Socket {
     /// Registers a new socket. The caller has held the lock since its creation, so no `fork` lies between.
     fn register(mut descriptor: OwnedFd, sockets: &mut Vec<(RawFd, Inode)>) -> io::Result<Socket> {
-        if descriptor.as_raw_fd() < FIRST_DESCRIPTOR {
+        if let Ok(high) = rustix::io::fcntl_dupfd_cloexec(&descriptor, HIGH_DESCRIPTOR) {
+            descriptor = high;
+        } else if descriptor.as_raw_fd() < FIRST_DESCRIPTOR {
             descriptor = rustix::io::fcntl_dupfd_cloexec(&descriptor, FIRST_DESCRIPTOR)?;
         }
         let inode = Inode::of(&descriptor)?;
@@ -43,6 +49,13 @@ impl Socket {
     fn new(family: AddressFamily) -> io::Result<Socket> {
         let mut sockets = process::sockets();
         Socket::register(net::socket_with(family, SocketType::STREAM, FLAGS, None)?, &mut sockets)
+    }
+
+    /// Takes over a non-blocking socket, unless a child has a copy. `children` is the value of
+    /// [`process::children`] before it was created.
+    pub(super) fn adopt(descriptor: OwnedFd, children: u64) -> Option<Socket> {
+        let mut sockets = process::sockets();
+        if children == process::children() { Socket::register(descriptor, &mut sockets).ok() } else { None }
     }
 
     /// Returns two sockets that are connected to each other.

@@ -337,12 +337,12 @@ async fn ask(dialer: &Dialer, address: &str) -> Answer {
     let asking = async {
         let mut connection =
             ServerConnection::dial(dialer, address.into()).await.map_err(|e| e.to_string())?;
-        let leader = connection.call(&Request::Leader).await.and_then(leader_in);
+        let leader = connection.call_both(&Request::Leader, &Request::Members).await.and_then(leader_in);
         Ok::<_, String>((connection, leader.map_err(|error| error.to_string())?))
     };
     let (mut connection, leader) = timeout(ANSWER_TIMEOUT, asking).await.map_err(|_| "no answer")??;
     let listing = async {
-        let mut listing = match listing_of(&mut connection).await {
+        let mut listing = match connection.response().await.and_then(listing) {
             Err(CallError::Refused(_)) => Listing::default(),
             listing => listing?,
         };

@@ -14,10 +14,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use super::dial::{Dialer, Transport};
+use super::dial::{AnyTransport, Dialer};
 use super::horizon::Sight;
 use crate::codec::Reader;
 use crate::config::{CACHED_STATEMENTS_MAX, CACHED_TEXT_MAX, COLLECTED_SIZE_MAX, REQUEST_SIZE_MAX};
+use crate::net::stream::Stream;
 use crate::rules::framing::{Frame, end_of_stream, first_frame, refusal_as_error};
 use crate::rules::retry::answer_margin;
 use crate::values::{CallError, Origin, RowBatch, Statement, Value, Want, refuse_nul, refuse_nul_values};
@@ -50,7 +51,7 @@ const FRAMES_IN_A_ROW_MAX: usize = 64;
 
 /// Connection to a server, with at most one database.
 pub(crate) struct ServerConnection {
-    stream: Box<dyn Transport>,
+    stream: Box<dyn AnyTransport>,
     /// Address of the server.
     pub(crate) address: Arc<str>,
     received: BytesMut,
@@ -164,6 +165,13 @@ impl ServerConnection {
         })
     }
 
+    /// Returns the socket of an idle connection that a built-in dialer has made.
+    pub(crate) fn into_stream(self) -> Option<Stream> {
+        let is_idle = self.is_ready() && self.received.is_empty() && self.out.is_empty();
+        let stream = self.stream.into_any().downcast().ok()?;
+        is_idle.then_some(*stream)
+    }
+
     /// Whether the server has answered everything.
     pub(crate) fn is_ready(&self) -> bool {
         self.phase == Phase::Ready
@@ -221,10 +229,8 @@ impl ServerConnection {
             tracks_commits: self.sight.max_staleness_ms.is_none(),
             reports_seen: true,
         };
-        self.push(&Request::Open { name, flags: 0, vfs: Bytes::new() })?;
-        let opened = self.call(&Request::Options { options, last_insert_id }).await;
-        // The response to OPTIONS follows.
-        self.phase = Phase::Busy;
+        let open = Request::Open { name, flags: 0, vfs: Bytes::new() };
+        let opened = self.call_both(&open, &Request::Options { options, last_insert_id }).await;
         match opened.map_err(|error| error.naming(Need::On(Right::ReadOnly, database.as_bytes())))? {
             Response::Db { id: 0 } => {}
             other => return Err(CallError::unexpected(&other)),
@@ -277,6 +283,18 @@ impl ServerConnection {
         self.push(request)?;
         self.send(false).await?;
         self.response().await
+    }
+
+    /// Sends two requests in one flight, and returns the first response. [`Self::response`] reads the second.
+    pub(crate) async fn call_both(
+        &mut self,
+        first: &Request,
+        second: &Request,
+    ) -> Result<Response, CallError> {
+        self.push(first)?;
+        let response = self.call(second).await;
+        self.phase = Phase::Busy;
+        response
     }
 
     /// Executes a prepared statement and returns the response, for ROWS the first frame.

@@ -1,5 +1,6 @@
 //! Connections to servers: the built-in TCP function, or a function of the application.
 
+use std::any::Any;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,7 +23,18 @@ pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
-type Dialed = Pin<Box<dyn Future<Output = io::Result<Box<dyn Transport>>> + Send>>;
+/// [`Transport`] that can be turned back into its own type.
+pub(crate) trait AnyTransport: Transport {
+    fn into_any(self: Box<Self>) -> Box<dyn Any>;
+}
+
+impl<T: Transport + 'static> AnyTransport for T {
+    fn into_any(self: Box<Self>) -> Box<dyn Any> {
+        self
+    }
+}
+
+type Dialed = Pin<Box<dyn Future<Output = io::Result<Box<dyn AnyTransport>>> + Send>>;
 
 /// Method of connecting to the address of a server.
 #[derive(Clone)]
@@ -84,7 +96,7 @@ impl Dialer {
     {
         let dial = move |address| -> Dialed {
             let connecting = dial(address);
-            Box::pin(async move { Ok(Box::new(connecting.await?) as Box<dyn Transport>) })
+            Box::pin(async move { Ok(Box::new(connecting.await?) as Box<dyn AnyTransport>) })
         };
         Dialer { dial: Arc::new(dial), uses_resolver: false }
     }
@@ -146,7 +158,7 @@ impl Dialer {
         Ok(())
     }
 
-    pub(crate) async fn dial(&self, address: &str) -> io::Result<Box<dyn Transport>> {
+    pub(crate) async fn dial(&self, address: &str) -> io::Result<Box<dyn AnyTransport>> {
         (self.dial)(address.to_owned()).await
     }
 }

@@ -177,7 +177,7 @@ impl Opening {
         memory::check(0)?;
         let is_read_only = flags & OPEN_READONLY != 0;
         let mode = if is_read_only { Some(("mode", "ro")) } else { None };
-        let options = Options::parse(&link.uri.name, link.uri.pairs().chain(mode))?;
+        let options = Options::parse(&link.uri.name, link.uri.pairs().chain(mode))?.lingering();
         let mut must_exist =
             flags & OPEN_CREATE == 0 || matches!(link.uri.parameter("mode"), Some("ro" | "rw"));
         if let Some(typo) = &link.typo {

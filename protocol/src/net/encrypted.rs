@@ -69,6 +69,14 @@ impl Encrypted<std::net::TcpStream> {
         self.over(TcpStream::from_std)
     }
 
+    /// Returns socket and encryption for a caller that moves the bytes itself, unless there is a duplicate.
+    pub fn into_parts(mut self) -> Option<(std::net::TcpStream, Connection)> {
+        let socket = self.socket.take()?;
+        let connection = self.connection.clone();
+        drop(self);
+        Some((socket, Arc::into_inner(connection)?.into_inner()))
+    }
+
     /// Encrypts bytes, and sends what the socket takes without waiting. Returns how many were encrypted.
     pub fn write_now(&self, bytes: &[u8]) -> io::Result<usize> {
         write(&mut self.connection.lock(), self.socket(), &[IoSlice::new(bytes)])

@@ -16,12 +16,13 @@
 //! 133 COMMITTED  version, u64 flags, u64 lease in microseconds if the flags say so
 //! version        u64 index, u64 digest
 //! wants          u32 largest number of pages, u32 flags: 1 lease, 2 idle lock, 4 version if busy,
-//!                8 kept lock, 16 firm lock
+//!                8 kept lock, 16 firm lock, 32 first pages
 //! ```
 //!
 //! The flags of VERSION are 1 if any page may have changed, 2 if the client may write, 4 if the database
 //! exists, 8 for an idle lock, 16 if the pages follow, 32 if LOCK has waited in vain, and 64 if the idle lock
 //! is firm. Those of COMMITTED are 1 if the digest is known, 2 if a lease follows, and 8 and 64 as before.
+//! With the flag 1, the page numbers are those of the first pages, and else those of the changed ones.
 //! Receivers ignore unknown flags and further words, so [`Wants`] needs no other negotiation.
 //!
 //! A page client shares its process with a program that may write into its socket by mistake. So a COMMIT
@@ -66,6 +67,7 @@ const WANTS_IDLE_LOCK: u32 = 2;
 const WANTS_VERSION_IF_BUSY: u32 = 4;
 const WANTS_KEPT_LOCK: u32 = 8;
 const WANTS_FIRM_LOCK: u32 = 16;
+const WANTS_FIRST_PAGES: u32 = 32;
 
 /// Largest number of pages in the response to one READ: 1 MiB.
 pub const READ_PAGES_MAX: u32 = 256;
@@ -111,7 +113,7 @@ pub struct PageRequest {
 pub struct Wants {
     /// Largest number of changed pages whose images the response should bring.
     pub images_max: u32,
-    /// Whether the COMMIT after this LOCK should bring a read lease.
+    /// Whether this VERSION, or the COMMIT after this LOCK, should bring a read lease if that needs no wait.
     pub lease: bool,
     /// Whether that lease, or the one of this WATCH, should include the write lock.
     pub idle_lock: bool,
@@ -121,6 +123,8 @@ pub struct Wants {
     pub kept_lock: bool,
     /// Whether the idle lock should be firm.
     pub firm_lock: bool,
+    /// Whether a response with [`Changed::All`] should bring the pages that SQLite reads first.
+    pub first_pages: bool,
 }
 
 impl Wants {
@@ -134,7 +138,8 @@ impl Wants {
                 + u32::from(self.idle_lock) * WANTS_IDLE_LOCK
                 + u32::from(self.version_if_busy) * WANTS_VERSION_IF_BUSY
                 + u32::from(self.kept_lock) * WANTS_KEPT_LOCK
-                + u32::from(self.firm_lock) * WANTS_FIRM_LOCK,
+                + u32::from(self.firm_lock) * WANTS_FIRM_LOCK
+                + u32::from(self.first_pages) * WANTS_FIRST_PAGES,
         );
     }
 
@@ -151,6 +156,7 @@ impl Wants {
             version_if_busy: flags & WANTS_VERSION_IF_BUSY != 0,
             kept_lock: flags & WANTS_KEPT_LOCK != 0,
             firm_lock: flags & WANTS_FIRM_LOCK != 0,
+            first_pages: flags & WANTS_FIRST_PAGES != 0,
         })
     }
 }
@@ -362,7 +368,9 @@ pub struct Current {
     pub size: u32,
     /// Pages that have changed since the version that the client holds.
     pub changed: Changed,
-    /// Images of all these pages, one after the other, or nothing.
+    /// Pages that come with [`Changed::All`], in ascending order.
+    pub first_pages: Vec<u32>,
+    /// Images of these or of all changed pages, one after the other, or nothing.
     pub images: Bytes,
     /// Duration of the read lease in microseconds, or 0.
     pub lease_us: u64,
@@ -382,7 +390,7 @@ impl Current {
     /// Returns the numbers and images of the pages that the response has brought.
     pub fn pages(&self) -> impl Iterator<Item = (u32, &[u8; PAGE_SIZE])> {
         let numbers = match &self.changed {
-            Changed::All => &[][..],
+            Changed::All => &self.first_pages,
             Changed::Pages(numbers) => numbers,
         };
         numbers.iter().copied().zip(self.images.chunks(PAGE_SIZE).filter_map(<[u8]>::first_chunk))
@@ -391,8 +399,8 @@ impl Current {
     /// Appends the response VERSION.
     pub fn encode(&self, out: &mut BytesMut) {
         let (all, numbers) = match &self.changed {
-            Changed::All => (ALL_CHANGED, &[][..]),
-            Changed::Pages(numbers) => (0, &numbers[..]),
+            Changed::All => (ALL_CHANGED, &self.first_pages),
+            Changed::Pages(numbers) => (0, numbers),
         };
         response::put(out, ResponseType::Version, 0, |out| {
             self.version.encode(out);
@@ -419,10 +427,15 @@ impl Current {
         let image_size = if flags & HAS_IMAGES != 0 { PAGE_SIZE } else { 0 };
         let numbers = decode_numbers(4 + image_size, body)?;
         let images = body.take(numbers.len() * image_size)?;
+        let (changed, first_pages) = match flags & ALL_CHANGED {
+            0 => (Changed::Pages(numbers), Vec::new()),
+            _ => (Changed::All, numbers),
+        };
         Ok(Current {
             version,
             size,
-            changed: if flags & ALL_CHANGED != 0 { Changed::All } else { Changed::Pages(numbers) },
+            changed,
+            first_pages,
             images,
             lease_us,
             has_idle_lock: flags & HAS_IDLE_LOCK != 0,
@@ -564,7 +577,7 @@ mod tests {
     fn wants_are_a_further_word_of_the_request() {
         let operation = Operation::Lock { held: HELD, wait_us: 1000 };
         let (_, plain) = split(encoded(operation.clone()));
-        for bit in 0..5 {
+        for bit in 0..6 {
             let wants = Wants {
                 images_max: 5,
                 lease: bit == 0,
@@ -572,6 +585,7 @@ mod tests {
                 version_if_busy: bit == 2,
                 kept_lock: bit == 3,
                 firm_lock: bit == 4,
+                first_pages: bit == 5,
             };
             let sent = PageRequest { name: "app".into(), operation: operation.clone(), wants };
             let mut out = BytesMut::new();
@@ -634,11 +648,14 @@ mod tests {
         };
         for changed in [Changed::All, Changed::Pages(vec![]), Changed::Pages(vec![1, 2, 9])] {
             let may_write = changed == Changed::All;
-            let count = if let Changed::Pages(numbers) = &changed { numbers.len() } else { 0 };
+            let first_pages = if changed == Changed::All { vec![1, 7] } else { Vec::new() };
+            let count =
+                if let Changed::Pages(numbers) = &changed { numbers.len() } else { first_pages.len() };
             let sent = Current {
                 version: HELD,
                 size: 9,
                 changed,
+                first_pages,
                 images: vec![3; count * PAGE_SIZE].into(),
                 lease_us: 5,
                 has_idle_lock: count > 0,

@@ -1,5 +1,5 @@
-//! Read leases of page connections, which WATCH and COMMIT grant, and the *idle lock* that a lease may
-//! include.
+//! Read leases of page connections, which VERSION, WATCH and COMMIT grant, and the *idle lock* that a lease
+//! may include.
 //!
 //! With an idle lock the connection keeps the write lane between transactions. Its client begins one by
 //! sending LOCK. Without this message a client that is stopped in a transaction would look idle. The leader
@@ -83,6 +83,22 @@ impl PageLease {
 }
 
 impl PageConnection {
+    /// Executes a VERSION that wants a lease. Its duration counts from this call, or from a later time.
+    pub async fn version_with_lease(&self, held: Version) -> Result<(Current, Option<PageLease>), Failure> {
+        let stage = self.progress.enter(Stage::Leadership);
+        let mut read = None;
+        match Promise::for_reader(&self.resources, &self.database) {
+            // The promise confirms the read, also if no lease comes of it.
+            Some(promise) => read = ReadLease::grant(&self.resources, &self.database, promise.given().await?),
+            None => self.confirm().await?,
+        }
+        self.progress.enter(stage);
+        self.check_period().inspect_err(|_| read.take().into_iter().for_each(ReadLease::give_back))?;
+        let lease = read.map(|read| PageLease { read, idle_lock: None, firm_until: None });
+        let lease_us = lease.as_ref().map_or(0, PageLease::duration_us);
+        Ok((Current { lease_us, ..self.current(held) }, lease))
+    }
+
     /// Executes WATCH. The duration of the lease counts from this call.
     pub async fn watch(&self, held: Version, wants: Wants) -> Result<(Current, Option<PageLease>), Failure> {
         let stage = self.progress.enter(Stage::Leadership);

@@ -35,6 +35,7 @@
 mod checks;
 mod encoding;
 mod ending;
+mod first_pages;
 mod lease;
 mod pollers;
 mod schema;
@@ -247,6 +248,11 @@ impl PageConnection {
             None if self.resources.leadership.is_leading() => {
                 self.confirm().await?;
                 find().ok_or(failure::VERSION_LOST)?
+            }
+            None if vfs.has(DatabaseDefect::LaggingServerSendsPages) => {
+                let head = vfs.head();
+                let pages = vfs.pages_at(head.last_change, head.digest, first, count);
+                pages.filter(|pages| pages.len() == count as usize).ok_or(Refused::NotLeader)?
             }
             // A server that is behind this version cannot tell whether the leader has it.
             None if vfs.head().last_change <= version.index => return Err(Refused::NotLeader.into()),

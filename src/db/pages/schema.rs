@@ -98,6 +98,13 @@ pub fn is_schema_loadable(mut read: impl FnMut(u32) -> Option<[u8; PAGE_SIZE]>) 
     read(1).is_none_or(|first| is_loadable(SchemaTable::new(&first, read)))
 }
 
+/// Calls `read` for each page of the schema that it leads to.
+pub(super) fn read_schema(mut read: impl FnMut(u32) -> Option<[u8; PAGE_SIZE]>) {
+    if let Some(first) = read(1) {
+        SchemaTable::new(&first, read).for_each(drop);
+    }
+}
+
 fn check_nesting(statements: impl Iterator<Item = Vec<u8>>) -> Result<(), Failure> {
     check_definitions(statements).map_err(|error| malformed(&error.message))
 }

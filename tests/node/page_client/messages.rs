@@ -23,6 +23,47 @@ fn requests_of(served: &Proxied, action: impl FnOnce()) -> Vec<Operation> {
 }
 
 #[test]
+fn a_request_after_idleness_asks_once_and_the_next_connection_not_at_all() {
+    let served = Proxied::start();
+    let request = || {
+        let mut session = served.session("linger=1h");
+        (0..10).for_each(|_| assert_eq!(counter(&mut session), 0));
+    };
+    let is_returned = || served.proxy.state().seen.last() == Some(&Operation::Unlock);
+    wait_until("one request for two connections", || {
+        served.proxy.state().seen.clear();
+        request();
+        request();
+        let seen = served.proxy.state().seen.clone();
+        let has_asked_once = matches!(seen[..], [Operation::Version { .. }]);
+        if !has_asked_once {
+            std::thread::sleep(Duration::from_millis(300));
+        }
+        has_asked_once
+    });
+    wait_until("the return of the unused lease", is_returned);
+}
+
+#[test]
+fn the_first_answer_brings_the_schema() {
+    let served = Proxied::start();
+    let mut sql = served.node.open(NAME);
+    for number in 0..10 {
+        sql.exec(&format!("CREATE TABLE t{number} (a DEFAULT '{}')", "schema".repeat(300))).unwrap();
+    }
+    let file = served.node.connect().dump(NAME).unwrap();
+    let has_text = |image: &[u8]| image.windows(12).any(|text| text == b"schemaschema");
+    let schema: Vec<_> = (1..).zip(file.chunks(PAGE_SIZE)).filter(|(_, image)| has_text(image)).collect();
+    assert!(schema.len() >= 5);
+    let mut session = served.session("");
+    let requests = requests_of(&served, || {
+        session.begin_read().unwrap();
+        schema.iter().for_each(|(number, image)| assert!(page(&mut session, *number).unwrap() == **image));
+    });
+    assert!(matches!(requests[..], [Operation::Version { .. }]), "{requests:?}");
+}
+
+#[test]
 fn a_far_lone_writer_waits_for_nothing_but_its_commits_whichever_of_its_connections_writes() {
     let served = Proxied::start();
     let mut sessions = [served.session(""), served.session("")];

@@ -44,6 +44,22 @@ fn a_scan_reads_ahead_and_later_ones_fetch_only_what_has_changed() {
 }
 
 #[test]
+fn scattered_reads_fill_the_cache_in_few_requests_also_while_it_moves_on() {
+    let served = Proxied::start();
+    let mut reader = served.session("");
+    let mut writer = served.session("");
+    let file = served.node.connect().dump(NAME).unwrap();
+    let size = reader.begin_read().unwrap().size;
+    increment(&mut writer).unwrap();
+    for position in (0..size).map(|step| step * 151 % size) {
+        let expected = file.chunks(PAGE_SIZE).nth(position as usize).unwrap();
+        assert!(page(&mut reader, position + 1).unwrap() == expected);
+    }
+    assert!(served.proxy.count(is_read) < size as usize / 3);
+    assert_eq!(scan(&served, &mut writer), 0);
+}
+
+#[test]
 fn a_scan_reads_ahead_without_a_cache_too() {
     let served = Proxied::start();
     let mut session = served.session("cache_size=0");

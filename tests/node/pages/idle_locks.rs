@@ -4,6 +4,7 @@ use super::*;
 use dqlite::internals::wire::pages::{Changed, PageRequest, Wants};
 
 const KEEPING: Wants = Wants {
+    first_pages: false,
     images_max: 0,
     lease: true,
     idle_lock: true,

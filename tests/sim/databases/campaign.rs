@@ -45,7 +45,7 @@ fn no_seed_breaks_a_promise_of_the_databases() {
 /// Defects that show only with page clients, and whether they need the read leases of a quiet world. Only the
 /// seeds of such worlds are tried.
 #[cfg(feature = "planted-bugs")]
-const NEED_PAGE_CLIENTS: [(Defect, bool); 13] = [
+const NEED_PAGE_CLIENTS: [(Defect, bool); 15] = [
     (Defect::Databases(vfs::DatabaseDefect::CommitIgnoresVersion), false),
     (Defect::Databases(vfs::DatabaseDefect::CommitIgnoresRetry), false),
     (Defect::Client(ClientDefect::CacheKeepsChangedPage), false),
@@ -53,6 +53,8 @@ const NEED_PAGE_CLIENTS: [(Defect, bool); 13] = [
     (Defect::Databases(vfs::DatabaseDefect::CommitIgnoresHolders), true),
     (Defect::Databases(vfs::DatabaseDefect::LeaseBeforeOutcome), true),
     (Defect::Databases(vfs::DatabaseDefect::IdleLockOutlivesLeader), true),
+    (Defect::Databases(vfs::DatabaseDefect::LeaseOutlivesSocket), true),
+    (Defect::Databases(vfs::DatabaseDefect::LaggingServerSendsPages), false),
     (Defect::Client(ClientDefect::LeaseCountsFromAnswer), true),
     (Defect::Client(ClientDefect::LeaseOutlivesReturn), true),
     (Defect::Core(RaftDefect::TransferIgnoresReadLeases), true),

@@ -3,9 +3,11 @@
 import ctypes
 import os
 import signal
+import socket
 import sqlite3
 import threading
 import traceback
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -176,17 +178,66 @@ def test_signals_do_no_harm(extension):
     assert not signal.pthread_sigmask(signal.SIG_BLOCK, [])
 
 
-def test_nothing_stays_after_the_last_close(extension):
-    def resources():
-        return len(os.listdir("/proc/self/fd")), status("Threads")
+def descriptors():
+    return len(os.listdir("/proc/self/fd"))
+
+
+def sockets():
+    """Returns the names of the open sockets by their descriptors."""
+    names = {int(path.name): path.resolve().name for path in Path("/proc/self/fd").iterdir()}
+    return {descriptor: name for descriptor, name in names.items() if name.startswith("socket:")}
+
+
+def request(parameters=f"&linger={PATIENCE_S}"):
+    with closing(connect(parameters=parameters)) as database:
+        return [count(database) for _ in range(10)][-1]
+
+
+@pytest.mark.parametrize("linger", ["0", "300ms"])
+def test_nothing_stays_after_the_lingering(extension, linger):
+    def use(name):
+        with closing(connect(name, f"&linger={linger}")) as database:
+            assert all(database.execute("PRAGMA user_version").fetchall() == [(0,)] for _ in range(10))
 
     # A build that shares tokio with the tests keeps a pair of sockets for signals from the first search on.
-    counting().close()
-    before = resources()
-    for number in range(20):
-        database = connect(f"app{number}")
-        assert all(database.execute("PRAGMA user_version").fetchall() == [(0,)] for _ in range(10))
-        database.close()
-        wait_for("closed sockets", lambda: resources()[0] == before[0])
-    # The kernel counts a thread for a moment after it was joined.
-    wait_for("the end of the threads", lambda: resources() == (before[0], "1"))
+    use("app")
+    wait_for("the end of the threads", lambda: status("Threads") == "1")
+    before = descriptors()
+    for number in range(40):
+        use(f"app{number // 2}")
+    wait_for("the end of the threads", lambda: (descriptors(), status("Threads")) == (before, "1"))
+
+
+def test_the_next_connection_has_the_sockets_of_the_last_and_sees_each_commit(extension):
+    join(fork(counting))
+    foreign = set(sockets().values())
+    seen = set()
+    for expected in range(10):
+        assert [request() for _ in range(3)] == [expected] * 3
+        seen |= set(sockets().values()) - foreign
+        join(fork(lambda: increment(connect(parameters="&lease=0"))))
+    assert 3 <= len(seen) < 30
+
+
+def test_sockets_of_the_program_stay_untouched_where_lingering_ones_were(extension):
+    join(fork(counting))
+    own, other = socket.socketpair()
+    other.sendall(b"for the program")
+    request("&linger=0")
+    wait_for("the end of the threads", lambda: status("Threads") == "1")
+    foreign = set(sockets())
+    for expected in range(3):
+        assert [request() for _ in range(5)] == [expected] * 5
+        lingering = set(sockets()) - foreign
+        assert lingering
+        for descriptor in lingering:
+            os.closerange(descriptor, descriptor + 1)
+        # This commit outlasts the lease, so no thread is between the check and the use of a descriptor.
+        join(fork(lambda: increment(connect(parameters="&lease=0"))))
+        foreign |= {os.dup2(own.fileno(), descriptor) for descriptor in lingering}
+    assert request("&linger=0") == 3
+    wait_for("the end of the threads", lambda: status("Threads") == "1")
+    assert set(sockets()) == foreign
+    assert own.recv(100, socket.MSG_DONTWAIT) == b"for the program"
+    with pytest.raises(BlockingIOError):
+        other.recv(100, socket.MSG_DONTWAIT)

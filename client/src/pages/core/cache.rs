@@ -1,9 +1,10 @@
 //! Pages of one database at its newest known version, and the lease on that version.
 //!
 //! The cache counts the changes of its content with a *stamp*. A page stays only as long as it is unchanged,
-//! so it is valid for every snapshot from the stamp of its arrival on.
+//! so it is valid for every snapshot from the stamp of its arrival on. The cache also remembers which pages
+//! have changed lately, so that a transaction goes on filling it while others write.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -13,6 +14,8 @@ use crate::wire::pages::{Changed, Current, Version};
 
 /// Stamp of a cache without a version, and of a snapshot whose content the cache has not had.
 const NO_STAMP: u64 = 0;
+/// Largest number of changes of pages that the cache remembers.
+const CHANGES_MAX: usize = 1024;
 
 static IS_MEMORY_LOW: AtomicBool = AtomicBool::new(false);
 
@@ -38,7 +41,7 @@ pub struct Snapshot {
 
 struct Slot {
     number: u32,
-    /// Stamp at which the page has arrived.
+    /// Stamp from which on the page is known to have this content.
     since: u64,
     /// Whether the page was read since the hand has last passed it.
     is_referenced: AtomicBool,
@@ -52,6 +55,9 @@ pub struct Cache {
     lease_end: Duration,
     slots: Vec<Slot>,
     positions: HashMap<u32, usize>,
+    /// Stamps and the pages that have changed with them, oldest first: all after the stamp `changes_since`.
+    changes: VecDeque<(u64, u32)>,
+    changes_since: u64,
     hand: usize,
     capacity: usize,
     defect: Option<ClientDefect>,
@@ -117,12 +123,18 @@ impl Cache {
                 // The list says nothing about a page that has changed after `held` and has changed back.
                 if held.stamp != self.current.stamp {
                     self.remove_if(|slot| slot.since > held.stamp);
+                    self.forget_changes();
                 }
                 let kept = usize::from(self.has(ClientDefect::CacheKeepsChangedPage));
-                numbers.iter().rev().skip(kept).for_each(|number| self.remove(*number));
+                numbers
+                    .iter()
+                    .rev()
+                    .skip(kept)
+                    .for_each(|number| self.note_change(self.current.stamp + 1, *number));
             }
             _ => {
                 self.shrink_to(0);
+                self.forget_changes();
                 self.current.generation += 1;
             }
         }
@@ -153,10 +165,10 @@ impl Cache {
         if self.has_content_of(base.version) && self.current.version.index < version.index {
             self.advance(version, size, true);
             for (position, (number, page)) in pages.into_iter().enumerate() {
-                self.remove(number);
+                self.note_change(self.current.stamp, number);
                 // Further pages of a large transaction would only evict its first ones.
                 if position < self.capacity {
-                    self.store(number, page);
+                    self.store(number, self.current.stamp, page);
                 }
             }
         }
@@ -166,9 +178,30 @@ impl Cache {
         Snapshot { version, size, exists: true, generation: base.generation, stamp }
     }
 
+    /// Removes a page that changes with this stamp.
+    fn note_change(&mut self, stamp: u64, number: u32) {
+        self.remove(number);
+        if self.changes.len() == CHANGES_MAX {
+            let forgotten = self.changes.pop_front().map_or(NO_STAMP, |(stamp, _)| stamp);
+            self.changes_since = self.changes_since.max(forgotten);
+        }
+        self.changes.push_back((stamp, number));
+    }
+
+    /// Notes that any page may change with the next stamp.
+    fn forget_changes(&mut self) {
+        self.changes.clear();
+        self.changes_since = self.current.stamp + 1;
+    }
+
+    fn knows_changes_since(&self, snapshot: &Snapshot) -> bool {
+        snapshot.stamp != NO_STAMP && snapshot.stamp >= self.changes_since
+    }
+
     fn advance(&mut self, version: Version, size: u32, exists: bool) {
         if size < self.current.size {
             self.remove_if(|slot| slot.number > size);
+            self.forget_changes();
         }
         self.current = Snapshot { version, size, exists, stamp: self.current.stamp + 1, ..self.current };
         self.lease_end = Duration::ZERO;
@@ -211,10 +244,7 @@ impl Cache {
 
     /// Returns a page of a snapshot.
     pub fn get(&self, snapshot: &Snapshot, number: u32) -> Option<&Page> {
-        let slot = &self.slots[*self.positions.get(&number)?];
-        if slot.since > snapshot.stamp && !self.has_content_of(snapshot.version) {
-            return None;
-        }
+        let slot = self.slot(snapshot, number)?;
         // A store at each hit would move the memory between the processors of the readers.
         if !slot.is_referenced.load(Ordering::Relaxed) {
             slot.is_referenced.store(true, Ordering::Relaxed);
@@ -222,11 +252,33 @@ impl Cache {
         Some(&slot.page)
     }
 
-    /// Offers a page that was read at a snapshot. The cache takes it only if it still has that version.
+    /// Offers a page that was read at a snapshot. The cache takes it if it is known to be unchanged since.
     pub fn insert(&mut self, snapshot: &Snapshot, number: u32, page: &Page) {
-        if self.has_content_of(snapshot.version) && !self.positions.contains_key(&number) {
-            self.store(number, page);
+        if self.positions.contains_key(&number) {
+            return;
         }
+        let mut later = self.changes.iter().rev().take_while(|(stamp, _)| *stamp > snapshot.stamp);
+        if self.knows_changes_since(snapshot) && later.all(|(_, changed)| *changed != number) {
+            self.store(number, snapshot.stamp, page);
+        } else if self.has_content_of(snapshot.version) {
+            self.store(number, self.current.stamp, page);
+        }
+    }
+
+    /// Whether the cache may grow by the pages of a snapshot.
+    pub fn takes_pages_of(&self, snapshot: &Snapshot) -> bool {
+        self.knows_changes_since(snapshot) && !IS_MEMORY_LOW.load(Ordering::Relaxed)
+    }
+
+    /// Whether [`Cache::get`] would return a page. This does not count as its use.
+    pub fn serves(&self, snapshot: &Snapshot, number: u32) -> bool {
+        self.slot(snapshot, number).is_some()
+    }
+
+    #[inline]
+    fn slot(&self, snapshot: &Snapshot, number: u32) -> Option<&Slot> {
+        let slot = &self.slots[*self.positions.get(&number)?];
+        (slot.since <= snapshot.stamp || self.has_content_of(snapshot.version)).then_some(slot)
     }
 
     /// Returns the number of pages in the cache.
@@ -253,8 +305,7 @@ impl Cache {
     }
 
     /// Stores a page that the cache does not have.
-    fn store(&mut self, number: u32, page: &Page) {
-        let since = self.current.stamp;
+    fn store(&mut self, number: u32, since: u64, page: &Page) {
         if self.slots.len() < self.capacity && !IS_MEMORY_LOW.load(Ordering::Relaxed) {
             self.positions.insert(number, self.slots.len());
             self.slots.push(Slot { number, since, is_referenced: false.into(), page: Box::new(*page) });

@@ -1,6 +1,9 @@
 //! Rules for when a process asks for a lease, and for the idle lock. A lease costs messages at every write,
 //! an idle lock costs another writer a round trip, and a refusal costs a request.
 //!
+//! The first read brings a lease, because most requests of a program have several. That ends when writers
+//! make such leases useless, and begins again when a lease is used or a read finds nothing new.
+//!
 //! A firm lock saves each transaction a round trip, but costs other writers seconds if this process is
 //! stopped. So it is for a process that is far from the leader, while it commits with hardly a pause.
 
@@ -8,7 +11,7 @@ use std::time::Duration;
 
 use crate::wire::pages::Wants;
 
-/// Number of reads in a row that must have found nothing new.
+/// Number of reads in a row that must have found nothing new, before a process waits for a lease.
 const QUIET_READS: u32 = 4;
 /// Shortest pause after a refusal.
 const PAUSE_MIN: Duration = Duration::from_micros(200);
@@ -39,6 +42,8 @@ pub struct Demand {
     refused_since: Option<Duration>,
     pause_end: Duration,
     unused_leases: u32,
+    /// Number of leases in a row that have come with a read, and not saved another one so far.
+    wasted_leases: u32,
     /// Time of the last lease or commit.
     active_at: Option<Duration>,
     /// Digest of the state that the last commit has produced.
@@ -51,9 +56,27 @@ pub struct Demand {
 }
 
 impl Demand {
-    /// Notes a read that had to ask the leader. Returns whether the process should ask for a lease.
+    /// Whether a read that must ask the leader should ask for a lease too.
+    pub fn wants_lease_with_read(&self) -> bool {
+        self.wasted_leases < UNUSED_LEASES_MAX
+    }
+
+    /// Notes a lease that a read has brought. Must follow [`Demand::note_read`].
+    pub fn note_lease_with_read(&mut self) {
+        self.wasted_leases = self.wasted_leases.saturating_add(1);
+    }
+
+    /// Notes that a lease has saved a request.
+    pub fn note_use(&mut self) {
+        self.wasted_leases = 0;
+    }
+
+    /// Notes a read that had to ask the leader. Returns whether the process should send WATCH.
     pub fn note_read(&mut self, found_change: bool, now: Duration) -> bool {
         self.quiet_reads = if found_change { 0 } else { self.quiet_reads.saturating_add(1) };
+        if !found_change {
+            self.wasted_leases = 0;
+        }
         self.quiet_reads >= QUIET_READS && now >= self.pause_end
     }
 
@@ -81,8 +104,7 @@ impl Demand {
         self.quiet_reads = 0;
         self.active_at = Some(now);
         self.written = digest;
-        let is_far = self.answers >= ANSWERS_MIN && self.round_trip >= NEAR_ROUND_TRIP;
-        let cost = if is_far { self.round_trip * LOCK_WAIT_FACTOR } else { Duration::ZERO };
+        let cost = self.far_round_trip().unwrap_or_default() * LOCK_WAIT_FACTOR;
         self.waits_repaid_at = self.waits_repaid_at.clamp(now, now + BURST_CREDIT + cost) + cost;
     }
 
@@ -90,6 +112,11 @@ impl Demand {
     pub fn note_round_trip(&mut self, time: Duration) {
         self.round_trip = time.min(if self.answers == 0 { LOCK_WAIT_MAX } else { self.round_trip });
         self.answers = self.answers.saturating_add(1);
+    }
+
+    /// Returns the round trip to the leader, if that is known to be far.
+    pub fn far_round_trip(&self) -> Option<Duration> {
+        (self.answers >= ANSWERS_MIN && self.round_trip >= NEAR_ROUND_TRIP).then_some(self.round_trip)
     }
 
     /// Forgets the round trip, because the next leader may be elsewhere.
@@ -121,6 +148,25 @@ mod tests {
         let changes = [false, false, false, true, false, false, false, false];
         let asks = changes.map(|found_change| demand.note_read(found_change, Duration::ZERO));
         assert_eq!(asks, [false, false, false, false, false, false, false, true]);
+    }
+
+    #[test]
+    fn reads_bring_leases_unless_writers_end_them_before_they_are_used() {
+        for (found_change, is_used, expected) in [(false, false, 9), (true, true, 9), (true, false, 2)] {
+            let mut demand = Demand::default();
+            let mut leases = 0;
+            while leases < 9 && demand.wants_lease_with_read() {
+                leases += 1;
+                demand.note_read(found_change, Duration::ZERO);
+                demand.note_lease_with_read();
+                if is_used {
+                    demand.note_use();
+                }
+            }
+            assert_eq!(leases, expected);
+            demand.note_read(false, Duration::ZERO);
+            assert!(demand.wants_lease_with_read());
+        }
     }
 
     #[test]

@@ -3,17 +3,20 @@
 //!
 //! ```text
 //! begin    Cache::leased, or else: held = Cache::snapshot; VERSION; Cache::apply
-//! read     Cache::get, or else: READ; Cache::insert
+//! read     Cache::get, or else: Miss::pages_to_fetch; READ; Cache::insert
 //! write    LOCK; COMMIT for as long as CommitRetry::decide says so; Cache::committed
 //! lease    Demand::note_read; WATCH; Cache::apply; Cache::take_lease; EMPTY; Cache::end_lease; any request
+//!          or: Demand::wants_lease_with_read; VERSION; Cache::apply; Cache::take_lease; and so on
 //!          or: Demand::wants_for_commit; LOCK; COMMIT; Cache::committed; Cache::take_lease; and so on
 //! ```
 
 mod cache;
 mod demand;
+mod prefetch;
 
 pub use cache::{Cache, Snapshot, set_memory_low};
 pub use demand::Demand;
+pub use prefetch::{Miss, Misses};
 
 pub use crate::rules::page_commit::{Attempt, CommitRetry, Decision};
 

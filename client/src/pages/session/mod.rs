@@ -8,34 +8,34 @@
 //! transaction. So only a begin and a lock return such a code, as with a file; a read and a commit never do.
 
 mod failure;
+mod fetched;
 mod outcome;
+mod read;
 mod ticket;
 mod write;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::call::Call;
 use super::core::{Cache, Snapshot};
 use super::database::Database;
-use super::error::{BUSY_RECOVERY, Error, IOERR_READ};
+use super::error::{BUSY_RECOVERY, Error};
+use super::leases::Grant;
 use super::link::Link;
+use super::now;
 use super::options::{MaxAge, Options};
 use super::slow_readers::OpenView;
 use super::writer::Writer;
-use super::{PAGE_SIZE, now};
 use crate::cluster_id::ClusterId;
 use crate::values::CallError;
 use crate::wire::pages::{Current, Operation, Version, Wants};
 use crate::wire::program::Program;
 use crate::wire::response::Response;
 use failure::{Failures, Stage};
+use fetched::Fetched;
 pub use ticket::CommitTicket;
 
-/// Largest number of pages that one miss fetches.
-const READ_AHEAD_MAX: u32 = 64;
 /// Largest number of changed pages that a reader without a lease wants with a version. It may need none.
 const VERSION_IMAGES_MAX: u32 = 8;
 /// Age at which a cache with `max_age=any` asks for a newer state, and the time limit for that.
@@ -64,14 +64,6 @@ struct Lane {
     version: Version,
 }
 
-/// Pages of the last READ. The cache may be too small for them, or have a newer version.
-#[derive(Default)]
-struct ReadAhead {
-    first: u32,
-    count: u32,
-    images: Bytes,
-}
-
 /// Function that is told of each commit before it is sent.
 type CommitHook = Box<dyn FnMut(CommitTicket) + Send>;
 /// Function that is told why an outcome is still unknown.
@@ -88,7 +80,9 @@ pub struct Session {
     open_view: OpenView,
     /// Whether a commit has led from the snapshot to a version that is not known.
     is_overtaken: bool,
-    ahead: ReadAhead,
+    fetched: Fetched,
+    /// Link on which the last answer has brought a lease, until that answer is applied.
+    leased_link: Option<Link>,
     lane: Option<Lane>,
     /// State that a wait for the write lock has returned, and the time of that.
     granted: Option<(Snapshot, Duration)>,
@@ -123,7 +117,8 @@ impl Session {
             snapshot: Snapshot::default(),
             view: View::default(),
             is_overtaken: false,
-            ahead: ReadAhead::default(),
+            fetched: Fetched::default(),
+            leased_link: None,
             lane: None,
             granted: None,
             refused_at: None,
@@ -156,6 +151,10 @@ impl Session {
 
     /// Asks whether the certificate has the right to write pages. Takes no lock and recalls no lease.
     pub fn may_write(&mut self) -> Result<bool, Error> {
+        // A change of rights ends the connection, and with it the lease.
+        if self.leased(now()).is_some() && self.database.with_entry(|entry| entry.may_write) {
+            return Ok(true);
+        }
         let held = self.database.with_cache(Cache::snapshot).version;
         let operation = |is_stand_in| {
             let max_age_ms = if is_stand_in { MaxAge::Any.milliseconds() } else { 0 };
@@ -206,7 +205,7 @@ impl Session {
         let is_same = version.digest == self.snapshot.version.digest && generation == self.view.generation;
         if !is_same || self.is_overtaken {
             self.view = View { serial: self.view.serial + 1, generation, size, exists, version };
-            self.ahead.images.clear();
+            self.fetched.free();
         }
         self.open_view.begin(version);
         self.snapshot = snapshot;
@@ -229,9 +228,19 @@ impl Session {
                 let max_age_ms = if is_stand_in { max_age.map_or(0, MaxAge::milliseconds) } else { 0 };
                 Operation::Version { held: held.version, max_age_ms }
             };
-            let wants = Wants { images_max: VERSION_IMAGES_MAX, ..Wants::default() };
-            let limit = deadline.saturating_sub(now());
-            let (current, sent) = self.ask(Stage::Begin, limit, operation, wants, current)?;
+            let uses_leases = self.options.uses_leases && max_age.is_none();
+            let wants = Wants {
+                images_max: VERSION_IMAGES_MAX,
+                first_pages: self.options.cache_pages > 0,
+                lease: uses_leases && self.lane.is_none() && self.database.begin_asking_for_lease(),
+                ..Wants::default()
+            };
+            let answer = self.ask(Stage::Begin, deadline.saturating_sub(now()), operation, wants, current);
+            self.database.with_entry(|entry| {
+                entry.leases.is_asking &= !wants.lease;
+                entry.may_write = answer.as_ref().is_ok_and(|(current, _)| current.may_write);
+            });
+            let (current, sent) = answer?;
             let applied = self.database.change_cache(|cache| {
                 let snapshot = match sent {
                     Some(_) => cache.apply(&held, &current)?,
@@ -244,10 +253,17 @@ impl Session {
                 }
                 Some(snapshot)
             });
+            let leased_link = self.leased_link.take();
+            if let Some(sent) = sent.filter(|_| uses_leases) {
+                let lease =
+                    leased_link.map(|link| (link, Grant::of_version(&current, applied.is_some(), sent)));
+                self.database.note_read(
+                    applied.is_none_or(|applied| applied.stamp != held.stamp),
+                    sent,
+                    lease,
+                );
+            }
             if let Some(snapshot) = applied {
-                if let (true, None, Some(sent)) = (self.options.uses_leases, max_age, sent) {
-                    self.database.note_read(snapshot.stamp != held.stamp, sent);
-                }
                 return Ok(snapshot);
             }
             if now() >= deadline {
@@ -270,63 +286,11 @@ impl Session {
         })
     }
 
-    /// Copies the part of a page that begins at `offset`.
-    ///
-    /// # Panics
-    /// If the part ends beyond the page.
-    pub fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error> {
-        let part = offset..offset + buffer.len();
-        let copy = |cache: &Cache| {
-            cache.get(&self.snapshot, number).map(|page| buffer.copy_from_slice(&page[part.clone()]))
-        };
-        if self.database.with_cache(copy).is_some() {
-            return Ok(());
-        }
-        if self.ahead.page(number).is_none() {
-            self.fetch(number)?;
-        }
-        buffer.copy_from_slice(&self.ahead.page(number).expect("the page was fetched")[part]);
-        Ok(())
-    }
-
-    /// Fetches a page, and those after it if the misses follow each other.
-    fn fetch(&mut self, first: u32) -> Result<(), Error> {
-        let Snapshot { version, size, .. } = self.snapshot;
-        if first == 0 || first > size {
-            let problem = format!("there is no page {first} among its {size}: run PRAGMA integrity_check");
-            return Err(self.error(IOERR_READ, problem));
-        }
-        let count = self.ahead.next_count(first).min(size - first + 1);
-        let images = |response| match response {
-            Response::Pages(images) if (1..=count as usize).contains(&(images.len() / PAGE_SIZE)) => {
-                Ok(images)
-            }
-            other => Err(CallError::unexpected(&other)),
-        };
-        let operation = |_| Operation::Read { version, first, count };
-        let (images, _) = self
-            .ask(Stage::Read, self.options.timeout, operation, Wants::default(), images)
-            .inspect_err(|_| {
-                // Otherwise the next transaction would begin on the same version, which may be lost.
-                if self.options.identity.max_age.is_some() {
-                    self.database.end_lease();
-                }
-            })?;
-        self.database.change_cache(|cache| {
-            let pages = images.chunks(PAGE_SIZE).filter_map(<[u8]>::first_chunk);
-            (first..).zip(pages).for_each(|(at, page)| cache.insert(&self.snapshot, at, page));
-        });
-        self.ahead = ReadAhead { first, count, images };
-        Ok(())
-    }
-
     /// Ends the transaction.
     pub fn end(&mut self) {
         self.open_view.end();
         self.unlock();
-        if !self.ahead.images.is_empty() {
-            self.ahead.images = Bytes::new();
-        }
+        self.fetched.free();
     }
 
     /// Sends a request that changes no data until a leader answers it. `operation` is told whether it goes to
@@ -350,6 +314,9 @@ impl Session {
             let answer = call.attempt(|link, wait| link.send_for(self.program, &request(link), wait));
             if let (Stage::Lock, Ok(Response::Version(current))) = (stage, &answer) {
                 locked = (!current.is_lock_refused).then_some(current.version);
+            }
+            if let Ok(Response::Version(Current { lease_us: 1.., .. })) = &answer {
+                self.leased_link = call.take_link();
             }
             let error = match answer.and_then(&decode) {
                 Ok(answer) => break Ok((answer, (!call.has_stand_in()).then_some(call.sent))),
@@ -381,7 +348,7 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         self.release_lock();
-        self.database.close();
+        self.database.close(self.options.linger.unwrap_or_default());
     }
 }
 
@@ -389,18 +356,5 @@ fn current(response: Response) -> Result<Current, CallError> {
     match response {
         Response::Version(current) if current.size > 0 => Ok(current),
         other => Err(CallError::unexpected(&other)),
-    }
-}
-
-impl ReadAhead {
-    fn page(&self, number: u32) -> Option<&[u8; PAGE_SIZE]> {
-        self.images.chunks(PAGE_SIZE).nth(number.checked_sub(self.first)? as usize)?.first_chunk()
-    }
-
-    /// Returns how many pages a miss fetches. A scan skips the pages of other trees and those in the cache,
-    /// so a miss continues the last one if it is not far beyond its end.
-    fn next_count(&self, number: u32) -> u32 {
-        let gap = number.checked_sub(self.first.saturating_add(self.count));
-        if gap.is_some_and(|gap| gap <= self.count) { (2 * self.count).clamp(1, READ_AHEAD_MAX) } else { 1 }
     }
 }

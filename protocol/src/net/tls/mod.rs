@@ -10,7 +10,8 @@
 //! The files are read again when they have changed. To replace the certificate of a cluster, its servers
 //! first accept both certificates, then show the new one, and then accept only this one.
 //!
-//! The certificate is checked for each connection, because sessions are never resumed.
+//! The certificate is checked for each connection, because sessions are never resumed. That would save no
+//! round trip in TLS 1.3.
 
 pub mod credentials;
 pub(super) mod facts;
@@ -34,7 +35,8 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{
-    AlertDescription, CertificateError, ClientConfig, ClientConnection, Connection, Error, ServerConfig,
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, Connection, Error, NamedGroup,
+    ServerConfig,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tracing::{info, warn};
@@ -258,7 +260,10 @@ impl Loaded {
         // The alternative, aws-lc-rs, has post-quantum key exchange, but takes minutes to compile, and does
         // not support all processors of Debian.
         #[allow(deprecated)]
-        let provider = Arc::new(ring::default_provider());
+        let mut provider = ring::default_provider();
+        // A client begins with the first group. P-384 would cost each side milliseconds.
+        provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
+        let provider = Arc::new(provider);
         let own = credentials::read(&files.certificate, &files.key, &provider)?;
         let trust = Trust::new(own.cert.clone(), grants.clone(), refusals.clone(), provider.clone());
         let trust = Arc::new(trust.map_err(|cause| format!("{}: {cause}", files.certificate.display()))?);

@@ -54,6 +54,11 @@ impl Session {
         let pages = self.databases.pages.as_mut().ok_or(failure::NOT_LEADER)?;
         pages.progress().begin(shown_text(&operation).as_bytes(), Instant::now());
         let mut current = match operation {
+            Operation::Version { held, max_age_ms: 0 } if wants.lease && !pages.holds_lane() => {
+                let (current, lease) = pages.version_with_lease(held).await?;
+                self.lease = lease;
+                current
+            }
             Operation::Version { held, max_age_ms: 0 } => pages.version(held).await?,
             Operation::Version { held, max_age_ms } => self.version_of_copy(held, max_age_ms).await?,
             Operation::Watch { held } => self.watch(held, wants).await?,
@@ -71,7 +76,10 @@ impl Session {
             }
             Operation::Unlock => unreachable!("answered by the caller"),
         };
-        self.databases.pages.iter().for_each(|pages| pages.add_images(&mut current, wants));
+        if let Some(pages) = &self.databases.pages {
+            pages.add_images(&mut current, wants);
+            pages.add_first_pages(&mut current, wants);
+        }
         self.put_current(current);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Read lease of a session, which its client gets with WATCH or COMMIT.
+//! Read lease of a session, which its client gets with VERSION, WATCH or COMMIT.
 //!
 //! ```text
 //! client   WATCH                           any request: returns the lease

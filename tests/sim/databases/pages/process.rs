@@ -47,10 +47,14 @@ pub struct Process {
 struct Connection {
     process: Rc<Process>,
     link: Option<Link<Asked, Answer>>,
-    /// Lease that the last commit has brought on the link.
+    /// Lease that the last read or commit has brought on the link.
     lease: LinkLease,
     /// Number of answers that are dropped when they arrive.
     skipped_answers: usize,
+    /// Whether the next VERSION asks for a lease.
+    wants_lease: bool,
+    /// Whether the lease has come with a commit.
+    has_written: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -125,8 +129,8 @@ impl Process {
         loop {
             connection.think().await;
             let is_last = sim.with(|world| world.recovering).await;
-            let has_written = matches!(connection.lease, LinkLease::Held { .. });
-            if !is_last && !sim.permille(if has_written { 500 } else { self.writes }) {
+            connection.has_written &= matches!(connection.lease, LinkLease::Held { .. });
+            if !is_last && !sim.permille(if connection.has_written { 500 } else { self.writes }) {
                 connection.read().await;
             } else if connection.write().await.is_none() {
                 connection.unlock().await;
@@ -148,13 +152,26 @@ impl Process {
 
 impl Connection {
     fn new(process: &Rc<Process>) -> Connection {
-        Connection { process: process.clone(), link: None, lease: LinkLease::None, skipped_answers: 0 }
+        Connection {
+            process: process.clone(),
+            link: None,
+            lease: LinkLease::None,
+            skipped_answers: 0,
+            wants_lease: false,
+            has_written: false,
+        }
     }
 
-    /// Waits for the next transaction, and meanwhile answers a recall of the lease of the last commit.
+    /// Waits for the next transaction, and meanwhile answers a recall of the lease on the link.
     async fn think(&mut self) {
         let sim = self.process.sim.clone();
         let pause_us = sim.between(self.process.think_us);
+        if matches!(self.lease, LinkLease::Held { .. }) && self.process.route.has_faults() && sim.permille(20)
+        {
+            // Nobody tells the cache, which goes on using the lease.
+            self.process.count("program closes the socket of its lease");
+            *self = Connection::new(&self.process);
+        }
         let (Some(link), LinkLease::Held { .. }) = (&mut self.link, self.lease) else {
             return sim.sleep(pause_us).await;
         };
@@ -168,7 +185,12 @@ impl Connection {
     fn wants(&self, operation: &Operation) -> Wants {
         let process = &self.process;
         let Operation::Lock { held, wait_us } = operation else {
-            return Wants { images_max: process.images_max, ..Wants::default() };
+            return Wants {
+                images_max: process.images_max,
+                first_pages: process.images_max > 0,
+                lease: self.wants_lease,
+                ..Wants::default()
+            };
         };
         let wants = process.demand.borrow().wants_for_commit(held.digest, process.clock());
         Wants { images_max: process.images_max, version_if_busy: *wait_us > 0, ..wants }
@@ -309,10 +331,23 @@ impl Connection {
                 true => Operation::Lock { held: held.version, wait_us: process.timeout_us / 2 },
                 false => Operation::Version { held: held.version, max_age_ms: 0 },
             };
+            let has_no_lease = !process.is_watched.get() && self.lease != LinkLease::Continued;
+            self.wants_lease =
+                has_no_lease && process.demand.borrow().wants_lease_with_read() && sim.permille(500);
+            let sent = process.clock();
             let current = self.current(operation).await?;
+            if current.lease_us > 0 {
+                self.lease = LinkLease::Held { idle_lock: None };
+            }
             snapshot = cache.borrow_mut().apply(&held, &current);
             let wants_lease =
                 process.demand.borrow_mut().note_read(snapshot?.stamp != held.stamp, process.clock());
+            if current.lease_us > 0 {
+                let lease = Duration::from_micros(current.lease_us);
+                cache.borrow_mut().take_lease(current.version, lease, sent, process.clock());
+                process.demand.borrow_mut().note_lease_with_read();
+                process.count("read lease with a read");
+            }
             if wants_lease && !process.is_watched.replace(true) {
                 let task = process.clone().keep_lease();
                 sim.tell(move |world| world.spawn(task));
@@ -323,7 +358,7 @@ impl Connection {
         Some(snapshot)
     }
 
-    /// Returns consecutive pages of a snapshot, from the cache or from the leader.
+    /// Returns consecutive pages of a snapshot, from the cache, from any server or from the leader.
     async fn pages(&mut self, snapshot: &Snapshot, first: u32, last: u32) -> Option<Vec<(u32, Page)>> {
         let process = self.process.clone();
         let version = snapshot.version;
@@ -335,7 +370,7 @@ impl Connection {
                 continue;
             }
             let count = (process.sim.between((1, 64)) as u32).min(last - next + 1);
-            let images = match self.call(Operation::Read { version, first: next, count }).await {
+            let images = match self.fetch(Operation::Read { version, first: next, count }).await {
                 Ok(Answer::Pages(images)) if images.len() == count as usize * PAGE_SIZE => images,
                 Ok(other) => panic!("{other:?} in the place of {count} pages"),
                 Err(Attempt::Failed(517)) => {
@@ -354,6 +389,23 @@ impl Connection {
             pages
         };
         Some(process.sim.with(check).await)
+    }
+
+    /// Sends a READ, sometimes to any server first.
+    async fn fetch(&mut self, read: Operation) -> Result<Answer, Attempt> {
+        let Process { sim, route, database, lease_us, .. } = &*self.process;
+        let route = route.clone();
+        let name = NAMES[*database];
+        if sim.permille(300)
+            && let Some(mut link) = sim.with(move |world| world.connect_to_any(&route, name)).await
+        {
+            link.send((read.clone(), Wants::default()));
+            if let Some(Some(pages @ Answer::Pages(_))) = sim.within(lease_us / 4, link.receive()).await {
+                self.process.count("pages from any server");
+                return Ok(pages);
+            }
+        }
+        self.call(read).await
     }
 
     /// Reads some pages in one transaction, with pauses in which the database may change.
@@ -412,6 +464,7 @@ impl Connection {
         let lease = Duration::from_micros(committed.lease_us);
         self.process.cache.borrow_mut().take_lease(version, lease, sent, self.process.clock());
         self.lease = LinkLease::Held { idle_lock: committed.has_idle_lock.then_some(version) };
+        self.has_written = true;
         self.process.count("read lease with a commit");
     }
 
@@ -450,6 +503,12 @@ impl Connection {
 }
 
 impl World {
+    fn connect_to_any(&mut self, route: &Rc<Route>, name: &'static str) -> Option<Link<Asked, Answer>> {
+        let node = self.random.one_of(&Vec::from_iter(0..self.servers.len()));
+        self.servers[node].running.as_ref()?;
+        Some(self.connect(node, route, |resources, link| serve(resources, name, link)))
+    }
+
     fn connect_to_leader(&mut self, route: &Rc<Route>, name: &'static str) -> Option<Link<Asked, Answer>> {
         let leaders = Some(self.leaders()).filter(|leaders| !leaders.is_empty())?;
         let node = self.random.one_of(&leaders);

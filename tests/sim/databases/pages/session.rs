@@ -111,7 +111,7 @@ impl Session {
             return Ok(Answer::Empty);
         }
         self.pages.take_if(|pages| !pages.is_open(self.name.as_bytes()));
-        if !self.resources.leadership.is_leading() {
+        if !self.resources.leadership.is_leading() && !matches!(operation, Operation::Read { .. }) {
             return Err(failure::NOT_LEADER.into());
         }
         let pages = match &mut self.pages {
@@ -119,6 +119,11 @@ impl Session {
             closed => closed.insert(PageConnection::open(&self.resources, &self.name.into())?),
         };
         let mut current = match operation {
+            Operation::Version { held, .. } if wants.lease && !pages.holds_lane() => {
+                let (current, lease) = pages.version_with_lease(held).await?;
+                self.lease = lease;
+                current
+            }
             Operation::Version { held, .. } => pages.version(held).await?,
             Operation::Watch { held } => {
                 let (current, lease) = pages.watch(held, wants).await?;
@@ -141,6 +146,7 @@ impl Session {
             Operation::Unlock => unreachable!("answered above"),
         };
         pages.add_images(&mut current, wants);
+        pages.add_first_pages(&mut current, wants);
         Ok(Answer::Current(current))
     }
 }
