@@ -68,12 +68,23 @@ const BLOCKING_THREADS_MAX: usize = if crate::config::SHORT_ADDRESSES { 8 } else
 
 /// Threads of a running node. Must be stopped with [`Running::stop`] before it is dropped.
 pub struct Running {
+    statements: StatementsGuard,
     resources: Arc<Resources>,
     handover: Arc<Handover>,
     observer: Observer,
     warnings: Vec<Warning>,
     shutdown: Shutdown,
     stop_timeout: Duration,
+}
+
+/// Guard that ends all statements and releases the client thread in reserve when it is dropped, also by a
+/// panic. It must be dropped before the client runtime, which would wait for that thread for ever.
+struct StatementsGuard(Arc<Resources>);
+
+impl Drop for StatementsGuard {
+    fn drop(&mut self) {
+        self.0.turns.stop();
+    }
 }
 
 impl Running {
@@ -123,6 +134,7 @@ impl Running {
         let handover = manage_roles(node, &clients, shared.for_task());
         manage_memory(node, settings, &clients, &shared);
         let Shared { resources, membership, records, fence, orders, log, .. } = shared;
+        let statements = StatementsGuard(resources.clone());
         clients.spawn(resources.turns.reserve.clone().watch());
         clients.spawn(resources.watchdog.clone().run());
         records.journal.info(format!("clients and servers can connect to {}", socket.address()));
@@ -140,7 +152,8 @@ impl Running {
         };
         let accepting = begin_accepting(&clients, listener, gateway, settings.tls.clone());
         let shutdown = Shutdown { accepting, stop_raft, raft, spare_thread, clients, fence };
-        Ok(Running { resources, handover, observer, warnings, shutdown, stop_timeout: settings.stop_timeout })
+        let stop_timeout = settings.stop_timeout;
+        Ok(Running { statements, resources, handover, observer, warnings, shutdown, stop_timeout })
     }
 
     /// Returns the problems that the start has found.
@@ -163,10 +176,18 @@ impl Running {
 
     /// Lets page clients finish writing, and stops the node: see [`Shutdown`].
     pub fn stop(self) -> Result<(), Error> {
-        let begin = Instant::now();
-        let _pause = self.resources.leadership.page_locks.drain_blocking(self.stop_timeout / 3);
-        self.resources.turns.stop();
-        self.shutdown.execute(self.stop_timeout.saturating_sub(begin.elapsed())).map_err(Error::failed)
+        let mut pause = None;
+        let mut timeout = self.stop_timeout;
+        // The node must stop even if this panics, as it does when the clock fails.
+        self.shutdown.fence.guard("of the caller", || {
+            let begin = Instant::now();
+            pause = Some(self.resources.leadership.page_locks.drain_blocking(timeout / 3));
+            timeout = timeout.saturating_sub(begin.elapsed());
+        });
+        drop(self.statements);
+        let stopped = self.shutdown.execute(timeout);
+        drop(pause);
+        stopped.map_err(Error::failed)
     }
 }
 

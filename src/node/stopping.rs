@@ -88,8 +88,11 @@ impl Shutdown {
     fn run(self, sessions_timeout: Duration, progress: &Progress) {
         // After a fault, the receivers of both signals may not exist any more.
         let _ = self.accepting.stop.send(());
-        let ended = self.accepting.ended.recv_timeout(sessions_timeout);
-        let remain = ended == Err(RecvTimeoutError::Timeout);
+        let mut remain = true;
+        // The log must be closed even if this panics, as it does when the clock fails.
+        self.fence.guard("dqlite/stop", || {
+            remain = self.accepting.ended.recv_timeout(sessions_timeout) == Err(RecvTimeoutError::Timeout);
+        });
         progress.sessions_remain.store(remain, Ordering::Relaxed);
         let _ = self.stop_raft.send(());
         let mut failed = self.raft.join().is_err();

@@ -101,9 +101,21 @@ impl<T> ThreadEnd<T> {
 
     /// Waits for the signal, at most for `timeout`. Returns whether it was sent.
     pub fn wait(&self, timeout: Duration) -> bool {
-        let mut has_ended = self.has_ended.lock();
-        self.changed.wait_while_for(&mut has_ended, |has_ended| !*has_ended, timeout);
-        *has_ended
+        let wait = || {
+            let mut has_ended = self.has_ended.lock();
+            self.changed.wait_while_for(&mut has_ended, |has_ended| !*has_ended, timeout);
+            *has_ended
+        };
+        catch_unwind(AssertUnwindSafe(wait)).unwrap_or_else(|_| self.wait_without_clock(timeout))
+    }
+
+    /// Waits by counting sleeps. The standard library panics when the clock fails, and the caller of a stop
+    /// must not return while the node still runs.
+    fn wait_without_clock(&self, timeout: Duration) -> bool {
+        (0..=timeout.as_millis()).any(|_| {
+            thread::sleep(Duration::from_millis(1));
+            *self.has_ended.lock()
+        })
     }
 
     /// Takes the result. There is none if the guard was only dropped.
