@@ -24,8 +24,8 @@
 #
 #     BENCH_LONG       1: takes about two hours, and also measures the execution without a log (execute.rs)
 #     BENCH_WORKLOADS  some of: insert transaction batch upsert read scan mix large kine beside juju juju-4
-#                      (workloads.c), and memory start failover vanished (scenarios.py). client-read is read
-#                      through the C client, program-read through the SQLite extension, and mount-read
+#                      (workloads.c), and memory written start failover vanished (scenarios.py). client-read
+#                      is read through the C client, program-read through the SQLite extension, and mount-read
 #                      through `dqlite mount`; likewise the others.
 #                      processes-writes-1 is program-writes-1 with a process for each client, and with
 #                      SQLite's busy handler. insert~0.5 has a round trip of 0.5 ms between any two machines.

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster import Cluster, Refused, Session, wait_for  # type: ignore[import-not-found, import-untyped, unused-ignore]
+from light_load import light_load
 from table import DATA_MB, LOG_INSERTS, OURS
 from vanished import vanished
 
@@ -137,6 +138,7 @@ def reading(directory: str) -> float:
 
 SCENARIOS: dict[str, Callable[[str, str], float]] = {
     "memory": memory,
+    "written": light_load,
     "start": start,
     "failover": failover,
     "vanished": vanished,

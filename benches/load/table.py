@@ -11,6 +11,7 @@ READING = "cat"
 ETCD = "etcd"
 NODES = 3
 DATA_MB, LOG_INSERTS = 200, 20_000
+LIGHT_WRITES_PER_S = 40
 LINE_WIDTH = 110
 
 
@@ -49,6 +50,7 @@ ROWS = [
     Row("processes-writes-0.1~0.5", 4, "0.5 ms apart: SQLite processes, 0.1 % inserts"),
     *(Row(FAR_INSERT, clients, "10 ms apart: SQLite processes insert") for clients in (1, 4, 16)),
     Row("memory", 0, f"memory for each byte of {DATA_MB} MB of data", " bytes"),
+    Row("written", 0, f"written for an update like k8s-dqlite, at {LIGHT_WRITES_PER_S} a second", " kB"),
     Row("start", 0, f"start with {LOG_INSERTS:,} inserts in the log, one node", " ms"),
     Row("failover", 0, "no writes after the leader is killed", " ms"),
     Row("vanished", 0, "no writes after the leader vanishes", " ms"),

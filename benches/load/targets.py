@@ -69,6 +69,7 @@ TARGETS = [
     *(beside(BASE, "insert", clients, 0.95) for clients in (1, 64)),
     *(beside(BASE, "read", clients, 0.95) for clients in (1, 16, 64)),
     beside(BASE, "memory", 0, 1 / 0.95, "value"),
+    beside(C, "written", 0, 1.2, "value"),
     beside(SQLITE, "processes-writes-0", 4, 2.8),
     beside(SQLITE, "processes-writes-0.1", 4, 1.3),
     beside(SQLITE, "processes-writes-1", 4, 0.6),

@@ -48,6 +48,7 @@ mod list;
 mod load;
 mod load_closed;
 mod metadata;
+mod pace;
 mod queue;
 mod read_back;
 mod recover;

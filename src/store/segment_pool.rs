@@ -4,20 +4,20 @@
 //! Before a spare segment is used, its space is reserved, and it is made durable under its final name
 //! `open-N`.
 //!
-//! **Small batches are written into zeros.** An append then changes neither the file's size nor the state of
-//! its blocks, and its sync writes only data. On ext4 on a virtual disk, a synced append of 4256 bytes takes
-//! 170 to 220 us into zeroed blocks, and 280 to 320 us into blocks that are only reserved. So spare segments
-//! are filled with zeros in advance. If that was not done, the disk thread writes them ahead of its appends.
+//! **Small batches in quick succession are written into zeros.** An append then changes neither the file's
+//! size nor the state of its blocks, and its sync writes only data. On ext4 on a virtual disk, a synced
+//! append of 4256 bytes takes 170 to 220 us into zeroed blocks, and 280 to 320 us into blocks that are only
+//! reserved. So under such a load, spare segments are filled with zeros in advance. If that was not done, the
+//! disk thread writes them ahead of its appends.
 //!
-//! **Large batches are written into blocks that are only reserved.** Zeros double the bytes that reach the
-//! disk. From [`LARGE_BATCH_BYTES`] on they cost more time than they save, so nothing is filled while the
-//! batches are that large on average.
+//! **All other batches are written into blocks that are only reserved**, because zeros double the bytes that
+//! reach the disk. [`Pace`] tells the two kinds of load apart.
 //!
 //! **The first sync of reserved blocks is not trusted by itself**, because it needs the journal of the file
 //! system. When ext4 aborts its journal after an error, it may report success for one such sync although the
 //! blocks read as zeros afterwards. This was seen on Linux 6.18 with `trigger_fs_error` in every fourth
 //! attempt, but never with zeroed blocks. So a further operation must succeed before anything is
-//! acknowledged. After zeros, this is the append. After a large batch, it is a reservation of a block that
+//! acknowledged. After zeros, this is the append. After a batch, it is a reservation of a block that
 //! the file has already: ext4 opens its journal for it, which fails after an abort, and waits for no disk.
 //!
 //! The format number at the beginning is made durable as well. If it were written with the first batch, a
@@ -30,6 +30,7 @@ use super::blocks::{BLOCK_SIZE, Blocks};
 use super::error::{Error, Shortages, is_shortage, synced};
 use super::fs::{Existing, File, Fs};
 use super::list::{ClosedName, Listing, OpenName};
+use super::pace::Pace;
 use super::queue::Queue;
 use super::segment::{FORMAT, HEADER_SIZE};
 use super::{Event, OnEvent};
@@ -40,24 +41,23 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Number of spare open segments that are kept ready, as in C.
 const SPARE_SEGMENTS: usize = 2;
-/// Average size of the writes to the log from which segments are not filled with zeros first, in bytes. A
-/// disk with 250 MB/s writes that many zeros in the time that they save an append.
-const LARGE_BATCH_BYTES: usize = 32 << 10;
-/// Size of a write of zeros between large batches, in bytes. Only file systems that cannot reserve space need
-/// these zeros.
+/// Size of a write of zeros that gain no speed, in bytes. Only file systems that cannot reserve space need
+/// them.
 const SPARE_FILL_BYTES: usize = 1 << 20;
 /// Size of a write of zeros between small batches, in bytes. One in a hundred writes of a single client waits
 /// for such a write.
 const FILL_AHEAD_BYTES: usize = 128 << 10;
 /// Largest write of zeros ahead of an entry that is larger than a segment, in bytes. Each takes a sync.
 const FILL_PIECE_BYTES: usize = 16 << 20;
+/// Part of the log, and of the space to spare, by which the log may grow between two checks of the space.
+const UNCHECKED_LOG_PART: u64 = 64;
 
 /// Open segment without entries.
 pub(super) struct SpareSegment {
@@ -132,6 +132,8 @@ struct PoolState {
     failure: Option<Error>,
     /// Whether the disk thread waits until segments are closed.
     closing_is_awaited: bool,
+    /// Whether a load that gains from zeros has begun, which the ready segments may lack.
+    spares_need_zeros: bool,
     stopping: bool,
 }
 
@@ -143,15 +145,11 @@ struct SharedPool {
     done: Condvar,
     /// Whether the disk thread waits for a segment.
     wanted: AtomicBool,
-    /// Moving average of the sizes of recent batches, in bytes.
-    batch_bytes: AtomicUsize,
+    /// Whether the current load gains from zeros.
+    wants_zeros: AtomicBool,
 }
 
 impl SharedPool {
-    fn batches_are_large(&self) -> bool {
-        self.batch_bytes.load(Ordering::Relaxed) >= LARGE_BATCH_BYTES
-    }
-
     /// Whether the disk thread waits for a spare, for closed segments, or for the end of the pool.
     fn is_awaited(&self) -> bool {
         let state = self.state.lock();
@@ -175,6 +173,7 @@ pub(super) struct PoolContext {
 pub(super) struct SegmentPool {
     shared: Arc<SharedPool>,
     segment_size: usize,
+    pace: Pace,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -186,25 +185,39 @@ impl SegmentPool {
             work: Condvar::new(),
             done: Condvar::new(),
             wanted: AtomicBool::new(false),
-            batch_bytes: AtomicUsize::new(0),
+            wants_zeros: AtomicBool::new(false),
         });
         let shared_too = Arc::clone(&shared);
         let segment_size = context.segment_size;
-        let mut worker = Worker { context, next_counter: 1, shared: shared_too };
+        let mut worker = Worker { context, next_counter: 1, unchecked_bytes_left: 0, shared: shared_too };
         let thread = std::thread::Builder::new()
             .name("dqlite/segments".into())
             .spawn(move || worker.run_guarded())
             .map_err(|e| Error::Disk(format!("start the segment thread: {e}")))?;
-        Ok(SegmentPool { shared, segment_size, thread: Some(thread) })
+        Ok(SegmentPool { shared, segment_size, pace: Pace::default(), thread: Some(thread) })
     }
 
     /// Writes the blocks of a batch at byte `start` of a segment, durably.
-    pub(super) fn write(&self, segment: &mut SpareSegment, blocks: &[u8], start: u64) -> io::Result<()> {
-        let average = self.shared.batch_bytes.load(Ordering::Relaxed);
-        self.shared.batch_bytes.store(average - average / 16 + blocks.len() / 16, Ordering::Relaxed);
+    pub(super) fn write(&mut self, segment: &mut SpareSegment, blocks: &[u8], start: u64) -> io::Result<()> {
+        self.pace.write_begins(Instant::now(), blocks.len());
+        self.set_wants_zeros(self.pace.gains_from_zeros());
+        let written = self.write_blocks(segment, blocks, start);
+        self.pace.write_ended(Instant::now());
+        written
+    }
+
+    fn set_wants_zeros(&self, wants_zeros: bool) {
+        if self.shared.wants_zeros.swap(wants_zeros, Ordering::Relaxed) != wants_zeros {
+            self.shared.state.lock().spares_need_zeros = wants_zeros;
+            self.shared.work.notify_one();
+        }
+    }
+
+    /// Writes blocks for which the segment has space, durably.
+    fn write_blocks(&self, segment: &mut SpareSegment, blocks: &[u8], start: u64) -> io::Result<()> {
         let end = start + blocks.len() as u64;
-        let is_reserved = segment.filled < end && end <= self.segment_size as u64;
-        if is_reserved && (self.shared.batches_are_large() || blocks.len() >= FILL_AHEAD_BYTES) {
+        let wants_zeros = self.shared.wants_zeros.load(Ordering::Relaxed) && blocks.len() < FILL_AHEAD_BYTES;
+        if segment.filled < end && !wants_zeros {
             return segment.write_reserved(blocks, start);
         }
         segment.fill_ahead(end, self.segment_size)?;
@@ -214,14 +227,20 @@ impl SegmentPool {
     /// Writes a segment with one entry that is larger than segments, durably. `first_blocks` are its
     /// beginning, and `rest` follows in pieces of their size, so that no buffer has all of the entry.
     pub(super) fn write_in_pieces(
-        &self,
+        &mut self,
         segment: &mut SpareSegment,
         first_blocks: &[u8],
         rest: &[u8],
     ) -> io::Result<()> {
-        // Zeros for the whole entry come first, so that a lack of space shows before any of it is written.
+        // Space for the whole entry comes first, so that a lack of it shows before anything is written.
         let size = (first_blocks.len() + rest.len()).next_multiple_of(BLOCK_SIZE);
-        segment.fill_ahead(size as u64, self.segment_size)?;
+        match segment.file.allocate(size as u64) {
+            Ok(()) => synced(segment.file.sync())?,
+            Err(e) if e.kind() == io::ErrorKind::Unsupported => {
+                segment.fill_ahead(size as u64, self.segment_size)?
+            }
+            Err(e) => return Err(e),
+        }
         self.write(segment, first_blocks, 0)?;
         let mut start = first_blocks.len() as u64;
         let mut blocks = Blocks::default();
@@ -314,6 +333,7 @@ impl Drop for SegmentPool {
 
 enum Task {
     Prepare,
+    Fill(VecDeque<SpareSegment>),
     Run(PoolJob),
     End,
 }
@@ -321,6 +341,8 @@ enum Task {
 struct Worker {
     context: PoolContext,
     next_counter: u64,
+    /// Size of the log that may be closed before the free space is checked again, in bytes.
+    unchecked_bytes_left: u64,
     shared: Arc<SharedPool>,
 }
 
@@ -350,9 +372,16 @@ impl Worker {
                     self.note_prepared(prepared);
                     Ok(())
                 }
+                Task::Fill(spares) => {
+                    self.fill_spares(spares);
+                    Ok(())
+                }
                 Task::Run(PoolJob::Close(close)) => {
+                    self.unchecked_bytes_left = self.unchecked_bytes_left.saturating_sub(close.used);
                     let closed = self.close(close);
-                    self.check_space_for_snapshot();
+                    if self.unchecked_bytes_left == 0 {
+                        self.check_space_for_snapshot();
+                    }
                     closed
                 }
                 Task::Run(PoolJob::Notify(done)) => {
@@ -420,6 +449,9 @@ impl Worker {
             if state.in_use && state.ready.len() < SPARE_SEGMENTS && state.no_spare.is_none() {
                 return Task::Prepare;
             }
+            if std::mem::take(&mut state.spares_need_zeros) {
+                return Task::Fill(std::mem::take(&mut state.ready));
+            }
             match state.retry_at {
                 None => self.shared.work.wait(&mut state),
                 Some(retry_at) => {
@@ -435,7 +467,7 @@ impl Worker {
     /// Reports when the next snapshot still fits on the disk, but might not after another segment: it
     /// contains at most the last one and the log since. Without a snapshot no old segments can be removed, so
     /// a disk that has no room for one stays full.
-    fn check_space_for_snapshot(&self) {
+    fn check_space_for_snapshot(&mut self) {
         let PoolContext { fs, dir, segment_size, on_event, .. } = &self.context;
         let Some(free) = fs.free_space(dir) else { return };
         let Ok(listing) = Listing::scan(&**fs, dir) else { return };
@@ -447,6 +479,8 @@ impl Worker {
         if (least..least + log + 2 * *segment_size as u64).contains(&free) {
             on_event(Event::SnapshotUrgent);
         }
+        // A check for each segment of a long log would take quadratic time.
+        self.unchecked_bytes_left = log.min(free.saturating_sub(least + log)) / UNCHECKED_LOG_PART;
     }
 
     fn prepare(&mut self) -> Result<SpareSegment, Error> {
@@ -497,23 +531,39 @@ impl Worker {
         Ok(filled)
     }
 
-    /// Returns the number of bytes that the next write of zeros has.
-    fn piece_size(&self, is_reserved: bool) -> usize {
-        match (self.shared.batches_are_large(), is_reserved) {
-            // All zeros must be written, and each piece is a sync for which the disk thread waits.
-            (_, false) if self.shared.is_awaited() => SPARE_FILL_BYTES,
-            // A single client may wait for a piece with each of its writes.
-            (false, _) => FILL_AHEAD_BYTES,
-            // Only the format number is needed.
-            (true, true) => BLOCK_SIZE,
-            (true, false) => SPARE_FILL_BYTES,
+    /// Fills the ready segments with zeros for as long as that pays. They return to the pool in their order.
+    fn fill_spares(&self, spares: VecDeque<SpareSegment>) {
+        let segment_size = self.context.segment_size;
+        for mut spare in spares {
+            while spare.filled < segment_size as u64 && self.zeros_pay() {
+                // The segment is as usable as before, and a lasting error shows at the first append.
+                if let Err(error) = spare.fill_ahead(spare.filled + 1, segment_size) {
+                    tracing::debug!(%error, "cannot fill a spare segment");
+                    break;
+                }
+            }
+            self.shared.state.lock().ready.push_back(spare);
+            self.shared.done.notify_all();
         }
     }
 
-    /// Whether a reserved segment is filled further: not if batches are large, or if the disk thread waits.
-    /// The zeros of a whole segment take 64 syncs, which is many seconds on a slow disk.
+    /// Returns the number of bytes that the next write of zeros has.
+    fn piece_size(&self, is_reserved: bool) -> usize {
+        match (self.shared.wants_zeros.load(Ordering::Relaxed), is_reserved) {
+            // All zeros must be written, and each piece is a sync for which the disk thread waits.
+            (_, false) if self.shared.is_awaited() => SPARE_FILL_BYTES,
+            // A single client may wait for a piece with each of its writes.
+            (true, _) => FILL_AHEAD_BYTES,
+            // Only the format number is needed.
+            (false, true) => BLOCK_SIZE,
+            (false, false) => SPARE_FILL_BYTES,
+        }
+    }
+
+    /// Whether a reserved segment is filled further: if the load gains from it, and the disk thread does not
+    /// wait. The zeros of a whole segment take 64 syncs, which is many seconds on a slow disk.
     fn zeros_pay(&self) -> bool {
-        !(self.shared.batches_are_large() || self.shared.is_awaited())
+        self.shared.wants_zeros.load(Ordering::Relaxed) && !self.shared.is_awaited()
     }
 
     fn close(&self, close: ClosingSegment) -> Result<(), Error> {
@@ -546,219 +596,5 @@ impl Worker {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::store::testing::test_fs::TestFs;
-    use std::sync::mpsc::{Receiver, channel};
-
-    const SEGMENT_SIZE: usize = 32 * FILL_AHEAD_BYTES;
-    /// End of the zeros in the first segment, for which an append has waited.
-    const FILLED: usize = FILL_AHEAD_BYTES;
-
-    struct FirstSegment {
-        pool: SegmentPool,
-        segment: SpareSegment,
-        fs: TestFs,
-        dir: tempfile::TempDir,
-    }
-
-    impl FirstSegment {
-        fn new() -> FirstSegment {
-            FirstSegment::on(TestFs::new())
-        }
-
-        fn on(fs: TestFs) -> FirstSegment {
-            let dir = tempfile::tempdir().unwrap();
-            let context = PoolContext {
-                fs: Arc::new(fs.clone()),
-                dir: dir.path().into(),
-                segment_size: SEGMENT_SIZE,
-                queue: Arc::default(),
-                on_event: Arc::new(Box::new(drop)),
-                cancelled: Arc::default(),
-            };
-            let pool = SegmentPool::start(context).unwrap();
-            FirstSegment { segment: pool.take().unwrap(), pool, fs, dir }
-        }
-
-        /// Writes a batch, and returns the operations on the file that this has needed.
-        fn write(&mut self, start: usize, size: usize) -> io::Result<String> {
-            let before = self.fs.operations().len();
-            self.pool.write(&mut self.segment, Blocks::zeros(size)?.as_slice(), start as u64)?;
-            let operations = self.fs.operations().split_off(before);
-            let own: Vec<_> = operations.iter().filter_map(|it| it.strip_suffix(" open-1")).collect();
-            Ok(own.join(" "))
-        }
-
-        /// Returns the filled bytes of a segment that is prepared from now on, without hurry.
-        fn filled_in_new_spare(&self) -> u64 {
-            let take_when_all_are_ready = |_| {
-                let mut state = self.pool.shared.state.lock();
-                self.pool.shared.done.wait_while(&mut state, |state| state.ready.len() < SPARE_SEGMENTS);
-                drop(state);
-                self.pool.take().unwrap().filled
-            };
-            let filled: Vec<_> = (0..=SPARE_SEGMENTS).map(take_when_all_are_ready).collect();
-            filled[SPARE_SEGMENTS]
-        }
-    }
-
-    #[test]
-    fn a_small_batch_never_goes_to_blocks_that_are_only_reserved() {
-        let mut first = FirstSegment::new();
-        assert_eq!(first.write(FILLED, BLOCK_SIZE).unwrap(), "write sync_data write sync_data");
-        assert_eq!(first.write(FILLED + BLOCK_SIZE, BLOCK_SIZE).unwrap(), "write sync_data");
-    }
-
-    #[test]
-    fn a_large_batch_is_written_once_and_fails_if_the_journal_was_aborted() {
-        let mut first = FirstSegment::new();
-        assert_eq!(first.write(FILLED, FILLED).unwrap(), "write sync_data allocate");
-        assert_eq!(first.segment.filled, 2 * FILLED as u64, "later zeros must not overwrite the batch");
-        first.fs.fail("allocate open-1");
-        assert!(first.write(2 * FILLED, FILLED).is_err());
-    }
-
-    #[test]
-    fn a_full_disk_that_refuses_the_check_gets_the_batch_twice() {
-        let mut first = FirstSegment::new();
-        first.fs.no_space(&["allocate"], usize::MAX);
-        assert_eq!(first.write(FILLED, FILLED).unwrap().matches("write sync_data").count(), 2);
-    }
-
-    #[test]
-    fn spare_segments_get_zeros_only_while_batches_are_small() {
-        let mut first = FirstSegment::new();
-        for (size, filled) in [(2 * LARGE_BATCH_BYTES, BLOCK_SIZE), (BLOCK_SIZE, SEGMENT_SIZE)] {
-            for _ in 0..20 {
-                first.write(0, size).unwrap();
-            }
-            assert_eq!(first.filled_in_new_spare(), filled as u64);
-        }
-    }
-
-    /// Returns the number of writes to a spare segment, if `wait` begins during the first one.
-    fn writes_to_a_spare_during(fs: TestFs, wait: fn(&mut SegmentPool)) -> usize {
-        fs.hold("write open-2");
-        let FirstSegment { mut pool, fs, dir: _dir, .. } = FirstSegment::on(fs);
-        fs.wait_until_held();
-        let shared = Arc::clone(&pool.shared);
-        let waiting = std::thread::spawn(move || wait(&mut pool));
-        let has_begun = |state: &PoolState| state.stopping || !state.jobs.is_empty();
-        while !has_begun(&shared.state.lock()) {
-            std::thread::yield_now();
-        }
-        fs.release();
-        waiting.join().unwrap();
-        fs.count("write open-2")
-    }
-
-    #[test]
-    fn truncations_and_stops_do_not_wait_for_many_pieces_of_zeros() {
-        let waits: [fn(&mut SegmentPool); 2] =
-            [|pool| pool.wait_until_closed().unwrap(), |pool| drop(pool.stop())];
-        for wait in waits {
-            assert_eq!(writes_to_a_spare_during(TestFs::new(), wait), 1);
-            let unreserved = TestFs::new();
-            unreserved.short(rustix::io::Errno::OPNOTSUPP, &["allocate"]);
-            let writes = writes_to_a_spare_during(unreserved, wait);
-            assert!(writes <= 1 + SEGMENT_SIZE / SPARE_FILL_BYTES, "{writes} writes");
-        }
-    }
-
-    #[test]
-    fn spare_segments_get_zeros_again_after_a_truncation() {
-        let first = FirstSegment::new();
-        first.pool.wait_until_closed().unwrap();
-        assert_eq!(first.filled_in_new_spare(), SEGMENT_SIZE as u64);
-    }
-
-    #[test]
-    fn a_large_batch_into_zeros_needs_no_check() {
-        assert_eq!(FirstSegment::new().write(0, FILLED).unwrap(), "write sync_data");
-    }
-
-    #[test]
-    fn zeros_in_several_pieces_reach_the_end_of_a_huge_entry_and_no_further() {
-        let mut first = FirstSegment::new();
-        let end = (FILLED + FILL_PIECE_BYTES + BLOCK_SIZE) as u64;
-        first.segment.fill_ahead(end, SEGMENT_SIZE).unwrap();
-        assert_eq!(first.fs.size(&first.dir.path().join("open-1")).unwrap(), end);
-    }
-
-    #[test]
-    fn a_dropped_pool_leaves_no_thread() {
-        let first = FirstSegment::new();
-        let shared = Arc::downgrade(&first.pool.shared);
-        drop(first);
-        assert_eq!(shared.strong_count(), 0);
-    }
-
-    /// Size of a segment whose last piece of zeros is shorter than the others.
-    const ODD_SIZE: usize = FILL_AHEAD_BYTES + BLOCK_SIZE;
-
-    /// Returns the state of the segment thread without the thread, and its events.
-    fn worker(fs: &TestFs, dir: &tempfile::TempDir) -> (Worker, Receiver<Event>) {
-        let (sender, events) = channel();
-        let context = || {
-            let sender = sender.clone();
-            let on_event: Arc<OnEvent> = Arc::new(Box::new(move |event| drop(sender.send(event))));
-            let fs = Arc::new(fs.clone());
-            let dir = dir.path().into();
-            let queue = Arc::default();
-            PoolContext { fs, dir, segment_size: ODD_SIZE, queue, on_event, cancelled: Arc::default() }
-        };
-        let shared = Arc::clone(&SegmentPool::start(context()).unwrap().shared);
-        (Worker { context: context(), next_counter: 1, shared }, events)
-    }
-
-    #[test]
-    fn a_full_disk_is_tried_again_after_a_delay_and_has_space_when_all_spares_are_ready() {
-        let dir = tempfile::tempdir().unwrap();
-        let fs = TestFs::new();
-        let begin = Instant::now();
-        let (mut worker, events) = worker(&fs, &dir);
-        let prepare = |worker: &mut Worker| {
-            let prepared = worker.prepare();
-            worker.note_prepared(prepared);
-            events.try_recv().ok()
-        };
-        fs.no_space(&["allocate"], 1);
-        assert!(matches!(prepare(&mut worker), Some(Event::SpaceLow { .. })));
-        assert!(
-            worker.shared.state.lock().retry_at >= Some(begin + Duration::from_millis(DISK_FULL_RETRY_MS))
-        );
-        (1..SPARE_SEGMENTS).for_each(|_| assert_eq!(prepare(&mut worker), None));
-        assert_eq!(prepare(&mut worker), Some(Event::SpaceBack));
-        assert_eq!(worker.shared.state.lock().ready[0].name, OpenName(1), "a failure uses up no name");
-    }
-
-    #[test]
-    fn a_file_system_without_reservations_gets_zeros_up_to_the_end_of_a_spare() {
-        let dir = tempfile::tempdir().unwrap();
-        let fs = TestFs::new();
-        fs.short(rustix::io::Errno::OPNOTSUPP, &["allocate"]);
-        assert_eq!(worker(&fs, &dir).0.prepare().unwrap().filled, ODD_SIZE as u64);
-        assert_eq!(fs.size(&dir.path().join("open-1")).unwrap(), ODD_SIZE as u64);
-    }
-
-    #[test]
-    fn a_snapshot_is_urgent_if_it_fits_but_not_with_the_log_after_it_and_two_segments() {
-        let dir = tempfile::tempdir().unwrap();
-        let fs = TestFs::new();
-        let create = |name: &str, size| std::fs::write(dir.path().join(name), vec![1; size]).unwrap();
-        for (first, size) in [(1, 100), (4, 200), (7, 400)] {
-            create(&format!("{first:016}-{:016}", first + 2), size);
-        }
-        create("snapshot-1-6-1", 1000);
-        create("snapshot-1-6-1.meta", 8);
-        let (worker, events) = worker(&fs, &dir);
-        let least = 1000 + SNAPSHOT_SPACE_LEFT;
-        let ample = least + 400 + 2 * ODD_SIZE as u64;
-        for (free, is_urgent) in [(least - 1, false), (least, true), (ample - 1, true), (ample, false)] {
-            fs.set_space(free);
-            worker.check_space_for_snapshot();
-            assert_eq!(events.try_recv().ok(), is_urgent.then_some(Event::SnapshotUrgent), "{free}");
-        }
-    }
-}
+#[path = "segment_pool_test.rs"]
+mod tests;

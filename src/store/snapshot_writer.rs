@@ -281,6 +281,10 @@ impl SnapshotWriter {
         let listing = Listing::scan(&*self.fs, &self.dir)?;
         drop(names);
         for name in listing.closed.iter().take_while(|name| name.last < first_kept) {
+            // Thousands of segments would delay a stop. The next snapshot removes the rest.
+            if self.cancelled.load(Ordering::Relaxed) {
+                break;
+            }
             let _names = self.names.lock();
             self.fs.remove(&self.dir.join(name.to_string()))?;
             self.fs.sync_dir(&self.dir)?;

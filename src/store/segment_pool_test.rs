@@ -1,0 +1,234 @@
+//! Tests of spare segments and of their zeros.
+
+use super::*;
+use crate::store::testing::test_fs::TestFs;
+use std::sync::mpsc::{Receiver, channel};
+
+const SEGMENT_SIZE: usize = 32 * FILL_AHEAD_BYTES;
+/// End of the zeros in the first segment, for which an append has waited.
+const FILLED: usize = FILL_AHEAD_BYTES;
+
+struct FirstSegment {
+    pool: SegmentPool,
+    segment: SpareSegment,
+    fs: TestFs,
+    dir: tempfile::TempDir,
+}
+
+impl FirstSegment {
+    fn new() -> FirstSegment {
+        FirstSegment::on(TestFs::new())
+    }
+
+    fn on(fs: TestFs) -> FirstSegment {
+        let dir = tempfile::tempdir().unwrap();
+        let context = PoolContext {
+            fs: Arc::new(fs.clone()),
+            dir: dir.path().into(),
+            segment_size: SEGMENT_SIZE,
+            queue: Arc::default(),
+            on_event: Arc::new(Box::new(drop)),
+            cancelled: Arc::default(),
+        };
+        let pool = SegmentPool::start(context).unwrap();
+        pool.shared.wants_zeros.store(true, Ordering::Relaxed);
+        FirstSegment { segment: pool.take().unwrap(), pool, fs, dir }
+    }
+
+    /// Writes a batch, and returns the operations on the file that this has needed.
+    fn write(&mut self, start: usize, size: usize) -> io::Result<String> {
+        let before = self.fs.operations().len();
+        self.pool.write_blocks(&mut self.segment, Blocks::zeros(size)?.as_slice(), start as u64)?;
+        let operations = self.fs.operations().split_off(before);
+        let own: Vec<_> = operations.iter().filter_map(|it| it.strip_suffix(" open-1")).collect();
+        Ok(own.join(" "))
+    }
+
+    /// Returns the filled bytes of a segment that is prepared from now on, without hurry.
+    fn filled_in_new_spare(&self) -> u64 {
+        let take_when_all_are_ready = |_| {
+            let mut state = self.pool.shared.state.lock();
+            self.pool.shared.done.wait_while(&mut state, |state| state.ready.len() < SPARE_SEGMENTS);
+            drop(state);
+            self.pool.take().unwrap().filled
+        };
+        let filled: Vec<_> = (0..=SPARE_SEGMENTS).map(take_when_all_are_ready).collect();
+        filled[SPARE_SEGMENTS]
+    }
+}
+
+#[test]
+fn small_batches_in_quick_succession_go_into_zeros() {
+    let mut first = FirstSegment::new();
+    assert_eq!(first.write(FILLED, BLOCK_SIZE).unwrap(), "write sync_data write sync_data");
+    assert_eq!(first.write(FILLED + BLOCK_SIZE, BLOCK_SIZE).unwrap(), "write sync_data");
+}
+
+#[test]
+fn a_large_batch_is_written_once_and_fails_if_the_journal_was_aborted() {
+    let mut first = FirstSegment::new();
+    assert_eq!(first.write(FILLED, FILLED).unwrap(), "write sync_data allocate");
+    assert_eq!(first.segment.filled, 2 * FILLED as u64, "later zeros must not overwrite the batch");
+    first.fs.fail("allocate open-1");
+    assert!(first.write(2 * FILLED, FILLED).is_err());
+}
+
+#[test]
+fn a_full_disk_that_refuses_the_check_gets_the_batch_twice() {
+    let mut first = FirstSegment::new();
+    first.fs.no_space(&["allocate"], usize::MAX);
+    assert_eq!(first.write(FILLED, FILLED).unwrap().matches("write sync_data").count(), 2);
+}
+
+#[test]
+fn a_light_load_gets_no_zeros() {
+    let mut first = FirstSegment::new();
+    first.pool.set_wants_zeros(false);
+    assert_eq!(first.write(FILLED, BLOCK_SIZE).unwrap(), "write sync_data allocate");
+    assert_eq!(first.filled_in_new_spare(), BLOCK_SIZE as u64);
+}
+
+#[test]
+fn ready_spares_get_their_zeros_when_a_heavy_load_begins() {
+    let first = FirstSegment::new();
+    first.pool.set_wants_zeros(false);
+    first.filled_in_new_spare();
+    first.pool.set_wants_zeros(true);
+    let mut state = first.pool.shared.state.lock();
+    let is_working = |state: &mut PoolState| state.spares_need_zeros || state.ready.len() < SPARE_SEGMENTS;
+    first.pool.shared.done.wait_while(&mut state, is_working);
+    let spares: Vec<_> = state.ready.iter().map(|spare| (spare.name.0, spare.filled as usize)).collect();
+    assert_eq!(spares, [(5, SEGMENT_SIZE), (6, SEGMENT_SIZE)]);
+}
+
+#[test]
+fn an_entry_beyond_the_size_of_a_segment_is_written_once() {
+    let FirstSegment { mut pool, mut segment, fs, dir: _dir } = FirstSegment::new();
+    let piece = Blocks::zeros(SEGMENT_SIZE).unwrap();
+    let before = fs.count("write open-1");
+    pool.write_in_pieces(&mut segment, piece.as_slice(), piece.as_slice()).unwrap();
+    assert_eq!(fs.count("write open-1") - before, 2);
+}
+
+/// Returns the number of writes to a spare segment, if `wait` begins during the first one.
+fn writes_to_a_spare_during(fs: TestFs, wait: fn(&mut SegmentPool)) -> usize {
+    fs.hold("write open-2");
+    let FirstSegment { mut pool, fs, dir: _dir, .. } = FirstSegment::on(fs);
+    fs.wait_until_held();
+    let shared = Arc::clone(&pool.shared);
+    let waiting = std::thread::spawn(move || wait(&mut pool));
+    let has_begun = |state: &PoolState| state.stopping || !state.jobs.is_empty();
+    while !has_begun(&shared.state.lock()) {
+        std::thread::yield_now();
+    }
+    fs.release();
+    waiting.join().unwrap();
+    fs.count("write open-2")
+}
+
+#[test]
+fn truncations_and_stops_do_not_wait_for_many_pieces_of_zeros() {
+    let waits: [fn(&mut SegmentPool); 2] =
+        [|pool| pool.wait_until_closed().unwrap(), |pool| drop(pool.stop())];
+    for wait in waits {
+        assert_eq!(writes_to_a_spare_during(TestFs::new(), wait), 1);
+        let unreserved = TestFs::new();
+        unreserved.short(rustix::io::Errno::OPNOTSUPP, &["allocate"]);
+        let writes = writes_to_a_spare_during(unreserved, wait);
+        assert!(writes <= 1 + SEGMENT_SIZE / SPARE_FILL_BYTES, "{writes} writes");
+    }
+}
+
+#[test]
+fn spare_segments_get_zeros_again_after_a_truncation() {
+    let first = FirstSegment::new();
+    first.pool.wait_until_closed().unwrap();
+    assert_eq!(first.filled_in_new_spare(), SEGMENT_SIZE as u64);
+}
+
+#[test]
+fn a_large_batch_into_zeros_needs_no_check() {
+    assert_eq!(FirstSegment::new().write(0, FILLED).unwrap(), "write sync_data");
+}
+
+#[test]
+fn zeros_in_several_pieces_reach_the_end_of_a_huge_entry_and_no_further() {
+    let mut first = FirstSegment::new();
+    let end = (FILLED + FILL_PIECE_BYTES + BLOCK_SIZE) as u64;
+    first.segment.fill_ahead(end, SEGMENT_SIZE).unwrap();
+    assert_eq!(first.fs.size(&first.dir.path().join("open-1")).unwrap(), end);
+}
+
+#[test]
+fn a_dropped_pool_leaves_no_thread() {
+    let first = FirstSegment::new();
+    let shared = Arc::downgrade(&first.pool.shared);
+    drop(first);
+    assert_eq!(shared.strong_count(), 0);
+}
+
+/// Size of a segment whose last piece of zeros is shorter than the others.
+const ODD_SIZE: usize = FILL_AHEAD_BYTES + BLOCK_SIZE;
+
+/// Returns the state of the segment thread without the thread, and its events.
+fn worker(fs: &TestFs, dir: &tempfile::TempDir) -> (Worker, Receiver<Event>) {
+    let (sender, events) = channel();
+    let context = || {
+        let sender = sender.clone();
+        let on_event: Arc<OnEvent> = Arc::new(Box::new(move |event| drop(sender.send(event))));
+        let fs = Arc::new(fs.clone());
+        let dir = dir.path().into();
+        let queue = Arc::default();
+        PoolContext { fs, dir, segment_size: ODD_SIZE, queue, on_event, cancelled: Arc::default() }
+    };
+    let shared = Arc::clone(&SegmentPool::start(context()).unwrap().shared);
+    (Worker { context: context(), next_counter: 1, unchecked_bytes_left: 0, shared }, events)
+}
+
+#[test]
+fn a_full_disk_is_tried_again_after_a_delay_and_has_space_when_all_spares_are_ready() {
+    let dir = tempfile::tempdir().unwrap();
+    let fs = TestFs::new();
+    let begin = Instant::now();
+    let (mut worker, events) = worker(&fs, &dir);
+    let prepare = |worker: &mut Worker| {
+        let prepared = worker.prepare();
+        worker.note_prepared(prepared);
+        events.try_recv().ok()
+    };
+    fs.no_space(&["allocate"], 1);
+    assert!(matches!(prepare(&mut worker), Some(Event::SpaceLow { .. })));
+    assert!(worker.shared.state.lock().retry_at >= Some(begin + Duration::from_millis(DISK_FULL_RETRY_MS)));
+    (1..SPARE_SEGMENTS).for_each(|_| assert_eq!(prepare(&mut worker), None));
+    assert_eq!(prepare(&mut worker), Some(Event::SpaceBack));
+    assert_eq!(worker.shared.state.lock().ready[0].name, OpenName(1), "a failure uses up no name");
+}
+
+#[test]
+fn a_file_system_without_reservations_gets_zeros_up_to_the_end_of_a_spare() {
+    let dir = tempfile::tempdir().unwrap();
+    let fs = TestFs::new();
+    fs.short(rustix::io::Errno::OPNOTSUPP, &["allocate"]);
+    assert_eq!(worker(&fs, &dir).0.prepare().unwrap().filled, ODD_SIZE as u64);
+    assert_eq!(fs.size(&dir.path().join("open-1")).unwrap(), ODD_SIZE as u64);
+}
+
+#[test]
+fn a_snapshot_is_urgent_if_it_fits_but_not_with_the_log_after_it_and_two_segments() {
+    let dir = tempfile::tempdir().unwrap();
+    let fs = TestFs::new();
+    let create = |name: &str, size| std::fs::write(dir.path().join(name), vec![1; size]).unwrap();
+    for (first, size) in [(1, 100), (4, 200), (7, 400)] {
+        create(&format!("{first:016}-{:016}", first + 2), size);
+    }
+    create("snapshot-1-6-1", 1000);
+    create("snapshot-1-6-1.meta", 8);
+    let (mut worker, events) = worker(&fs, &dir);
+    let least = 1000 + SNAPSHOT_SPACE_LEFT;
+    let ample = least + 400 + 2 * ODD_SIZE as u64;
+    for (free, is_urgent) in [(least - 1, false), (least, true), (ample - 1, true), (ample, false)] {
+        fs.set_space(free);
+        worker.check_space_for_snapshot();
+        assert_eq!(events.try_recv().ok(), is_urgent.then_some(Event::SnapshotUrgent), "{free}");
+    }
+}
