@@ -496,7 +496,8 @@ int dqlite_node_set_snapshot_params(struct dqlite_node *n,
 
 /**
  * Sets how often the node takes a snapshot of all databases, and how much of the log it keeps afterwards.
- * One transaction is one log entry.
+ * One transaction is one log entry. Without this call, the node departs from the defaults below to keep
+ * snapshots and log in proportion to the data, in bytes.
  *
  * - `snapshot_threshold`: the smallest number of entries between two snapshots. The default is 1024. The
  *   node then waits until the log since the last snapshot is as large as that snapshot, so that snapshots

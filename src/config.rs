@@ -225,10 +225,9 @@ pub const NODE_BUSY_TIMEOUT_MS: u64 = 5000;
 pub const SNAPSHOT_THRESHOLD: u64 = 1024;
 /// Default number of log entries that are kept before a snapshot.
 pub const SNAPSHOT_TRAILING: u64 = 8192;
-/// Smallest and largest size of the log between two snapshots, in bytes. Within these limits, the log is as
-/// large as the last snapshot, so that snapshots write about as much as the log. Less than a segment saves
-/// nothing, because a snapshot closes the current one. More would delay the next start, which applies the
-/// log.
+/// Smallest and largest size of the log between two snapshots if the host has set snapshot parameters, in
+/// bytes. Within these limits, the log is as large as the last snapshot. Less than a segment saves nothing,
+/// because a snapshot closes the current one.
 pub const SNAPSHOT_LOG_BYTES: RangeInclusive<u64> = SEGMENT_SIZE as u64..=256 << 20;
 
 /// Size of an open segment in bytes.

@@ -91,7 +91,7 @@ impl Default for Settings {
             quick_failover: false,
             snapshot_threshold: config::SNAPSHOT_THRESHOLD,
             snapshot_trailing: config::SNAPSHOT_TRAILING,
-            trailing_strategy: TrailingStrategy::Static,
+            trailing_strategy: TrailingStrategy::Proportional,
             client_threads: default_client_threads(),
             segment_size: config::SEGMENT_SIZE,
             stop_timeout: Duration::from_millis(config::STOP_TIMEOUT_MS),
@@ -302,7 +302,7 @@ mod tests {
             assert_eq!(outcome.unwrap_err().kind, ErrorKind::Misuse);
         }
         assert_eq!((settings.snapshot_threshold, settings.snapshot_trailing), (1024, 8192));
-        assert_eq!(settings.trailing_strategy, TrailingStrategy::Static);
+        assert_eq!(settings.trailing_strategy, TrailingStrategy::Proportional);
         settings.set_snapshot_params(0, 4, TrailingStrategy::Dynamic).unwrap();
     }
 

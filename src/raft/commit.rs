@@ -154,7 +154,7 @@ impl Raft {
             return Err(StepError::AppliedOutOfOrder { index, applied, committed });
         }
         self.applied_index = index;
-        self.snapshots.log_grew(self.log.size_between(applied, index));
+        self.snapshots.log_grew(index.0 - applied.0, self.log.size_between(applied, index));
         self.configurations.forget_before(index);
         self.take_snapshot_if_due(out);
         self.confirm_reads(out);

@@ -173,7 +173,15 @@ pub enum Input {
     /// is damaged, or the disk is nearly full.
     RetrySnapshot,
     /// A client has asked for committed entries, and will ask for the next ones.
-    LogFollowed,
+    LogFollowed {
+        /// Index after which the client reads.
+        after: Index,
+    },
+    /// Reports the size of the data, when [`Raft::wants_data_size`](super::Raft::wants_data_size) says so.
+    DataMeasured {
+        /// Size of all databases in bytes.
+        size_bytes: u64,
+    },
     /// Reports that the entry at this position is committed.
     Committed {
         /// Index of the entry.

@@ -231,23 +231,28 @@ impl Log {
             "dropping up to {index}, beyond the snapshot at {}",
             self.snapshot_index
         );
-        while self.first_index <= index {
-            self.term_before = self.term_at(self.first_index);
-            let term = self.term_before.unwrap_or_default();
-            note_term_start(&mut self.dropped_term_starts, self.first_index, term);
-            if self.headers.pop_front().is_none() {
-                let entry = self.entries.pop_front().expect("the log reaches to the snapshot");
-                self.entries_size -= entry.size_in_memory();
-            }
-            self.first_index = self.first_index.next();
+        if index < self.first_index {
+            return;
         }
+        self.term_before = self.term_at(index);
+        self.dropped_term_starts = self.term_starts(index);
+        let count = saturated(index.next().0 - self.first_index.0);
+        let evicted = count.min(self.headers.len());
+        self.headers.drain(..evicted);
+        // Beside much data, the log has millions of entries.
+        self.headers.shrink_to(4 * self.headers.len());
+        let dropped = self.entries.drain(..count - evicted);
+        self.entries_size -= dropped.map(|entry| entry.size_in_memory()).sum::<usize>();
+        self.first_index = index.next();
     }
 
     /// Returns the first known entry of each of the newest terms up to the index `last`, oldest first.
     pub fn term_starts(&self, last: Index) -> Vec<(Index, Term)> {
         let mut starts = self.dropped_term_starts.clone();
-        for index in (self.first_index.0..=last.0).map(Index) {
-            note_term_start(&mut starts, index, self.term_at(index).unwrap_or_default());
+        let evicted = self.headers.iter().map(|header| header.term);
+        let terms = evicted.chain(self.entries.iter().map(|entry| entry.term));
+        for (index, term) in (self.first_index.0..last.0 + 1).zip(terms) {
+            note_term_start(&mut starts, Index(index), term);
         }
         starts
     }

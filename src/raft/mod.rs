@@ -42,6 +42,7 @@ pub mod output;
 mod persistence;
 mod planted;
 mod progress;
+mod proportion;
 mod read_back;
 pub mod read_leases;
 mod replication;
@@ -277,7 +278,8 @@ impl Raft {
             Input::SnapshotSent { to, ok } => self.snapshot_sent(to, ok),
             Input::EntriesRead { to, entries } => self.entries_read(to, entries, out)?,
             Input::Committed { index, term } => self.commit_announced(index, term, out),
-            Input::LogFollowed => self.followed_at = Some(self.now),
+            Input::LogFollowed { after } => self.log_followed(after),
+            Input::DataMeasured { size_bytes } => self.data_measured(size_bytes, out),
             Input::SnapshotInstalled { index, ok } => self.snapshot_installed(index, ok, out)?,
         }
         Ok(())

@@ -5,8 +5,6 @@ use crate::config::LEASE_MS_MAX;
 use std::ops::RangeInclusive;
 
 /// Largest number of log entries between two snapshots, as a multiple of the number that is kept before one.
-/// With the defaults the log has at most 40,960 entries. A C server needs about a millisecond for each at its
-/// start, and must remain able to start with this log.
 const SNAPSHOT_DISTANCE_FACTOR: u64 = 4;
 
 /// Rule for the number of entries that stay in the log before the index of a snapshot.
@@ -18,6 +16,10 @@ pub enum TrailingStrategy {
     /// Keeps as many of the newest entries as fit in the size of the snapshot: at least the threshold, at
     /// most [`Options::snapshot_trailing`].
     Dynamic,
+    /// Keeps [`Options::snapshot_trailing`] entries unless they are large, and more for readers at work. The
+    /// size of the data also decides when a snapshot is due, in place of [`Options::snapshot_log_bytes`] and
+    /// [`Options::snapshot_distance_max`]. It is the rule of a host that sets no parameters.
+    Proportional,
 }
 
 /// Settings of one server.

@@ -29,13 +29,18 @@ impl Raft {
         let through = if self.is_catching_up() { persisted } else { persisted.min(self.applied_index) };
         let through = self.wrong_eviction_end().unwrap_or(through);
         self.log.evict(through, self.options.log_memory_bytes);
-        let is_followed = self.followed_at.is_some_and(|at| self.now.0 < at.0 + LOG_FOLLOWED_MS);
+        let is_followed = self.is_log_followed();
         let StateData::Leader(leader) = &self.state else { return };
         if !is_followed {
             let everywhere = leader.progress.values().map(|other| other.match_index).min();
             let through = everywhere.map_or(through, |index| index.min(through));
             self.log.evict(through, self.options.log_memory_bytes / UNNEEDED_LOG_PART);
         }
+    }
+
+    /// Whether a client has recently asked for committed entries.
+    pub(super) fn is_log_followed(&self) -> bool {
+        self.followed_at.is_some_and(|at| self.now.0 < at.0 + LOG_FOLLOWED_MS)
     }
 
     /// Evicts committed entries that the owner of a follower could not apply. Must be called before a message

@@ -1,9 +1,10 @@
 //! Rules for taking snapshots and for the entries that stay in the log (dissertation 5.1). Part of the core.
 //!
-//! **The size of the log decides when a snapshot is due.** A snapshot writes all databases, however little
-//! has changed. So the next snapshot waits until the log after the last one is as large as the file of the
-//! last one. All snapshots together then write about as much as the log. Two limits keep the log short for
-//! the next start: its size in bytes, and its number of entries.
+//! By default, [`proportion`](super::proportion) decides when a snapshot is due and how much log stays.
+//!
+//! **A host that sets parameters gets them, in entries.** A snapshot writes all databases, however little has
+//! changed. So after the threshold, the next snapshot waits until the log after the last one is as large as
+//! the file of the last one, but only up to two limits: the size of that log, and its number of entries.
 //!
 //! **A follower that gets a snapshot needs the log after it**, which grows while the snapshot is sent. If
 //! that log were dropped meanwhile, the follower would need another snapshot, and so on without end. So the
@@ -14,6 +15,7 @@ use super::error::StepError;
 use super::options::{Options, TrailingStrategy};
 use super::output::{Output, Outputs};
 use super::planted::RaftDefect;
+use super::proportion::{ClientPositions, Sizes};
 use super::types::{Index, Term};
 use super::{Raft, StateData};
 
@@ -36,6 +38,10 @@ pub struct SnapshotSchedule {
     is_urgent: bool,
     /// Whether the disk lacks space for more log.
     space_is_low: bool,
+    sizes: Sizes,
+    clients: ClientPositions,
+    /// Number of entries that the disk keeps up to the index of the last attempt.
+    trailing_on_disk: u64,
 }
 
 impl SnapshotSchedule {
@@ -67,13 +73,51 @@ impl SnapshotSchedule {
             SnapshotSchedule { space_is_low: self.space_is_low, ..SnapshotSchedule::new(index, size_bytes) };
     }
 
-    /// Notes that entries of this size were applied.
-    pub fn log_grew(&mut self, size_bytes: u64) {
+    /// Notes that this number of entries, of this size together, was applied.
+    pub fn log_grew(&mut self, entries: u64, size_bytes: u64) {
+        self.sizes.log_grew(entries, size_bytes);
+        self.clients.log_grew(size_bytes);
         self.log_bytes = self.log_bytes.saturating_add(size_bytes);
     }
 }
 
 impl Raft {
+    fn is_proportional(&self) -> bool {
+        self.options.trailing_strategy == TrailingStrategy::Proportional
+    }
+
+    /// Whether the owner should pass [`Input::DataMeasured`](super::Input::DataMeasured).
+    pub fn wants_data_size(&self) -> bool {
+        self.is_proportional() && self.installation.is_none() && self.snapshots.sizes.is_outdated(self.now)
+    }
+
+    pub(super) fn data_measured(&mut self, size_bytes: u64, out: &mut Outputs) {
+        self.snapshots.sizes.measured(self.now, size_bytes);
+        self.take_snapshot_if_due(out);
+    }
+
+    /// Returns the recent size of all databases in bytes; 0 if the host has set snapshot parameters.
+    pub fn data_bytes(&self) -> u64 {
+        self.snapshots.sizes.data_bytes()
+    }
+
+    /// Whether so many entries follow the snapshot that C dqlite would need long to start with them: about a
+    /// millisecond for each.
+    pub fn is_log_long(&self) -> bool {
+        self.applied_index.0.saturating_sub(self.log.snapshot_index().0)
+            > self.options.snapshot_distance_max()
+    }
+
+    pub(super) fn log_followed(&mut self, after: Index) {
+        if !self.is_log_followed() {
+            self.snapshots.clients = ClientPositions::default();
+        }
+        self.followed_at = Some(self.now);
+        if after.0 >= self.log.first_index().0 - 1 {
+            self.snapshots.clients.note(after);
+        }
+    }
+
     /// Whether enough entries were applied since the last snapshot for the next one.
     fn is_snapshot_due(&self) -> bool {
         let Options { snapshot_threshold, snapshot_log_bytes, .. } = &self.options;
@@ -81,6 +125,10 @@ impl Raft {
         let entries = self.applied_index.0 - last_attempt.0;
         if is_urgent && !self.has(RaftDefect::UrgentSnapshotWaits) {
             return entries > 0;
+        }
+        if self.is_proportional() {
+            return entries > 0
+                && self.snapshots.sizes.is_snapshot_due(log_bytes_due, entries < *snapshot_threshold);
         }
         let least = *snapshot_log_bytes.start();
         let most = *snapshot_log_bytes.end();
@@ -124,6 +172,11 @@ impl Raft {
             self.snapshots.log_bytes = 0;
         }
         self.snapshots.is_urgent = false;
+        self.snapshots.sizes.snapshot_began();
+        self.snapshots.trailing_on_disk = match self.is_proportional() {
+            true => self.proportional_trailing(index),
+            false => self.options.snapshot_trailing,
+        };
         out.push(Output::TakeSnapshot { index, term, configuration, configuration_index });
     }
 
@@ -182,7 +235,7 @@ impl Raft {
             return None;
         }
         let limit = self.snapshots.log_bytes_due.max(CATCH_UP_LOG_BYTES_MIN);
-        let kept = self.newest_entries_within(limit, u64::MAX);
+        let kept = self.entries_within(self.log.last_index(), limit, u64::MAX);
         let first_kept = Index(self.log.last_index().0.saturating_sub(kept));
         needed.into_iter().filter(|needed| *needed >= first_kept).min()
     }
@@ -192,20 +245,53 @@ impl Raft {
         let Options { snapshot_threshold, snapshot_trailing, trailing_strategy, .. } = self.options;
         match trailing_strategy {
             TrailingStrategy::Static => snapshot_trailing,
+            TrailingStrategy::Proportional => self.snapshots.trailing_on_disk,
             // Entries that are together smaller than the snapshot are cheaper to send than the snapshot.
             TrailingStrategy::Dynamic => {
-                let fitting = self.newest_entries_within(snapshot_size_bytes, snapshot_trailing);
+                let fitting =
+                    self.entries_within(self.log.last_index(), snapshot_size_bytes, snapshot_trailing);
                 fitting.max(snapshot_threshold).min(snapshot_trailing)
             }
         }
     }
 
-    /// Returns how many of the newest entries, at most `count_max`, have payloads of together at most
-    /// `size_bytes`.
-    fn newest_entries_within(&self, size_bytes: u64, count_max: u64) -> u64 {
+    /// Returns how many entries the disk must keep up to the index of the snapshot that was last requested.
+    pub fn trailing_on_disk(&self) -> u64 {
+        self.snapshots.trailing_on_disk
+    }
+
+    /// Returns how many entries stay up to a snapshot at `index`, by the rules of
+    /// [`proportion`](super::proportion).
+    fn proportional_trailing(&self, index: Index) -> u64 {
+        let sizes = &self.snapshots.sizes;
+        let usual = self.entries_within(index, sizes.trailing_bytes_max(), self.options.snapshot_trailing);
+        let client = self.snapshots.clients.oldest().filter(|_| self.is_log_followed());
+        let oldest = client.into_iter().chain(self.slowest_follower()).min().unwrap_or(index);
+        let unread = index.0.saturating_sub(oldest.0);
+        usual.max(self.entries_within(index, sizes.reader_bytes_max(), unread))
+    }
+
+    /// Returns the lowest index after which a follower at work needs the log, and can still get it.
+    fn slowest_follower(&self) -> Option<Index> {
+        let StateData::Leader(leader) = &self.state else { return None };
+        let at_work = leader.progress.values().filter(|progress| {
+            let answers = self.now.0 < progress.last_contact.0 + self.options.election_timeout_ms;
+            answers || progress.is_sending_snapshot
+        });
+        let positions = at_work.filter_map(|progress| {
+            let matched = (progress.match_index > Index(0)).then_some(progress.match_index);
+            progress.log_needed_after(self.now).or(matched)
+        });
+        positions.filter(|after| after.next() >= self.log.first_index()).min()
+    }
+
+    /// Returns how many of the entries from `last` backwards, at most `count_max`, have payloads of together
+    /// at most `size_bytes`.
+    fn entries_within(&self, last: Index, size_bytes: u64, count_max: u64) -> u64 {
+        let newer = (self.log.last_index().0 - last.0) as usize;
         let mut left = size_bytes;
         let mut count = 0;
-        for size in self.log.payload_sizes() {
+        for size in self.log.payload_sizes().skip(newer) {
             if size > left || count == count_max {
                 break;
             }

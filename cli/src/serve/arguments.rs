@@ -85,11 +85,11 @@ pub struct Arguments {
     #[arg(long)]
     disk_mode: bool,
     /// Least number of transactions between two snapshots. The default is 1024, or --snapshot-trailing if
-    /// that is less
+    /// that is less. If neither is given, the size of the data decides
     #[arg(long, value_name = "NUMBER")]
     snapshot_threshold: Option<u32>,
     /// Number of transactions that the log keeps before a snapshot, for servers that are behind. The default
-    /// is 8192, or --snapshot-threshold if that is more
+    /// is 8192, or --snapshot-threshold if that is more. If neither is given, the size of the data decides
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(4..))]
     snapshot_trailing: Option<u32>,
     /// Write snapshots without compression
@@ -198,7 +198,6 @@ impl Arguments {
     pub(super) fn node(&self, address: &str) -> NodeBuilder {
         // The machines of a new cluster may be set up hours apart.
         let join_timeout = self.join_timeout.or((!self.cluster.is_empty()).then_some(Duration::MAX));
-        let (threshold, trailing) = self.snapshots();
         let node = Node::builder(&self.dir, address)
             .cluster(&self.cluster)
             .join(&self.join)
@@ -213,7 +212,7 @@ impl Arguments {
             .weight(self.weight)
             .memory_budget(self.memory_budget)
             .disk_mode(self.disk_mode)
-            .snapshots(threshold, trailing)
+            .if_given(self.snapshots(), |node, (threshold, trailing)| node.snapshots(threshold, trailing))
             .snapshot_compression(!self.no_snapshot_compression)
             .auto_recovery(!self.no_auto_recovery)
             .if_given(self.client_threads, |node, count| node.client_threads(count))
@@ -226,10 +225,11 @@ impl Arguments {
         by_name(&self.allow).into_iter().fold(node, |node, (name, rights)| node.grant(name, rights))
     }
 
-    /// Returns threshold and trailing entries. The default of each gives way to the other one.
-    fn snapshots(&self) -> (u32, u32) {
+    /// Returns threshold and trailing entries if either is given. The default of each gives way to the other.
+    fn snapshots(&self) -> Option<(u32, u32)> {
+        self.snapshot_threshold.or(self.snapshot_trailing)?;
         let least = self.snapshot_threshold.unwrap_or(0);
         let trailing = self.snapshot_trailing.unwrap_or(number(SNAPSHOT_TRAILING).max(least));
-        (self.snapshot_threshold.unwrap_or(number(SNAPSHOT_THRESHOLD).min(trailing)), trailing)
+        Some((self.snapshot_threshold.unwrap_or(number(SNAPSHOT_THRESHOLD).min(trailing)), trailing))
     }
 }

@@ -196,12 +196,13 @@ impl NodeBuilder {
     }
 
     /// Sets after how many transactions the node writes a snapshot of all databases at the earliest, and how
-    /// many of the last ones it keeps for servers that are behind. The default is 1024 and 8192. `kept` must
-    /// be at least 4 and at least `every`. If the databases are large, up to 4 times `kept` transactions lie
-    /// between two snapshots, because each one writes all databases.
+    /// many of the last ones it keeps for servers that are behind. `kept` must be at least 4 and at least
+    /// `every`. If the databases are large, up to 4 times `kept` transactions lie between two snapshots.
+    /// Without this call, the node keeps snapshots and log in proportion to the data, in bytes.
     pub fn snapshots(mut self, every: u32, kept: u32) -> NodeBuilder {
         self.member.settings.snapshot_threshold = every.into();
         self.member.settings.snapshot_trailing = kept.into();
+        self.member.settings.trailing_strategy = crate::node::TrailingStrategy::Static;
         self
     }
 

@@ -118,6 +118,12 @@ impl StateMachine for Applier {
         self.registry.vfs().set_index(index.0);
     }
 
+    fn size_bytes(&self) -> u64 {
+        let databases = self.registry.vfs().databases();
+        let pages: u64 = databases.iter().map(|database| u64::from(database.committed_pages().0)).sum();
+        pages * crate::config::PAGE_SIZE as u64
+    }
+
     fn capture(&self) -> Snapshot {
         self.fsm.capture()
     }

@@ -188,10 +188,13 @@ impl Driver {
                 Woken::Question(Question::Committed(at)) => {
                     self.handle(Event::Committed { index: Index(at.index), term: Term(at.term) })
                 }
-                Woken::Question(question) => {
-                    let is_following = matches!(question, Question::Entries { .. });
+                Woken::Question(question @ Question::Entries { after, .. }) => {
                     self.sources.log.answer(question, &self.replica, &self.ports.store);
-                    if is_following { self.handle(Event::LogFollowed) } else { Ok(()) }
+                    self.handle(Event::LogFollowed { after })
+                }
+                Woken::Question(question) => {
+                    self.sources.log.answer(question, &self.replica, &self.ports.store);
+                    Ok(())
                 }
                 Woken::Finding(finding) => self.on_finding(finding),
                 Woken::View => Ok(()),

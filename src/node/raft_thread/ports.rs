@@ -67,7 +67,7 @@ pub struct NodePorts {
     pub stopped: Arc<AtomicBool>,
     /// Whether new snapshots are compressed. This may change while the node runs.
     pub compression: Arc<AtomicBool>,
-    /// Number of entries before the end of a snapshot that stay in the log.
+    /// Number of entries before the end of the next snapshot that stay in the log.
     pub trailing: u64,
     /// Publishes the state of the Raft thread for operators.
     pub watcher: Watcher,
@@ -223,6 +223,7 @@ impl Ports<Applier> for NodePorts {
         self.watcher.observe(replica.core(), output);
         match output {
             Output::TakeSnapshot { .. } | Output::SendSnapshot { .. } => {
+                self.trailing = replica.core().trailing_on_disk();
                 self.store.keep_log_after(replica.core().log_needed_after());
                 self.store.note_term_starts(replica.core().term_starts());
             }

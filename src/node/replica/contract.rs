@@ -57,6 +57,10 @@ pub trait StateMachine {
 
     /// Called before a command is published or applied, or a snapshot is restored, with its index.
     fn set_index(&mut self, _: Index) {}
+    /// Returns the size of the current state in bytes, as far as it matters for the cost of a snapshot.
+    fn size_bytes(&self) -> u64 {
+        0
+    }
     /// Returns the current state.
     fn capture(&self) -> Self::Snapshot;
     /// Replaces the state by that of a snapshot. Returns false if a session blocks that; the replica then
@@ -208,7 +212,10 @@ pub enum Event<M: StateMachine, S> {
     /// The newest snapshot on the disk cannot be read.
     SnapshotDamaged,
     /// A client has asked for committed entries, and will ask for the next ones.
-    LogFollowed,
+    LogFollowed {
+        /// Index after which the client reads.
+        after: Index,
+    },
     /// The leader or the disk says that the entry at this position is committed.
     Committed {
         /// Index of the entry.

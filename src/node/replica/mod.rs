@@ -215,7 +215,7 @@ impl<M: StateMachine> Replica<M> {
             Event::SnapshotSent { to, ok } => Input::SnapshotSent { to, ok },
             Event::SnapshotDamaged => Input::RetrySnapshot,
             Event::Committed { index, term } => Input::Committed { index, term },
-            Event::LogFollowed => Input::LogFollowed,
+            Event::LogFollowed { after } => Input::LogFollowed { after },
             Event::SnapshotOpened(opened) => return self.on_snapshot_opened(ports, now, opened),
             Event::SnapshotRead(read) => return self.on_snapshot_read(ports, now, read),
             Event::EntriesRead { to, entries } if to == self.core.id() => {
@@ -414,6 +414,9 @@ impl<M: StateMachine> Replica<M> {
         if is_new {
             self.reported = self.applied_to_report();
             self.step_once(ports, now, Input::Applied { index: self.reported })?;
+        }
+        if self.core.wants_data_size() {
+            self.step_once(ports, now, Input::DataMeasured { size_bytes: self.machine.size_bytes() })?;
         }
         Ok(is_new)
     }

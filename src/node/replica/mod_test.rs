@@ -602,7 +602,7 @@ fn a_leader_keeps_more_of_its_log_in_memory_while_a_client_follows_it() {
     for is_followed in [false, true] {
         let mut scene = Scene::new(1);
         if is_followed {
-            scene.handle(Event::LogFollowed);
+            scene.handle(Event::LogFollowed { after: Index(1) });
         }
         (100..3000).for_each(|number| scene.handle(Event::Request(ReplicaRequest::Propose(number))));
         scene.disk_is_done();
