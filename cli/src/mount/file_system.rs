@@ -41,8 +41,8 @@ use super::open_database::OpenDatabase;
 use super::records::Records;
 use super::super_journals::SuperJournals;
 
-/// Time for which the kernel may keep what it knows about the directories. It may keep nothing else.
-const DIRECTORY_TTL_S: u64 = 1;
+/// Time for which the kernel may keep the names of directories, and attributes that only it changes.
+const TTL_S: u64 = 1;
 /// Size that the file system claims to have free, in pages. Programs refuse to start on a full disk.
 const FREE_PAGES: u64 = 1 << 28;
 const MOUNT_POLL_PERIOD: Duration = Duration::from_millis(100);
@@ -150,13 +150,21 @@ impl FileSystem {
     }
 
     fn timed_attributes(&self, inode: u64) -> Result<AttributesOut, Errno> {
-        Ok(AttributesOut { ttl_s: ttl_s(inode), attributes: self.attributes(inode)?, ..Default::default() })
+        Ok(AttributesOut {
+            ttl_s: attributes_ttl_s(inode),
+            attributes: self.attributes(inode)?,
+            ..Default::default()
+        })
     }
 
     fn entry(&self, inode: u64) -> Result<EntryOut, Errno> {
+        let node = Node::of(inode);
+        let name_ttl_s = if node == Node::Directory { TTL_S } else { 0 };
+        // The attributes of an offer last until it is opened.
+        let is_offer = matches!(node, Node::File(_, Part::Main)) && self.directory.open_file(inode).is_err();
         Ok(EntryOut {
             inode,
-            ttls_s: [ttl_s(inode); 2],
+            ttls_s: [name_ttl_s, if is_offer { TTL_S } else { attributes_ttl_s(inode) }],
             attributes: self.attributes(inode)?,
             ..Default::default()
         })
@@ -204,6 +212,9 @@ impl FileSystem {
             Node::Health | Node::SuperJournal => Ok(UNCACHED),
             Node::Link(_) => Err(Errno::LOOP),
             Node::File(serial, part) => {
+                if part == Part::Main {
+                    request.device.invalidate_attributes(request.header.inode)?;
+                }
                 self.directory.open(request, serial, part, request.arguments()?)?;
                 Ok(if part == Part::Index { abi::KEEP_CACHE } else { UNCACHED })
             }
@@ -332,8 +343,11 @@ fn append(body: &mut Vec<u8>, value: impl IntoBytes + Immutable) {
     body.extend_from_slice(value.as_bytes());
 }
 
-fn ttl_s(inode: u64) -> u64 {
-    if Node::of(inode) == Node::Directory { DIRECTORY_TTL_S } else { 0 }
+fn attributes_ttl_s(inode: u64) -> u64 {
+    match Node::of(inode) {
+        Node::Directory | Node::Link(_) | Node::File(_, Part::Wal | Part::Index) => TTL_S,
+        Node::Health | Node::SuperJournal | Node::File(_, Part::Main) => 0,
+    }
 }
 
 fn opened(request: &Request<'_>, flags: u32) -> OpenOut {

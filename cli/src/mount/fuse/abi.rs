@@ -64,7 +64,8 @@ pub const HAS_LOCK_OWNER: u32 = 1 << 1;
 pub const IS_FLOCK: u32 = 1;
 /// Bit that turns the id of a request into that of its interrupt.
 pub const INTERRUPT_BIT: u64 = 1;
-/// Code of the notification [`StoreOut`], in the place of an error.
+/// Codes of the notifications [`InvalidateOut`] and [`StoreOut`], in the place of an error.
+pub const NOTIFY_INVALIDATE: i32 = 2;
 pub const NOTIFY_STORE: i32 = 4;
 
 /// Defines structures without padding that convert from and to bytes.
@@ -114,6 +115,8 @@ messages! {
 
     /// Result of `statfs`. The counts are of all, free and available blocks, and of all and free inodes.
     StatfsOut { counts: [u64; 5], block_bytes: u32, name_bytes_max: u32, fragment_bytes: u32, rest: [u32; 7] }
+    /// Notification that the attributes of a file are outdated. With a negative offset its content is not.
+    InvalidateOut { inode: u64, offset: i64, length: i64 }
     /// Notification that changes the kernel's cache of a file. The bytes follow.
     StoreOut { inode: u64, offset: u64, length: u32, unused: u32 }
 }

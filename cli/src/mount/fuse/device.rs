@@ -13,7 +13,7 @@ use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use rustix::io::{Errno, writev};
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::abi::{INTERRUPT_BIT, NOTIFY_STORE, OutHeader, StoreOut};
+use super::abi::{INTERRUPT_BIT, InvalidateOut, NOTIFY_INVALIDATE, NOTIFY_STORE, OutHeader, StoreOut};
 
 /// Longest write in one request. The kernel writes back whole pages of memory, which have up to this size.
 pub const WRITE_BYTES_MAX: usize = 64 << 10;
@@ -58,6 +58,11 @@ impl Device {
     pub fn store(&self, inode: u64, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
         let store = StoreOut { inode, offset, length: bytes.len() as u32, unused: 0 };
         self.send(0, NOTIFY_STORE, store.as_bytes(), bytes)
+    }
+
+    /// Makes the kernel ask for the attributes of a file again. This waits for no lock.
+    pub fn invalidate_attributes(&self, inode: u64) -> Result<(), Errno> {
+        self.send(0, NOTIFY_INVALIDATE, InvalidateOut { inode, offset: -1, length: 0 }.as_bytes(), &[])
     }
 
     /// Answers a request. That fails only if nobody waits for it any more.
