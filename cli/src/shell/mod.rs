@@ -166,8 +166,7 @@ impl Session<'_> {
         }
         let client = self.shell.client.with_timeout(timeout);
         let _searching = Progress::new("looking for the leader", true);
-        let leader = self.runtime.block_on(client.leader()).map_err(|error| explain_read(&error))?;
-        Ok(leader.address)
+        Ok(self.runtime.block_on(client.connect_ahead()).map_err(|error| explain_read(&error))?)
     }
 
     fn read_argument(&mut self, sql: &str) -> Result<(), Failure> {

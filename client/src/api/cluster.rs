@@ -241,6 +241,18 @@ impl Client {
         self.pool.router.locator.await_name(address, self.lookup_timeout).await.map_err(CallError::for_read)
     }
 
+    /// Finds the leader, and returns its address. A call that follows at once uses the same connection.
+    #[doc(hidden)]
+    pub async fn connect_ahead(&self) -> Result<String, Error> {
+        let mut retry = Retry::new(self.timeout);
+        loop {
+            match self.pool.router.locator.connect_ahead(retry.deadline).await {
+                Ok(address) => return Ok(address),
+                Err(error) => retry.after(error.for_read()).await?,
+            }
+        }
+    }
+
     async fn ask_leader(&self, request: Request) -> Result<Response, Error> {
         let is_read = matches!(request, Request::Leader | Request::Cluster { .. });
         let mut retry = Retry::new(self.timeout);

@@ -31,6 +31,8 @@ const LOG_TARGET: &str = "dqlite::client::leader::locator";
 const BUSY_REFRESH_PERIOD: Duration = Duration::from_secs(2);
 /// Age of the list at which an idle client connects to ask for it.
 const IDLE_REFRESH_PERIOD: Duration = Duration::from_millis(SERVER_REFRESH_PERIOD_MS);
+/// Age up to which a connection that was made ahead counts as new.
+const SPARE_AGE_MAX: Duration = Duration::from_millis(500);
 /// Longest time by which a call exceeds its limit to find out what it has waited for.
 const EXPLANATION_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -42,6 +44,8 @@ pub(crate) struct Locator {
     /// Addresses that the application has named.
     pub(super) named: Vec<String>,
     known: Mutex<Known>,
+    /// Connection to the leader that was made ahead for the next call.
+    spare: Mutex<Option<ServerConnection>>,
     /// Held during a search, so that many callers cause only one.
     search: tokio::sync::Mutex<()>,
     /// Whether the last search has met two clusters.
@@ -105,6 +109,7 @@ impl Locator {
             store,
             named: distinct(named),
             known: Mutex::new(Known { lineage: cluster.map(Lineage::from), ..Known::default() }),
+            spare: Mutex::default(),
             search: tokio::sync::Mutex::default(),
             is_contested: false.into(),
             refresher: OnceLock::new(),
@@ -152,10 +157,20 @@ impl Locator {
 
     /// Connects to the leader. Searches for it if it is unknown or cannot be reached.
     pub(super) async fn connect(self: &Arc<Self>, deadline: Instant) -> Result<ServerConnection, CallError> {
+        let spare = self.spare.lock().take();
+        if let Some(spare) = spare.filter(|spare| spare.used_at.elapsed() < SPARE_AGE_MAX) {
+            return Ok(spare);
+        }
         let connected = timeout_at(deadline, Box::pin(self.connect_or_search(deadline))).await;
         let connection = connected.map_err(|_| CallError::NotSent(Cause::Timeout))??;
         self.refresher.get_or_init(|| tokio::spawn(refresh_while_idle(Arc::downgrade(self))).abort_handle());
         Ok(connection)
+    }
+
+    /// Connects to the leader for the next call. Returns its address.
+    pub(crate) async fn connect_ahead(self: &Arc<Self>, deadline: Instant) -> Result<String, CallError> {
+        let connection = self.connect(deadline).await?;
+        Ok(self.spare.lock().insert(connection).address.to_string())
     }
 
     /// Ends the task that refreshes the list, which may be using the locator.
