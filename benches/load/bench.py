@@ -68,6 +68,7 @@ class Settings:
         self.nodes = [int(word) for word in words("BENCH_NODES", "1 3")]
         if self.is_table:
             self.workloads = list(dict.fromkeys(row.workload.partition("@")[0] for row in table.ROWS))
+            self.workloads = [name for name in self.workloads if re.search(os.environ.get("BENCH_ONLY", ""), name)]
             self.nodes = [table.NODES]
         on_mount = [workload for workload in self.workloads if workload.startswith("mount-")]
         if on_mount and (reason := mounts.obstacle()):
@@ -83,8 +84,9 @@ class Settings:
         self.libraries = [library_named(word) for word in words("BENCH_LIBRARIES", default)]
         if prefix := os.environ.get("BASE_PREFIX"):
             self.libraries.insert(0, library_named(f"{BASE}={prefix}"))
+        self.is_whole_table = self.is_table and C in self.libraries and not os.environ.get("BENCH_ONLY")
         self.rate = os.environ.get("BENCH_RATE", "")
-        if (self.is_table or self.rate.endswith("%")) and C not in self.libraries:
+        if self.rate.endswith("%") and C not in self.libraries:
             sys.exit("bench: BENCH_LIBRARIES needs C for a load at a part of its rate")
         self.perf = os.environ.get("BENCH_PERF")
         self.rounds = int(setting("BENCH_ROUNDS", 3))
@@ -105,7 +107,7 @@ class Settings:
 
     def libraries_of(self, workload, round):
         """Returns the libraries that can do a workload. Every second round has them in reverse order."""
-        without = {BASE} if self.is_table and workload in WITHOUT_BASE else set()
+        without = {BASE} if self.is_whole_table and workload in WITHOUT_BASE else set()
         if workload.startswith(("client-", "program-", "processes-", "mount-")):
             without.add(C)
         if table.round_trip_ms(workload):
@@ -455,7 +457,7 @@ def main():
         run.everything()
     finally:
         print(report.tables(run.results, with_targets=not settings.is_table), flush=True)
-    if settings.is_table:
+    if settings.is_whole_table:
         publish.main(pathlib.Path(path))
     cells = run.results["cells"] + run.results["figures"]
     failed = [cell for cell in cells if cell["library"] not in (C, table.ETCD) and "failed" in cell]

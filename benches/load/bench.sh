@@ -10,6 +10,7 @@
 #     UPDATE_DOCS      1: writes table and chart into the documents
 #     BENCH_PREFIX     the installation that is measured as ours; build/stage without it
 #     PEER_RELEASE     1.18.7, the release of the C library; empty for the one that is installed
+#     BENCH_ONLY       a regular expression for the only workloads of the table (table.py)
 #     BENCH_ROUNDS     3; the results are their medians
 #     BENCH_SECONDS    1.5, the measured time of a cell; BENCH_WARM_UP_MS (300) before it
 #     BENCH_DIR        where the data directories are made, for example /dev/shm for a tmpfs; build without it
@@ -51,18 +52,13 @@ fi
 
 [ -z "$WITH_C" ] || [ -e "$C_LIBRARY_PATH/libdqlite.so.0" ] \
     || skip "Debian's libdqlite0 is not installed (make deps)"
-LOAD=$WORK/load
+. benches/load/load.sh
 # This program needs the inside of the library. Without a directory of its own, its build would replace the
 # library that `make` has built.
 TARGET=${CARGO_TARGET_DIR:-target}/measurements
 EXECUTE=$TARGET/release/execute
 ETCD=${ETCD:-$(PATH=$PATH:$PWD/build/etcd/bin command -v etcd || true)}
 export LOAD EXECUTE ETCD
-COMPILE="cc -std=gnu11 -O2 -Wall -Wextra -pthread -Iinclude"
-$COMPILE -r -nostdlib -o "$LOAD.o" benches/load/load.c benches/load/workloads.c
-$COMPILE -o "$LOAD" "$LOAD.o" c-tests/wire_client.c
-$COMPILE -o "$LOAD-sqlite" "$LOAD.o" benches/load/via_sqlite.c -lsqlite3
-$COMPILE -o "$LOAD-client" "$LOAD.o" benches/load/via_client.c "$STAGE/lib/libdqlite.so.0"
 [ "${BENCH_LONG:-}" != 1 ] || ${CARGO:-cargo} build --release --quiet -p dqlite-testkit --bin execute \
     --target-dir "$TARGET"
 

@@ -8,7 +8,6 @@ TLS, 0.5 ms away, and on a WAL file. Round trips are counted by how much longer 
 
 import contextlib
 import functools
-import sqlite3
 import subprocess
 import sys
 import tempfile
@@ -19,8 +18,17 @@ from typing import Any
 
 import mounts
 from distance import LAN_MS, Network, distant_cluster
-from habits_program import VALUE_BYTES
-from measurement import DQLITE, RUN, WORK, Table, in_turns, is_chosen, link, output_of
+from measurement import (
+    DQLITE,
+    RUN,
+    WORK,
+    Table,
+    fill_both,
+    in_turns,
+    is_chosen,
+    link,
+    output_of,
+)
 
 FAR_MS = 10
 IDLE_S = 0.3
@@ -71,24 +79,10 @@ class Habits:
         head = ["habit", "time", "compared with", "result", "half of the turns", "goal"]
         self.table = Table("habits", *head)
 
-    def fill(self, database: str) -> Path:
-        """Makes a database in the cluster and as a file, unless they exist. Returns the file."""
-        file = WORK / f"{database}.db"
-        script = f"""BEGIN; CREATE TABLE counter AS SELECT 0 AS n;
-            CREATE TABLE rows (id INTEGER PRIMARY KEY, value TEXT);
-            WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {ROWS[database]})
-            INSERT INTO rows SELECT i, printf('%{VALUE_BYTES}d', i) FROM n; COMMIT"""
-        if not file.exists():
-            self.cluster.exec(script, database)
-            with contextlib.closing(sqlite3.connect(file)) as connection:
-                connection.executescript(f"PRAGMA journal_mode = WAL; {script}")
-        self.cluster.lead(self.cluster.members[0])
-        return file
-
     @contextlib.contextmanager
     def program(self, way: str, database: str = "small") -> Iterator[Program]:
         """Yields a new process that has opened nothing yet. A mount is new too."""
-        path = self.fill(database)
+        path = fill_both(self.cluster, database, ROWS[database])
         enter: list[object] = []
         with contextlib.ExitStack() as stack:
             folder = Path(tempfile.mkdtemp(dir=WORK))
@@ -145,7 +139,7 @@ class Habits:
             assert output_of(*shell, "small", "SELECT id FROM rows WHERE id = 7") == "7"
             return (time.perf_counter() - begin) * 1000
 
-        self.fill("small")
+        fill_both(self.cluster, "small", ROWS["small"])
         shell = [DQLITE, "-s", self.cluster.servers, *self.cluster.tls_options]
         self.count_round_trips(title, goal, shell_ms)
 
@@ -235,6 +229,7 @@ def main() -> None:
                 if way == MOUNT and obstacle:
                     print(f"{title}: skipped: {obstacle}", file=sys.stderr)
                 elif is_chosen(title):
+                    cluster.lead(cluster.members[0])
                     measure(habits, title, goal, way, *arguments)
     habits.table.save()
 

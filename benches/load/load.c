@@ -2,7 +2,7 @@
  * Load generator of the benchmarks. Each client has its own connection to the leader, and executes one
  * operation after the other. It also has its own thread, unless the workload has a fixed number of clients.
  *
- *     load [-r RATE] [-n COUNT] [-p] WORKLOAD THREADS WARM_UP_MS DURATION_MS DATABASE ADDRESS...
+ *     load [-r RATE] [-w PAUSE_US] [-n COUNT] [-p] [-l] WORKLOAD THREADS WARM_UP_MS DURATION_MS DATABASE ADDRESS...
  *
  * The addresses are those of the servers 1, 2, ... Most workloads need a new database. The program creates
  * the tables, and prints "begin" and "end" when the measured time begins and ends. Then it waits for the last
@@ -19,6 +19,11 @@
  * With RATE the loop is open: so many operations a second are planned at equal distances, and the threads
  * take them in turns. A latency counts from the planned time, so a stall also delays what should have begun
  * meanwhile. Latencies include all operations that were planned for the measured time.
+ *
+ * With PAUSE_US a thread waits that long after each operation, which is no part of a latency.
+ *
+ * A single address is taken for the leader, whatever its id. With -l it may be a follower, which then
+ * answers linearizable reads itself; this needs wire_client.c, and a DATABASE of at most 7 bytes.
  *
  * With -p each client is a process instead of a thread, and the measured time cannot end early.
  *
@@ -37,6 +42,7 @@
 #include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/resource.h>
+#include <sys/socket.h>
 #include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
@@ -55,6 +61,8 @@ static int address_count;
 static const char *database;
 static atomic_int *phase;
 static int has_processes;
+static int reads_locally;
+static double pause_us;
 static unsigned client_count, thread_count;
 static double offered_rate; /* 0: a closed loop */
 static uint64_t operation_limit = UINT64_MAX;
@@ -121,6 +129,15 @@ void wrong(const struct client *client, const char *format, ...)
 
 /* ---- connections ---- */
 
+/* Sends the request LOCAL, whose answer is EMPTY. */
+static int ask_for_local_reads(const struct wire_client *wire)
+{
+    unsigned char request[40] = {4, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0, 'l', 'a', 'c', 'o', 'l'}, answer[16];
+    snprintf((char *)request + 32, 8, "%s", database);
+    return write(wire->fd, request, sizeof request) == sizeof request
+           && recv(wire->fd, answer, sizeof answer, MSG_WAITALL) == sizeof answer && answer[4] == 8;
+}
+
 /* Asks the servers in turn who leads, and connects to that one. */
 static int connect_to_leader(struct client *client, int first)
 {
@@ -129,8 +146,11 @@ static int connect_to_leader(struct client *client, int first)
         const char *address = addresses[(first + i) % address_count];
         uint64_t id = 0;
         if (wire_connect(&client->wire, address, TIMEOUT_MS) == WIRE_OK
-            && wire_leader(&client->wire, &id) == WIRE_OK && id >= 1 && id <= (uint64_t)address_count) {
-            if (strcmp(addresses[id - 1], address) == 0)
+            && wire_leader(&client->wire, &id) == WIRE_OK && id >= 1
+            && (address_count == 1 || id <= (uint64_t)address_count)) {
+            if (reads_locally && !ask_for_local_reads(&client->wire))
+                wrong(client, "%s refuses local reads", address);
+            if (address_count == 1 || strcmp(addresses[id - 1], address) == 0)
                 return 1;
             wire_close(&client->wire);
             if (wire_connect(&client->wire, addresses[id - 1], TIMEOUT_MS) == WIRE_OK)
@@ -256,6 +276,8 @@ static void *run_clients(void *arg)
                 kill(getpid(), SIGUSR1);
             return NULL;
         }
+        if (pause_us > 0)
+            sleep_us(pause_us);
     }
 }
 
@@ -394,6 +416,7 @@ static void print_latencies(const struct client *clients, unsigned count)
     printf("\"samples\": %zu, \"p50_us\": %.1f, \"p99_us\": %.1f, ", total, percentile(all, total, 0.5),
            percentile(all, total, 0.99));
     printf("\"p999_us\": %.1f, \"max_us\": %.1f, ", percentile(all, total, 0.999), percentile(all, total, 1));
+    printf("\"second_max_us\": %.1f, ", total > 1 ? all[total - 2] : 0);
     free(all);
 }
 
@@ -491,8 +514,8 @@ static void run(struct client *clients, double warm_up_ms, double duration_ms)
 
 static int usage(void)
 {
-    fprintf(stderr, "usage: load [-r RATE] [-n COUNT] [-p] WORKLOAD THREADS WARM_UP_MS DURATION_MS DATABASE "
-                    "ADDRESS...\nworkloads:");
+    fprintf(stderr, "usage: load [-r RATE] [-w PAUSE_US] [-n COUNT] [-p] [-l] WORKLOAD THREADS WARM_UP_MS "
+                    "DURATION_MS DATABASE ADDRESS...\nworkloads:");
     print_workloads();
     fprintf(stderr, "\n");
     return 2;
@@ -508,8 +531,14 @@ int main(int argc, char **argv)
             has_processes = 1;
             continue;
         }
+        if (strcmp(argv[1], "-l") == 0) {
+            reads_locally = 1;
+            continue;
+        }
         if (strcmp(argv[1], "-r") == 0 && atof(argv[2]) > 0)
             offered_rate = atof(argv[2]);
+        else if (strcmp(argv[1], "-w") == 0 && atof(argv[2]) > 0)
+            pause_us = atof(argv[2]);
         else if (strcmp(argv[1], "-n") == 0 && atoll(argv[2]) > 0)
             operation_limit = (uint64_t)atoll(argv[2]);
         else

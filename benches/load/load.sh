@@ -1,8 +1,13 @@
 # shellcheck shell=sh
-# Read by compare.sh and store.sh after setup.sh: builds the load generator as $WORK/load.
+# Read by the scripts of this folder, which have set WORK and STAGE: builds the load generator as $WORK/load,
+# with SQLite as $WORK/load-sqlite, and with the C client as $WORK/load-client.
 
-cc -std=gnu11 -O2 -Wall -Wextra -pthread -o "$WORK/load" benches/load/load.c benches/load/workloads.c \
-    c-tests/wire_client.c
+LOAD=$WORK/load
+COMPILE="cc -std=gnu11 -O2 -Wall -Wextra -pthread -Iinclude"
+$COMPILE -r -nostdlib -o "$LOAD.o" benches/load/load.c benches/load/workloads.c
+$COMPILE -o "$LOAD" "$LOAD.o" c-tests/wire_client.c
+$COMPILE -o "$LOAD-sqlite" "$LOAD.o" benches/load/via_sqlite.c -lsqlite3
+$COMPILE -o "$LOAD-client" "$LOAD.o" benches/load/via_client.c "$STAGE/lib/libdqlite.so.0"
 
 # figures KEY...: prints these members of the result that the load generator has written to standard input.
 figures() {

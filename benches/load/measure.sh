@@ -5,7 +5,7 @@
 #     BENCH_PREFIX  the installation that is measured; build/stage without it
 #     BENCH_ONLY    a regular expression for the titles of the only rows
 #     BENCH_DIR     where the data directories are made; build without it
-#     UPDATE_DOCS   1: also writes the table, which is kept in build/bench/NAME.md, into docs/performance.md
+#     UPDATE_DOCS   1: habits, website and growth also copy build/bench/NAME.md into docs/performance.md
 set -eu
 cd "$(dirname "$0")/../.."
 
@@ -28,6 +28,11 @@ pid=""
 trap '[ -z "$pid" ] || { kill -KILL "$pid" || true; sleep 1; }; rm -rf "$WORK"' EXIT
 trap 'exit 130' INT TERM
 
+if [ "$1" = pages ]; then
+    # The names that these settings had in 0.1.1.
+    export BENCH_ONLY="${PAGES_ONLY:-${BENCH_ONLY:-}}" BENCH_ROUNDS="${PAGES_ROUNDS:-${BENCH_ROUNDS:-}}"
+    export BENCH_SECONDS="${PAGES_SECONDS:-${BENCH_SECONDS:-}}"
+fi
 python=python3
 case $1 in
 growth | pages)

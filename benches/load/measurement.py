@@ -12,13 +12,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import publish
+from habits_program import VALUE_BYTES
 from table import filled, number
 
 PREFIX = Path(os.environ["BENCH_PREFIX"])
 WORK = Path(os.environ["WORK"])
-DQLITE = PREFIX / "bin/dqlite"
+DQLITE = str(PREFIX / "bin/dqlite")
 # Command that runs a program whose SQLite opens links.
 RUN = [DQLITE, "run", "--"]
+# The tables that docs/performance.md has.
+PUBLISHED = ["habits", "website", "growth"]
 
 
 def output_of(*command: object) -> str:
@@ -28,6 +31,22 @@ def output_of(*command: object) -> str:
 def link(cluster: Any, database: str, path: Path, servers: str = "") -> Path:
     output_of(DQLITE, "link", "-s", servers or cluster.servers, *cluster.tls_options, database, path)
     return path
+
+
+def rows_script(rows: int) -> str:
+    return f"""BEGIN; CREATE TABLE counter AS SELECT 0 AS n;
+        CREATE TABLE rows (id INTEGER PRIMARY KEY, value TEXT);
+        WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {rows})
+        INSERT INTO rows SELECT i, printf('%{VALUE_BYTES}d', i) FROM n; COMMIT"""
+
+
+def fill_both(cluster: Any, database: str, rows: int) -> Path:
+    """Makes a database in the cluster and as a WAL file, unless they exist. Returns the file."""
+    file = WORK / f"{database}.db"
+    if not file.exists():
+        cluster.exec(rows_script(rows), database)
+        output_of("sqlite3", file, f"PRAGMA journal_mode = WAL; {rows_script(rows)}")
+    return file
 
 
 def process_field(pid: int, file: str, name: str) -> int:
@@ -109,10 +128,12 @@ class Table:
         self.add(title, *sides, f"{number(median)} {kind}", spread, verdict(median, goal))
 
     def save(self) -> None:
+        """Keeps the table in a file. Chosen rows do not replace a whole table, and are not published."""
+        is_whole = not os.environ.get("BENCH_ONLY")
         version = output_of(DQLITE, "--version").splitlines()[0]
-        today = datetime.datetime.now(datetime.timezone.utc).date()
+        today = datetime.datetime.now(datetime.UTC).date()
         origin = f"`make bench NAME={self.name}`: {version}, {today}, on {os.cpu_count()} processors."
-        path = publish.ROOT / f"build/bench/{self.name}.md"
+        path = publish.ROOT / f"build/bench/{self.name}{'' if is_whole else '.chosen'}.md"
         path.write_text("\n".join([*self.lines, "", filled(origin), ""]))
-        if os.environ.get("UPDATE_DOCS") == "1":
+        if is_whole and os.environ.get("UPDATE_DOCS") == "1" and self.name in PUBLISHED:
             publish.update_table(path)

@@ -41,7 +41,8 @@ def update_documents(results: table.Results) -> None:
 
 
 def update_table(path: Path) -> None:
-    replace_marked(ROOT / "docs/performance.md", path.read_text().strip(), f"make bench NAME={path.stem}")
+    name = path.name.partition(".")[0]
+    replace_marked(ROOT / "docs/performance.md", path.read_text().strip(), f"make bench NAME={name}")
 
 
 def main(path: Path) -> None:

@@ -102,7 +102,7 @@ def measure(table: Table, title: str, own: Site, file: Site) -> None:
     own.rate(page, 2)
     file.rate(page, 2)
     posts = max(round(file.rate(page, 2) * TURN_S / REQUESTS_PER_POST), 1)
-    rates = in_turns(lambda: own.rate(page, posts), lambda: file.rate(page, posts), RATE_TURNS)
+    rates = in_turns(lambda: own.rate(page, posts), lambda: file.rate(page, posts), RATE_TURNS, enough_s=15)
     table.compare(f"{title}: requests of {VISITORS} visitors", rates, "/s", ">= 0.8")
 
     # The sites get single requests by turns, after random pauses, and each at a tenth of the file's rate.

@@ -569,6 +569,60 @@ static enum outcome read_small(struct client *client)
     return outcome;
 }
 
+/* ---- databases that pages.py and growth.py have filled ---- */
+
+enum { PAGES_SMALL_ROWS = 5000, PAGES_LARGE_ROWS = 200000, PAGES_VALUE_SIZE = 100 };
+#define SUM_ROWS "SELECT sum(length(value)) FROM rows"
+#define LOOK_UP_ROW "SELECT length(value) FROM rows WHERE id = ?"
+#define UPDATE_ROW "UPDATE rows SET value = printf('%100d', random()) WHERE id = ?"
+
+static enum outcome sum_of(struct client *client, int rows)
+{
+    enum outcome outcome = query(client, 0, 0, NULL);
+    if (outcome == DONE)
+        expect_read(client, 1, rows * PAGES_VALUE_SIZE, 0);
+    return outcome;
+}
+
+/* The first operation is a scan, which fills the caches. */
+static enum outcome look_up_among(struct client *client, int rows)
+{
+    struct wire_value id = integer((int64_t)next_random(client) % rows + 1);
+    enum outcome outcome;
+    if (client->operations == 0)
+        return sum_of(client, rows);
+    outcome = query(client, 1, 1, &id);
+    if (outcome == DONE)
+        expect_read(client, 1, PAGES_VALUE_SIZE, 0);
+    return outcome;
+}
+
+static enum outcome look_up_small(struct client *client)
+{
+    return look_up_among(client, PAGES_SMALL_ROWS);
+}
+
+static enum outcome look_up_large(struct client *client)
+{
+    return look_up_among(client, PAGES_LARGE_ROWS);
+}
+
+static enum outcome sum_large(struct client *client)
+{
+    return sum_of(client, PAGES_LARGE_ROWS);
+}
+
+static enum outcome update_small(struct client *client)
+{
+    struct wire_value id = integer((int64_t)next_random(client) % PAGES_SMALL_ROWS + 1);
+    return change(client, 0, 1, &id, 1);
+}
+
+static enum outcome count_up(struct client *client)
+{
+    return change(client, 0, 0, NULL, 1);
+}
+
 /* ---- list of all workloads ---- */
 
 #define TEN_ROWS "(?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?)"
@@ -632,6 +686,11 @@ static const struct workload WORKLOADS[] = {
     {"fill-40kb", STORE_SCHEMA, {FILL(1, 20000)}, fill, NULL, 0, 0, 0},
     {"replace-small", STORE_SCHEMA, {"REPLACE INTO small VALUES (?, ?)"}, replace_small, NULL, 0, 0, 0},
     {"read-small", NO_SCHEMA, {"SELECT id FROM small WHERE id = 1"}, read_small, NULL, 0, 0, 0},
+    {"lookup-small", NO_SCHEMA, {SUM_ROWS, LOOK_UP_ROW}, look_up_small, NULL, 0, 0, 0},
+    {"lookup-large", NO_SCHEMA, {SUM_ROWS, LOOK_UP_ROW}, look_up_large, NULL, 0, 0, 0},
+    {"sum-large", NO_SCHEMA, {SUM_ROWS}, sum_large, NULL, 0, 0, 0},
+    {"update-small", NO_SCHEMA, {UPDATE_ROW}, update_small, NULL, 0, 0, 0},
+    {"count", NO_SCHEMA, {"UPDATE counter SET n = n + 1"}, count_up, NULL, 0, 0, 0},
 };
 
 const struct workload *find_workload(const char *name)

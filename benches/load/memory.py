@@ -1,26 +1,27 @@
+# mypy: disable-error-code="import-not-found, import-untyped"
 """Measures the peak memory of three nodes while they commit one large transaction.
 
-    python3 benches/pages/memory.py
+    sh benches/load/measure.sh memory
 
 The transaction is that of a program under `dqlite run`, and then, on new nodes, that of a SQL client. A peak is
 the most that a process has had in memory (VmHWM) when all nodes have applied the transaction and written a
-snapshot of it. Fails only if an answer is wrong.
+snapshot of it.
 
     MEMORY_MB     500, the size of the transaction in millions of bytes
-    BENCH_PREFIX  the installation that is measured; build/stage without it
     BASE_PREFIX   an installation of an earlier release, which is measured too
-    BENCH_DIR     where the data directories are made; build without it
 """
 
 import os
-import subprocess
+import shutil
 import sys
-import tempfile
 import time
 from pathlib import Path
 from typing import NamedTuple
 
-from pages import PATIENCE_S, ROOT, STAGE, leader_of, voters
+from cluster import wait_for
+from harness.served import served_cluster
+from measurement import PREFIX, WORK, output_of, peak_mb
+from network import Loopback
 
 SIZE_MB = int(os.environ.get("MEMORY_MB") or 500)
 # Largest peak of a node, as a multiple of the transaction.
@@ -44,23 +45,16 @@ class Peaks(NamedTuple):
     seconds: float
 
 
-def peak_mb(pid: int) -> float:
-    fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
-    return int(fields["VmHWM"].split()[0]) * 1024 / 1e6
-
-
 def measure(prefix: Path, client: str) -> Peaks:
     """Commits the transaction on new nodes. `client` is "program" or "SQL"."""
 
     def dqlite(*arguments: str) -> str:
-        command = [str(prefix / "bin/dqlite"), *arguments]
-        return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+        return output_of(prefix / "bin/dqlite", *arguments)
 
-    parent = os.environ.get("BENCH_DIR") or ROOT / "build"
-    with tempfile.TemporaryDirectory(prefix="memory.", dir=parent) as work, voters(prefix, Path(work)) as pids:
-        servers = ",".join(pids)
-        leader = leader_of(servers)
-        link = f"{work}/link.db"
+    with served_cluster(WORK, prefix, Loopback()) as cluster:
+        servers = cluster.servers
+        leader = cluster.leader()
+        link = f"{cluster.directory}/link.db"
         dqlite("-s", servers, "large", "CREATE TABLE t (a)")
         dqlite("link", "-s", servers, "large", link)
         begin = time.monotonic()
@@ -72,22 +66,15 @@ def measure(prefix: Path, client: str) -> Peaks:
         if dqlite("-s", servers, "large", "SELECT count(*) FROM t") != str(ROWS):
             raise SystemExit("rows of the transaction are missing")
         dqlite("-s", servers, "small", "CREATE TABLE t (a);" + "INSERT INTO t VALUES (1);" * SNAPSHOT_ENTRIES)
-        wait_for_snapshots(Path(work))
-        peaks = {address: peak_mb(pid) for address, pid in pids.items()}
-        return Peaks(peaks.pop(leader), max(peaks.values()), seconds)
-
-
-def wait_for_snapshots(work: Path) -> None:
-    """Waits until each node has a snapshot."""
-    end = time.monotonic() + 5 * PATIENCE_S
-    while len({meta.parent for meta in work.glob("node*/snapshot-*.meta")}) < 3:
-        if time.monotonic() > end:
-            raise SystemExit("a node has written no snapshot")
-        time.sleep(0.1)
+        folders = [member.directory for member in cluster.members]
+        wait_for("snapshots", lambda: all(any(folder.glob("snapshot-*.meta")) for folder in folders))
+        peaks = {member: peak_mb(member.process.pid) for member in cluster.members}
+    shutil.rmtree(cluster.directory)
+    return Peaks(peaks.pop(leader), max(peaks.values()), seconds)
 
 
 def main() -> None:
-    prefixes = {"ours": Path(os.environ.get("BENCH_PREFIX") or STAGE)}
+    prefixes = {"ours": PREFIX}
     if base := os.environ.get("BASE_PREFIX"):
         prefixes["base"] = Path(base)
     print(f"{f'one transaction of {SIZE_MB} MB':30}{'leader':>10}{'follower':>10}{'time':>9}{'ratio':>7}  target")
