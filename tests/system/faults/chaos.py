@@ -12,7 +12,8 @@ what is new; then, that all hold the same databases; and that descriptors and me
 The seed sets the faults, their order, who is hit together, and for how long. CHAOS_ONLY, a regular
 expression, leaves out faults whose names it does not match. A run of LONG rounds fails if a branch of the
 generator was never taken. CHAOS_COUNT ends the run after that many faults, half of them in each of two rounds.
-With CHAOS_SERVE, the nodes are `dqlite serve`, and restart from the beginning of a round on.
+With CHAOS_SERVE, the nodes are `dqlite serve`, and restart from the beginning of a round on. CHAOS_LARGE,
+which needs that, adds large transactions and followers that lag (large_clients.py).
 """
 
 import contextlib
@@ -29,8 +30,9 @@ import time
 from collections import Counter, defaultdict
 
 from cluster import C, LIBRARIES, OURS, Cluster, wait_for
-from disk_faults import LoopDisk
+from disk_faults import DISK_MB, LoopDisk
 from faults import ALL, FOLLOWER, KINDS, LEADER, MOST, choose, status, votes
+from large_clients import LargeClients
 from mount_clients import MOUNTS, MountClients
 from network import Switch
 from page_clients import PageClients
@@ -49,6 +51,11 @@ COUNT = int(os.environ.get("CHAOS_COUNT", "0"))
 SERVES = bool(os.environ.get("CHAOS_SERVE"))
 # Further kinds of clients. Each is made for a round, begins before each fault and ends after it.
 GUESTS = (PageClients, MountClients) if MOUNTS else (PageClients,)
+LARGE = bool(os.environ.get("CHAOS_LARGE"))
+if LARGE:
+    GUESTS = (LargeClients, *GUESTS)
+    # The log has up to 200 entries of 1 MB.
+    DISK_MB, MEMORY_GROWTH_MB = 256, 96
 BRANCHES += [branch for guest in GUESTS for branch in guest.BRANCHES]
 
 
@@ -128,7 +135,7 @@ class Run:
             network = stack.enter_context(contextlib.closing(Switch(len(libraries))))
             kind = ServedMembers if SERVES else Cluster
             cluster = kind(self.directory, LATENCY_MS, threshold=100, trailing=100, network=network)
-            disks = [LoopDisk(os.path.join(cluster.directory, f"node{id + 1}")) for id in range(len(libraries))]
+            disks = [LoopDisk(os.path.join(cluster.directory, f"node{id + 1}"), DISK_MB) for id in range(len(libraries))]
             for disk in disks:
                 stack.callback(disk.close)
             stack.enter_context(cluster).form(libraries)
@@ -180,6 +187,8 @@ class Run:
             cluster.converge(DURING_S)
             for workload in workloads:
                 self.checked[workload.name] += self.check(workload, cluster)
+            if LARGE:
+                self.counted.update(self.guests[0].check())
             for member in ours:
                 self.growth.look(member)
         for name in names:
@@ -222,7 +231,7 @@ class Run:
         print("branches of the generator")
         for branch in BRANCHES:
             print(f"{branch:50}{self.reached.counts[branch]:26}")
-        for name, count in self.counted.items():
+        for name, count in sorted(self.counted.items()):
             print(f"{name:50}{count:26}")
         checked = ", ".join(f"{count} of {name}" for name, count in self.checked.items())
         descriptors, megabytes = self.growth.largest
@@ -250,6 +259,7 @@ def main(directory, minutes, seed, *libraries):
     never += [f"{n} {w}" for n, k in KINDS.items() for w in k.victims if f"{n} {w}" not in run.whole_s]
     print(f"never reached in {rounds} whole rounds: {', '.join(never) or 'nothing'}", flush=True)
     assert not SERVES or not MOUNTS or not {"pages: a commit", "mounts: a transaction"} & set(never)
+    assert not LARGE or all(run.counted[name] for name in LargeClients.DEMANDED), f"one is 0: {LargeClients.DEMANDED}"
     assert not never or rounds < LONG or C in libraries or "CHAOS_ONLY" in os.environ
 
 

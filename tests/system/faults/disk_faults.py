@@ -26,11 +26,11 @@ ROUNDS, DISK_MB, BLOB = 3, 64, 16000
 class LoopDisk:
     """An ext4 of its own for the data directory of a node, in a file."""
 
-    def __init__(self, member_directory):
+    def __init__(self, member_directory, size_mb=DISK_MB):
         self.directory, self.image = member_directory, member_directory + ".img"
         os.makedirs(self.directory, exist_ok=True)
         with open(self.image, "wb") as file:
-            file.truncate(DISK_MB << 20)
+            file.truncate(size_mb << 20)
         subprocess.run(["mkfs.ext4", "-q", self.image], check=True)
         self.mount()
 

@@ -2,7 +2,7 @@
 
 They run the same workloads into the same histories, and look at the bank often enough to get read leases.
 They keep their caches from fault to fault, unless they are killed. They are also stopped and forked, between
-transactions and in the middle of them.
+transactions and in the middle of them. Now and then they idle for longer than a lease, reconnect, or both.
 """
 
 import contextlib
@@ -38,10 +38,12 @@ class PageClient:
         self.uri, self.reached = uri, reached
         self.process, self.forks, self.is_killed, self.unknown = None, 0, False, 0
         self.lock = threading.Lock()
+        # Command that runs its next process on another machine.
+        self.enter = []
 
     def start(self):
         environment = {name: value for name, value in os.environ.items() if name != "LD_PRELOAD"}
-        command = [PYTHON, "-S", PROGRAM, f"{LIBRARIES[OURS]}/dqlite/vfs", self.uri]
+        command = [*self.enter, PYTHON, "-S", PROGRAM, f"{LIBRARIES[OURS]}/dqlite/vfs", self.uri]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         with self.lock:
             self.process = subprocess.Popen(command, env=environment, start_new_session=True, **pipes)
@@ -103,7 +105,10 @@ class PageClient:
 class PageClients:
     """Guest of chaos.py."""
 
-    BRANCHES = tuple(f"pages: {what}" for what in ("a commit", "a look", "forked", "killed", "stopped"))
+    BRANCHES = tuple(
+        f"pages: {what}"
+        for what in ("a commit", "a look", "forked", "killed", "stopped", "idle", "reconnected")
+    )
 
     def __init__(self, cluster, bank, workloads, reached):
         self.bank, self.workloads, self.reached = bank, workloads, reached
@@ -122,9 +127,18 @@ class PageClients:
         self.work = [Work(lambda number=number: self.write(number)) for number in range(len(self.writers))]
         self.work += [Work(self.look), Work(self.disturb)]
 
+    def rest(self, client):
+        if random.random() < 0.2:
+            client.order("close")
+            self.reached("pages: reconnected")
+        if random.random() < 0.05:
+            self.stopping.wait(random.uniform(0.1, 1))
+            self.reached("pages: idle")
+
     def write(self, number):
         while not self.stopping.wait(random.uniform(0, 0.1)):
             with contextlib.suppress(OSError, Refused):
+                self.rest(self.writers[number])
                 random.choice(self.workloads).operate(
                     self.writers[number], f"pages {number}", time.monotonic()
                 )
@@ -132,6 +146,7 @@ class PageClients:
     def look(self):
         while not self.stopping.wait(random.uniform(0, 0.05)):
             with contextlib.suppress(OSError, Refused):
+                self.rest(self.reader)
                 for _ in range(8):
                     known = self.bank.known()
                     self.bank.judge(self.reader.query(LOOK), known, "a page client")

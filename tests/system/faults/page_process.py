@@ -35,7 +35,8 @@ def continue_in_child():
     If it kept them longer, its sockets would look like a leak of the leader."""
     if child := os.fork():
         time.sleep(1)
-        database.close()
+        if database:
+            database.close()
         sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 
 
@@ -43,13 +44,13 @@ for line in sys.stdin:
     order, sql = json.loads(line)
     answer = {}
     try:
-        database = database or sqlite3.connect(uri, uri=True, isolation_level=None, timeout=BUSY_TIMEOUT_S)
         if order == "sql":
+            database = database or sqlite3.connect(uri, BUSY_TIMEOUT_S, isolation_level=None, uri=True)
             cursor = database.execute(sql)
             answer = {"rows": cursor.fetchall(), "changed": cursor.rowcount}
         elif order == "fork":
-            commit_in_child() if database.in_transaction else continue_in_child()
-        elif order == "close":
+            commit_in_child() if database and database.in_transaction else continue_in_child()
+        elif order == "close" and database:
             database = database.close()
     except sqlite3.Error as error:
         answer = {"code": error.sqlite_errorcode, "text": str(error)}

@@ -58,6 +58,16 @@ def test_served_chaos(chaos, setting, seed):
     chaos(minutes, seed("CHAOS_SEED"), CHAOS_SERVE=1, CHAOS_WHOLE_S=whole_s, CHAOS_WRITERS=6)
 
 
+@pytest.mark.long
+@pytest.mark.takes(130)
+@pytest.mark.timeout(600)
+def test_large_chaos(chaos, setting, seed):
+    """A large transaction is stored whole or not at all, and a follower that lags gets the leader's pages."""
+    served = {"CHAOS_SERVE": 1, "CHAOS_WHOLE_S": setting("CHAOS_WHOLE_S", 30), "CHAOS_WRITERS": 6}
+    # Catch-ups are counted in the logs.
+    chaos(setting("MINUTES", 2, campaign=20), seed(), CHAOS_LARGE=1, LIBDQLITE_TRACE=2, **served)
+
+
 @pytest.mark.campaign
 @pytest.mark.parametrize(
     "only",
