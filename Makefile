@@ -29,12 +29,15 @@ install_template = sed -e 's|@PREFIX@|$(PREFIX)|' -e 's|@LIBDIR@|$(LIBDIR)|' -e 
 	> $(DESTDIR)$(LIBDIR)/$(1) && chmod 644 $(DESTDIR)$(LIBDIR)/$(1)
 # Runs the system tests of a file at their full size, with new seeds.
 FULL_SIZE     = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
+# Campaigns take SEED= and MINUTES=. $(call fallback,SETTING,VALUE) passes one on under an older name, unless that is set.
+fallback      = $(if $($(1)),,$(if $(2),$(1)=$(2)))
+DURATION_S    = $(if $(MINUTES),$(shell awk 'BEGIN { print int($(MINUTES) * 60) }'))
 
 # Every target is described after its prerequisites. `make help` leaves out those of these three lists: campaigns and
 # measurements are chosen by name, and the line of another target mentions each variant.
 CAMPAIGNS    := nightly sim-long sim-databases chaos faults client-faults kill9 sqllogictest sqlite-suites fuzz torture \
-	served-chaos late-packets forged-pages mutants mixed go deb-swap lxd incus vm architectures
-MEASUREMENTS := habits website failover vanishing elections read-times waiters copies compare compare-store peers
+	served-chaos large-chaos late-packets forged-pages mutants mixed go deb-swap lxd incus vm architectures
+MEASUREMENTS := habits website growth pages memory failover vanishing elections read-times waiters copies compare compare-store peers
 VARIANTS     := install-strip install-cowsql static-library deps-build
 DESCRIPTIONS := sed -n 's/^\([a-z0-9-]*\):.*\#\# /\1\t/p' $(lastword $(MAKEFILE_LIST))
 TARGETS      := $(shell $(DESCRIPTIONS) | cut -f 1)
@@ -173,22 +176,22 @@ check: ## Run the gate: a short form of most tests, within 20 minutes. ALL=1: th
 	@sh tests/deps.sh runner
 	@CARGO='$(CARGO)' $(PYTEST) tests/system --build --numprocesses=auto $(if $(filter-out 0,$(ALL)),--long)
 
-campaign: $(call chosen,$(CAMPAIGNS)) ## Run the long test with this NAME=, such as chaos or fuzz. Without a name, list them
+campaign: $(call chosen,$(CAMPAIGNS)) ## Run the long test with this NAME=, such as chaos or fuzz. Without a name, list them (SEED=, MINUTES=)
 	$(call demand_name,$(CAMPAIGNS))
 
-torture: deps stage ## Call all API functions with random arguments from several threads: 10 minutes; tsan needs nightly Rust with rust-src (TORTURE_TOOL=valgrind|tsan|none, TORTURE_SECONDS=, TORTURE_SEED=)
-	@sh c-tests/torture.sh
+torture: deps stage ## Call all API functions with random arguments from several threads: 10 minutes; tsan needs nightly Rust with rust-src (TORTURE_TOOL=valgrind|tsan|none, MINUTES= or TORTURE_SECONDS=, SEED= or TORTURE_SEED=)
+	@$(call fallback,TORTURE_SEED,$(SEED)) $(call fallback,TORTURE_SECONDS,$(DURATION_S)) sh c-tests/torture.sh
 
-sim-long: ## Simulate 200,000 seeds of the Raft core, a minute each (SIM_RUNS=, SIM_FIRST=, SIM_SECONDS=, SIM_ONCE=, SIM_THREADS=)
-	@SIM_RUNS=$${SIM_RUNS:-200000} SIM_SECONDS=$${SIM_SECONDS:-60} $(CARGO) test -q \
+sim-long: ## Simulate 200,000 seeds of the Raft core, a minute each (SIM_RUNS=, SEED= or SIM_FIRST=, SIM_SECONDS=, SIM_ONCE=, SIM_THREADS=)
+	@$(call fallback,SIM_FIRST,$(SEED)) SIM_RUNS=$${SIM_RUNS:-200000} SIM_SECONDS=$${SIM_SECONDS:-60} $(CARGO) test -q \
 		--config tests/sim/optimised.toml --features planted-bugs --test sim -- --nocapture --exact no_seed_breaks_a_promise
 
-sim-databases: ## Simulate 20,000 seeds with real databases in each server (SIM_DB_RUNS=, SIM_DB_FIRST=, SIM_DB_TENTHS=, SIM_DB_SEED= to trace one, SIM_ONCE=, SIM_THREADS=)
-	@SIM_DB_RUNS=$${SIM_DB_RUNS:-20000} $(CARGO) test -q \
+sim-databases: ## Simulate 20,000 seeds with real databases in each server (SIM_DB_RUNS=, SEED= or SIM_DB_FIRST=, SIM_DB_TENTHS=, SIM_DB_SEED= to trace one, SIM_ONCE=, SIM_THREADS=)
+	@$(call fallback,SIM_DB_FIRST,$(SEED)) SIM_DB_RUNS=$${SIM_DB_RUNS:-20000} $(CARGO) test -q \
 		--config tests/sim/optimised.toml --features planted-bugs --test sim -- --nocapture no_seed_breaks_a_promise_of_the_databases
 
-fuzz: ## Feed decoders, files, databases and a node with inputs that reach new code (SECONDS= for each, 60; FUZZ_TOTAL_S=, FUZZ_TARGETS=)
-	@FUZZ_SECONDS='$(or $(SECONDS),60)' CARGO='$(CARGO)' sh tests/fuzz/run.sh
+fuzz: ## Feed decoders, files, databases and a node with inputs that reach new code (MINUTES= or SECONDS= for each, 60; FUZZ_TOTAL_S=, FUZZ_TARGETS=)
+	@FUZZ_SECONDS='$(or $(SECONDS),$(DURATION_S),60)' CARGO='$(CARGO)' sh tests/fuzz/run.sh
 
 mutants: deps-build ## Plant thousands of defects in Raft, the store and the VFS, and list those that no test notices (MUTANTS_ONLY=, MUTANTS_CONTINUE=1)
 	@CARGO='$(CARGO)' sh tests/mutants/run.sh
@@ -204,19 +207,19 @@ sqllogictest: ## Play the *.test files below DIR=, or generated SQL, on a node a
 	@SQLLOGICTEST_DIR='$(abspath $(DIR))' SQLLOGICTEST_NODES='$(NODES)' $(CARGO) test -q \
 		--config tests/sim/optimised.toml --features planted-bugs --test node -- --nocapture every_statement_has_the_result_of_plain_sqlite
 
-sqlite-suites: deps stage ## Run random SQL and the tests of CPython, SQLAlchemy and APSW through the extension and on a WAL file, and compare (DIR= adds sqllogictest, MODEL_ROUNDS=, MODEL_SEED=)
+sqlite-suites: deps stage ## Run random SQL and the tests of CPython, SQLAlchemy and APSW through the extension and on a WAL file, and compare (DIR= adds sqllogictest, MODEL_ROUNDS=, SEED= or MODEL_SEED=)
 	@SQLLOGICTEST_DIR='$(abspath $(DIR))' $(FULL_SIZE) $(patsubst %,tests/system/sqlite/test_%.py,suites sqllogictest extension opening habits transactions)
 
-client-faults: deps stage ## Kill, replace and pause leaders under the Rust and the C client (CLIENT_ROUNDS=, CLIENT_CANCELLED=, CLIENT_MEGABYTES=, CLIENT_SEED=)
+client-faults: deps stage ## Kill, replace and pause leaders under the Rust and the C client (CLIENT_ROUNDS=, CLIENT_CANCELLED=, CLIENT_MEGABYTES=, SEED= or CLIENT_SEED=)
 	@$(FULL_SIZE) tests/system/clients/test_our_clients.py
 
 waiters: deps stage ## Measure what 1000 waiters for commits cost, and how soon one of go-dqlite wakes: two minutes (WAITERS=, WAIT_NODES=)
 	@$(FULL_SIZE) tests/system/clients/test_waiting.py -k "go_dqlite or no_thread"
 
-kill9: deps stage ## Kill a node with kill -9 while clients write: 200 rounds, and 1000 with tiny segments (KILL9_ROUNDS=, KILL9_SMALL=, KILL9_SEED=)
+kill9: deps stage ## Kill a node with kill -9 while clients write: 200 rounds, and 1000 with tiny segments (KILL9_ROUNDS=, KILL9_SMALL=, SEED= or KILL9_SEED=)
 	@$(FULL_SIZE) tests/system/faults/test_kill9.py
 
-forged-pages: deps stage ## Commit damaged and crafted pages, and use them through SQL, status tables and backups (MINUTES=, 20; FORGED_SEED=, FORGED_FIRST=)
+forged-pages: deps stage ## Commit damaged and crafted pages, and use them through SQL, status tables and backups (MINUTES=, 20; SEED= or FORGED_SEED=, FORGED_FIRST=)
 	@FORGED_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_forged_pages.py
 
 ifneq ($(HAS_NAME),)
@@ -224,17 +227,25 @@ bench: $(call chosen,$(MEASUREMENTS))
 	$(call demand_name,$(MEASUREMENTS))
 else
 bench: deps stage ## Measure the tables of docs/performance.md in 20 minutes, or what NAME= chooses; an empty name lists them (UPDATE_DOCS=1, BASE_PREFIX=, BENCH_LONG=1, BENCH_WORKLOADS=)
-	@[ '$(BENCH_LONG)' != 1 ] || python3 benches/pages/pages.py
+	@[ '$(BENCH_LONG)' != 1 ] || sh benches/load/measure.sh pages
 	@sh tests/deps.sh etcd
 	@sh benches/load/bench.sh
-	@[ -n '$(BENCH_WORKLOADS)' ] || python3 benches/pages/memory.py
-	@[ -n '$(BENCH_WORKLOADS)' ] || for table in habits website; do sh benches/load/measure.sh $$table || [ $$? = 77 ] || exit 1; done
+	@[ -n '$(BENCH_WORKLOADS)$(BENCH_ONLY)' ] || for table in memory habits website; do sh benches/load/measure.sh $$table || [ $$? = 77 ] || exit 1; done
 endif
 
 habits: deps stage ## Measure SQLite programs that reconnect, idle and start cold, beside a WAL file: two minutes (BENCH_ONLY=, BENCH_PREFIX=)
 	@sh benches/load/measure.sh $@
 
 website: deps stage ## Measure a Django site under gunicorn, beside a WAL file: 80 seconds (BENCH_ONLY=, BENCH_PREFIX=)
+	@sh benches/load/measure.sh $@
+
+growth: deps stage ## Measure large tables, catch-ups, written bytes and backups at several sizes and in both modes (GROWTH_MB=, GROWTH_MODES=, BENCH_ONLY=)
+	@sh benches/load/measure.sh $@
+
+pages: deps stage ## Measure SQLite programs beside writers and without leases, and follower reads: four minutes (BENCH_ONLY=, BASE_PREFIX=)
+	@sh benches/load/measure.sh $@
+
+memory: deps stage ## Measure the peak memory of three nodes at one transaction of 500 MB (MEMORY_MB=, BASE_PREFIX=)
 	@sh benches/load/measure.sh $@
 
 copies: deps stage ## Measure how long writers wait while a file of 1 GB is loaded into their database, and while it is copied (COPIES_MB=)
@@ -249,20 +260,23 @@ compare: deps stage ## Measure size, memory and latency beside Debian's C librar
 compare-store: deps stage ## Measure start, snapshots and memory beside Debian's C library: 50 minutes (STORE_PARTS=, STORE_MB=)
 	@sh benches/load/store.sh
 
-faults: deps stage ## Kill the leader 100 times, pause 50 times and cut the network 50 times, in 3 and 5 nodes under load (FAULT_ROUNDS=, FAULT_SEED=)
+faults: deps stage ## Kill the leader 100 times, pause 50 times and cut the network 50 times, in 3 and 5 nodes under load (FAULT_ROUNDS=, SEED= or FAULT_SEED=)
 	@$(FULL_SIZE) tests/system/faults/test_chaos.py -k 'counted_faults or stalled'
 
-chaos: deps stage ## Check what clients see while processes, network, disks and limits fail at random (MINUTES=, CHAOS_SEED=, CHAOS_ONLY=, CHAOS_LIBRARIES=, CHAOS_MOUNTS=, MEMBER_QUICK_FAILOVER=1)
+chaos: deps stage ## Check what clients see while processes, network, disks and limits fail at random (MINUTES=, SEED= or CHAOS_SEED=, CHAOS_ONLY=, CHAOS_LIBRARIES=, CHAOS_MOUNTS=, MEMBER_QUICK_FAILOVER=1)
 	@CHAOS_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_chaos.py -k 'random_faults or stalled'
 
-served-chaos: deps stage ## Run the chaos on `dqlite serve`, while mounts are reloaded, killed and restarted (MINUTES=, 20; CHAOS_SEED=, CHAOS_ONLY=, CHAOS_MOUNTS=)
+served-chaos: deps stage ## Run the chaos on `dqlite serve`, while mounts are reloaded, killed and restarted (MINUTES=, 20; SEED= or CHAOS_SEED=, CHAOS_ONLY=, CHAOS_MOUNTS=)
 	@CHAOS_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_chaos.py::test_served_chaos
 
-late-packets: deps stage ## Delay and drop packets under links and mounts; no BEGIN IMMEDIATE transaction may fail (MINUTES=, 10; PACKETS_SEED=, PACKETS_LATENCY=)
+large-chaos: deps stage ## Run the chaos on `dqlite serve` with large transactions and followers that lag (MINUTES=, 20; SEED=, CHAOS_ONLY=, CHAOS_MOUNTS=)
+	@$(FULL_SIZE) tests/system/faults/test_chaos.py::test_large_chaos
+
+late-packets: deps stage ## Delay and drop packets under links and mounts; no BEGIN IMMEDIATE transaction may fail (MINUTES=, 10; SEED= or PACKETS_SEED=, PACKETS_LATENCY=)
 	@PACKETS_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_late_packets.py
 
-mixed: deps stage ## Run clusters that mix this library and the C library, the long form (MIXED_ROUNDS=, MIXED_SECONDS=, PEER_LIBRARY=)
-	@$(FULL_SIZE) tests/system/compat/test_mixed.py
+mixed: deps stage ## Run clusters that mix this library and the C library, the long form (MIXED_ROUNDS=, MINUTES= or MIXED_SECONDS=, PEER_LIBRARY=)
+	@$(call fallback,MIXED_SECONDS,$(DURATION_S)) $(FULL_SIZE) tests/system/compat/test_mixed.py
 
 architectures: stage ## Run unit tests, recordings, a C program and a cluster for other processors (ARCHITECTURES=)
 	@sh tests/deps.sh architectures || true # the script says what is missing

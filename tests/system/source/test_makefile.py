@@ -109,6 +109,21 @@ def test_a_wrong_name_fails_with_the_names_and_their_settings(chooser, released,
         assert set(settings.split()) <= set(re.findall(r"(\w+)=", listed[target])), target
 
 
+@pytest.mark.parametrize(
+    ("target", "given", "passed"),
+    [
+        ("torture", "SEED=7", "TORTURE_SEED=7"),
+        ("torture", "MINUTES=0.5", "TORTURE_SECONDS=30"),
+        ("mixed", "MINUTES=2", "MIXED_SECONDS=120"),
+        ("sim-long", "SEED=7", "SIM_FIRST=7"),
+        ("sim-databases", "SEED=7", "SIM_DB_FIRST=7"),
+    ],
+)
+def test_seed_and_minutes_apply_unless_the_released_setting_is_given(target, given, passed):
+    assert passed in commands(target, given)
+    assert passed not in commands(target, given, f"{passed.partition('=')[0]}=1")
+
+
 def test_a_name_in_the_environment_chooses_nothing():
     assert "bench.sh" in commands("bench")
     for name in "DESKTOP-1", "peers", "fuzz":
