@@ -60,16 +60,16 @@ async fn whatever_exceeds_the_budget_is_refused_without_an_effect_and_its_memory
     // Each half of the budget has 32 MiB.
     assert_refused(send(&db, 33).await, "memory budget");
     assert_refused(receive(&db, 33).await, "out of memory");
-    assert_refused(db.execute(INSERT, params![20]).await, "out of memory");
+    assert_refused(db.execute(INSERT, params![20]).await, "raise the budget");
     // Without a check before each value, the node would allocate 1 GiB and then find the row too large.
     let wide = format!("SELECT {}", ["?1"; 2000].join(", "));
     assert_refused(db.query(&wide, params![vec![0_u8; 600_000]]).await.map(drop), "memory budget");
     let temporary = "PRAGMA temp_store = MEMORY; CREATE TEMP TABLE x AS SELECT zeroblob(1 << 20) FROM many";
     assert_refused(db.execute_batch(temporary).await, "out of memory");
 
-    // The first commit has no room for its entry, the second none for its request.
+    // Both are refused at their first part.
     let pages = node.database("pages").with_timeout(Duration::from_secs(120));
-    assert_refused(commit_pages(&pages, 3000).await, "memory budget");
+    assert_refused(commit_pages(&pages, 4200).await, "memory budget");
     assert_refused(commit_pages(&pages, 8500).await, "memory budget");
     commit_pages(&pages, 200).await.unwrap();
 

@@ -6,8 +6,8 @@ pub const PAGE_SIZE: usize = 4096;
 /// Longest name of a database in bytes, without the final NUL. The C library limits SQLite paths to 512 bytes
 /// with it.
 pub const DATABASE_NAME_MAX: usize = 511;
-/// Largest number of pages that a transaction may write. Its entry must fit in a message to a C server, which
-/// accepts 500 MiB.
+/// Largest number of pages in a transaction that is one log entry. That must fit in a message to a C server,
+/// which accepts 500 MiB.
 pub const TRANSACTION_PAGES_MAX: u32 = 127_000;
 
 /// Largest body of a client request in bytes. A connection with a larger one is closed before the body is

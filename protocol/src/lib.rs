@@ -10,5 +10,6 @@ pub mod config;
 pub mod host;
 pub mod net;
 pub mod sql_tokens;
+pub mod system_memory;
 pub mod wal_index;
 pub mod wire;

@@ -31,16 +31,17 @@ pub use pages::{PageCommits, PageConnection, PageLease, is_schema_loadable};
 pub use read_leases::LeaseFigures;
 pub use registry::{Registry, ReplicatedDatabase};
 pub use replication::command::{
-    Command, Frames, check as check_command, decode as decode_command, mark as command_mark,
+    Command, Frames, StagedCommit, check as check_command, decode as decode_command, mark as command_mark,
 };
 pub use replication::fsm::{Error as FsmError, Fsm};
 pub use replication::leadership::{Leadership, clock_ms};
 pub use replication::proposal_group::{GroupedRequests, ProposalGroup};
 pub use replication::snapshot::Snapshot;
+pub use replication::staging::StagingQueue;
 pub use resources::{DiskSpace, Resources};
 
 use crate::sqlite;
-use crate::vfs::{self, DatabaseDefect, TransactionId};
+use crate::vfs::{self, DatabaseDefect, Limit, Page, TransactionId};
 use crate::wire::failure;
 use crate::wire::result_code::{CANTOPEN, INTERRUPT, IOERR_SHMLOCK};
 use bytes::Bytes;
@@ -58,8 +59,10 @@ pub struct Proposal {
     /// Value of [`ReplicatedDatabase::void_count`] during the execution. If it has changed since, the
     /// transaction is invalid.
     pub void_count: u64,
-    /// FRAMES command with the changed pages.
+    /// Payload of the entry.
     pub command: Bytes,
+    /// Effect of the entry.
+    pub effect: Effect,
     /// Time at which the transaction had been executed.
     pub executed_at: Instant,
     /// Whether the transaction may wait for later ones: see [`GroupedRequests`].
@@ -70,10 +73,47 @@ pub struct Proposal {
     pub _registration: Option<Arc<outcomes::Registration>>,
 }
 
+/// Effect of the entry of a [`Proposal`].
+pub enum Effect {
+    /// Commits the transaction.
+    Commit,
+    /// Stages a piece of it.
+    Piece {
+        /// Number of pages in the earlier pieces.
+        offset: usize,
+        /// Pages of the piece, which the leader need not copy from the command.
+        pages: Vec<(u32, Page)>,
+    },
+    /// Drops the staged pages of the database. It belongs to no transaction.
+    Discard,
+}
+
 impl Proposal {
+    /// Returns a proposal without a command, and the receiver of its result.
+    fn new(
+        database: &Arc<ReplicatedDatabase>,
+        transaction: TransactionId,
+        void_count: u64,
+    ) -> (Proposal, oneshot::Receiver<Result<(), Refused>>) {
+        let (done, outcome) = oneshot::channel();
+        let proposal = Proposal {
+            database: database.clone(),
+            transaction,
+            void_count,
+            command: Bytes::new(),
+            effect: Effect::Commit,
+            executed_at: Instant::now(),
+            may_wait: false,
+            done,
+            _registration: None,
+        };
+        (proposal, outcome)
+    }
+
     /// Whether this transaction is invalid, because earlier ones were dropped since its execution.
     pub fn is_void(&self) -> bool {
         self.database.void_count() != self.void_count
+            && !matches!(self.effect, Effect::Discard)
             && !self.database.vfs.has(DatabaseDefect::VoidIsProposed)
     }
 }
@@ -126,6 +166,8 @@ pub enum Refused {
     LeadershipLost,
     /// The disk is full, and the transaction is in no log.
     DiskFull,
+    /// A large transaction cannot be committed for this reason, and never will be.
+    GivenUp(failure::Failure),
 }
 
 /// Error that is returned to a client.
@@ -173,12 +215,24 @@ impl From<vfs::Error> for Failure {
     }
 }
 
+impl From<Limit> for Failure {
+    fn from(limit: Limit) -> Failure {
+        match limit {
+            Limit::OldServer => failure::TOO_LARGE_FOR_OLD_SERVER.into(),
+            Limit::Budget => failure::TOO_LARGE_FOR_BUDGET.into(),
+            Limit::Memory => failure::TOO_LARGE_FOR_MEMORY.into(),
+            Limit::Disk => failure::DISK_FULL.into(),
+        }
+    }
+}
+
 impl From<Refused> for Failure {
     fn from(refused: Refused) -> Failure {
         match refused {
             Refused::NotLeader => failure::NOT_LEADER.into(),
             Refused::LeadershipLost => failure::LEADERSHIP_LOST.into(),
             Refused::DiskFull => failure::DISK_FULL.into(),
+            Refused::GivenUp(reason) => reason.into(),
         }
     }
 }

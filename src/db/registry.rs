@@ -262,6 +262,7 @@ struct Entry {
 impl Registry {
     /// Creates a registry without databases. Removes those that a failed start has left in the VFS.
     pub fn new(vfs: Arc<Vfs>) -> Registry {
+        vfs.staged().clear();
         for left in vfs.databases() {
             vfs.remove_database(left.name());
         }

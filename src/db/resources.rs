@@ -6,7 +6,7 @@ use super::outcomes::TrackedConnections;
 use super::replication::proposal_group::ProposalGroup;
 use super::{
     Latency, Leadership, LeaseFigures, LocalCopy, PageCommits, ReadPlace, Refused, Registry, SessionRequest,
-    Timeouts,
+    StagingQueue, Timeouts,
 };
 use crate::config::READS_WAITING_MAX;
 use crate::sqlite::{self, Connection, Table};
@@ -40,6 +40,8 @@ pub struct Resources {
     requests: mpsc::UnboundedSender<SessionRequest>,
     /// Transactions in that queue that are proposed together.
     pub group: Arc<ProposalGroup>,
+    /// Large transactions on their way into that queue.
+    pub staging: Arc<StagingQueue>,
     /// Connections whose requests have ids.
     pub(super) tracked: Arc<TrackedConnections>,
     /// Tables about the node, which every connection has.
@@ -68,6 +70,7 @@ impl Resources {
             page_commits: Arc::default(),
             requests,
             group: Arc::default(),
+            staging: Arc::default(),
             tracked: Arc::default(),
             tables: OnceLock::new(),
             reads: Arc::new(Semaphore::new(READS_WAITING_MAX)),

@@ -123,6 +123,7 @@ impl Running {
         let queues =
             Queues { requests: requests_in, orders: orders_in, log: log_in, inbound: inbound_in, stop };
         let (driver, spools) = start_store(node, settings, &shared, &clients, directory, &loaded, queues)?;
+        let is_saving = driver.is_saving.clone();
         let raft = start_raft(driver, loaded, matches!(settings.bootstrap, Bootstrap::With(_)), &shared)?;
         let observer = Observer::new(&shared);
         let warnings: Vec<Warning> = shared.membership.warning().into_iter().chain(loss).collect();
@@ -133,6 +134,7 @@ impl Running {
         clients.spawn(Lookout { shared: shared.for_task() }.run(metrics.is_some()));
         let handover = manage_roles(node, &clients, shared.for_task());
         manage_memory(node, settings, &clients, &shared);
+        stage_transactions(node, &clients, &shared);
         let Shared { resources, membership, records, fence, orders, log, .. } = shared;
         let statements = StatementsGuard(resources.clone());
         clients.spawn(resources.turns.reserve.clone().watch());
@@ -151,7 +153,7 @@ impl Running {
             records,
         };
         let accepting = begin_accepting(&clients, listener, gateway, settings.tls.clone());
-        let shutdown = Shutdown { accepting, stop_raft, raft, spare_thread, clients, fence };
+        let shutdown = Shutdown { accepting, stop_raft, raft, spare_thread, clients, fence, is_saving };
         let stop_timeout = settings.stop_timeout;
         Ok(Running { statements, resources, handover, observer, warnings, shutdown, stop_timeout })
     }
@@ -326,6 +328,18 @@ fn manage_memory(node: &RawNode, settings: &Settings, clients: &Runtime, shared:
     } else {
         clients.spawn(memory::watch_databases(node.vfs.clone()));
     }
+}
+
+/// Starts the task that brings large transactions into the log. Its panic fences the node.
+fn stage_transactions(node: &RawNode, clients: &Runtime, shared: &Shared) {
+    node.vfs.transaction_limits().set_directory(node.directory.path().to_owned());
+    let task = clients.spawn(shared.resources.clone().stage_transactions(config::UNSTAGED_PAGES_MAX));
+    let fence = shared.fence.clone();
+    clients.spawn(async move {
+        if task.await.is_err_and(|error| error.is_panic()) {
+            fence.raise("internal error while staging a transaction".into());
+        }
+    });
 }
 
 /// Starts the task for role management, and creates the handover that disables it.

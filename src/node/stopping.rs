@@ -43,6 +43,8 @@ pub struct Shutdown {
     pub clients: Runtime,
     /// Reason why the node was fenced, if it was.
     pub fence: Arc<Fence>,
+    /// Whether the Raft thread writes a last snapshot, which has a time limit of its own.
+    pub is_saving: Arc<AtomicBool>,
 }
 
 /// Progress of a shutdown.
@@ -72,7 +74,9 @@ impl Shutdown {
         let progress = Arc::new(Progress::default());
         let fence = self.fence.clone();
         let shown = progress.clone();
-        match threads::run_with_timeout("dqlite/stop", timeout, move || self.run(timeout / 3, &shown)) {
+        let is_saving = self.is_saving.clone();
+        let body = move || self.run(timeout / 3, &shown);
+        match threads::run_with_timeout("dqlite/stop", timeout, &is_saving, body) {
             ThreadOutcome::Finished => {}
             ThreadOutcome::Panicked => fence.raise("internal error while stopping".into()),
             ThreadOutcome::Running => {
@@ -140,6 +144,7 @@ mod tests {
             spare_thread: oneshot::channel().0,
             clients,
             fence: Arc::default(),
+            is_saving: Arc::default(),
         }
     }
 

@@ -130,6 +130,10 @@ impl Raft {
         self.wrongly_adopt_committed(before, out);
         if let StateData::Leader(leader) = &mut self.state {
             leader.complete_through(index, out);
+            // A follower that stops must know this to leave a directory that C can start.
+            if (before.next()..=index).contains(&self.log.last_staged_commit()) {
+                self.heartbeat(out);
+            }
             self.leave_if_removed(out);
         }
     }
@@ -154,8 +158,11 @@ impl Raft {
             return Err(StepError::AppliedOutOfOrder { index, applied, committed });
         }
         self.applied_index = index;
-        self.snapshots.log_grew(index.0 - applied.0, self.log.size_between(applied, index));
-        self.configurations.forget_before(index);
+        let before = self.settled_index();
+        let settled = self.staging_after.unwrap_or(index);
+        self.snapshots.log_grew(settled.0 - before.0, self.log.size_between(before, settled));
+        self.settled_index = settled;
+        self.configurations.forget_before(settled);
         self.take_snapshot_if_due(out);
         self.confirm_reads(out);
         Ok(())

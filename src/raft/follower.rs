@@ -181,7 +181,7 @@ impl Raft {
     }
 
     fn result(&self, rejected: Index, last_index: Index, stamp: Stamp) -> AppendEntriesResult {
-        let features = Features::lease(stamp).with_promise(self.options.lease_ms());
+        let features = Features::lease(stamp).with_promise(self.options.lease_ms()).with_staging();
         let features = if self.has_amnesia() { features.with_amnesia() } else { features };
         let is_quick = self.options.quick_timeout_ms.is_some();
         let features = if is_quick { features.with_quick_failover() } else { features };

@@ -214,6 +214,11 @@ pub enum Input {
         /// First such entry; `None` ends the hold.
         from: Option<Index>,
     },
+    /// Says whether the entries up to the next [`Input::Applied`] leave a transaction unfinished.
+    Staging {
+        /// Last index at which none was; `None` if none is.
+        after: Option<Index>,
+    },
     /// Changes the configuration. Refused unless this server leads.
     Change {
         /// Identifies the change in the outputs.

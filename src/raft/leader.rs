@@ -137,6 +137,10 @@ impl Raft {
         self.note_backlog(commands.iter().map(|command| command.len() as u64).sum());
         let entry = |payload| Entry { term: self.term, kind: EntryKind::Command, payload };
         let entries: Vec<Entry> = commands.into_iter().map(entry).collect();
+        if entries.iter().any(Entry::is_staged_commit) {
+            // It may take as long to apply as a large entry.
+            self.note_backlog(u64::MAX);
+        }
         let appended = self.append_as_leader(entries);
         out.push(Output::Accepted { token, first_index: appended.first_index, term: self.term });
         self.wait(token, self.log.last_index());

@@ -39,13 +39,15 @@ pub struct EntryHeader {
     pub size: u32,
     /// Kind of the entry.
     pub kind: EntryKind,
+    /// See [`Entry::is_staged_commit`].
+    pub is_staged_commit: bool,
 }
 
 impl EntryHeader {
     /// Returns the header of an entry.
     pub fn of(entry: &Entry) -> EntryHeader {
         let size = u32::try_from(entry.payload.len()).expect("neither disk nor network holds a larger entry");
-        EntryHeader { term: entry.term, size, kind: entry.kind }
+        EntryHeader { term: entry.term, size, kind: entry.kind, is_staged_commit: entry.is_staged_commit() }
     }
 }
 
@@ -66,6 +68,8 @@ pub struct Log {
     entries: VecDeque<Entry>,
     /// Memory used by `entries`, in bytes.
     entries_size: usize,
+    /// Index of the newest staged commit, also if it was dropped; 0 if there is none.
+    last_staged_commit: Index,
 }
 
 impl Default for Log {
@@ -81,7 +85,7 @@ impl Log {
         let entries_size = entries.iter().map(Entry::size_in_memory).sum();
         let entries = VecDeque::from(entries);
         let term_before = (first_index == snapshot_index.next()).then_some(snapshot_term);
-        let log = Log {
+        let mut log = Log {
             snapshot_index,
             snapshot_term,
             term_before,
@@ -90,11 +94,23 @@ impl Log {
             headers,
             entries,
             entries_size,
+            last_staged_commit: Index(0),
         };
         assert!(first_index >= Index(1), "the log begins at index 1 at the earliest");
         assert!(first_index <= snapshot_index.next(), "gap from {snapshot_index} to {first_index}");
         assert!(log.last_index() >= snapshot_index, "log ends at {}", log.last_index());
+        log.last_staged_commit = log.find_staged_commit();
         log
+    }
+
+    /// Returns the index of the newest staged commit, also if it was dropped; 0 if there is none.
+    pub fn last_staged_commit(&self) -> Index {
+        self.last_staged_commit
+    }
+
+    fn find_staged_commit(&self) -> Index {
+        let is_staged = |index: &Index| self.header(*index).is_some_and(|header| header.is_staged_commit);
+        (self.first_index.0..=self.last_index().0).map(Index).rfind(is_staged).unwrap_or(Index(0))
     }
 
     /// Returns the index of the oldest entry, or of the next one if the log is empty.
@@ -194,6 +210,9 @@ impl Log {
     pub fn append(&mut self, entries: impl IntoIterator<Item = Entry>) -> Index {
         let first = self.last_index().next();
         for entry in entries {
+            if entry.is_staged_commit() {
+                self.last_staged_commit = self.last_index().next();
+            }
             self.entries_size += entry.size_in_memory();
             self.entries.push_back(entry);
         }
@@ -213,6 +232,9 @@ impl Log {
         self.entries_size -= removed.map(Entry::size_in_memory).sum::<usize>();
         self.entries.truncate(keep);
         self.headers.truncate(saturated(index.0 - self.first_index.0));
+        if self.last_staged_commit >= index {
+            self.last_staged_commit = self.find_staged_commit();
+        }
         assert!(self.last_index() >= self.snapshot_index, "log ends at {}", self.last_index());
     }
 

@@ -178,6 +178,7 @@ impl Features {
     const SUPPORTS_LEASE: u64 = 1 << 63;
     const HAS_AMNESIA: u64 = 1 << 62;
     const HAS_QUICK_FAILOVER: u64 = 1 << 61;
+    const HAS_STAGING: u64 = 1 << 60;
     const PROMISE_SHIFT: u32 = 48;
 
     /// Creates the word of a server that supports leases, with the stamp of the message that it answers.
@@ -203,6 +204,16 @@ impl Features {
     /// Whether the sender may have forgotten votes and acknowledgements.
     pub fn has_amnesia(self) -> bool {
         self.stamp().is_some() && self.0 & Features::HAS_AMNESIA != 0
+    }
+
+    /// Adds that the sender applies staged transactions. See [`staging`](super::staging).
+    pub fn with_staging(self) -> Features {
+        Features(self.0 | Features::HAS_STAGING)
+    }
+
+    /// Whether the sender applies staged transactions.
+    pub fn has_staging(self) -> bool {
+        self.stamp().is_some() && self.0 & Features::HAS_STAGING != 0
     }
 
     /// Adds that the sender takes part in quick failover. See [`suspicion`](super::suspicion).

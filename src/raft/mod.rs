@@ -50,6 +50,7 @@ mod report;
 mod rng;
 mod round_marker;
 mod snapshot;
+mod staging;
 mod start;
 mod stored_log;
 mod suspicion;
@@ -67,6 +68,7 @@ pub use output::{Output, Outputs, Refusal, ServerState};
 #[doc(hidden)]
 pub use planted::RaftDefect;
 pub use report::{CampaignObstacle, CatchUp, Replication, VoteObstacle};
+pub use staging::STAGED_COMMIT_HEAD;
 pub use stored_log::StoredLog;
 #[cfg(feature = "internals")]
 pub use types::Stamp;
@@ -128,6 +130,10 @@ pub struct Raft {
     /// Newest position of [`Input::Committed`] that was of the current term.
     announced: (Term, Index),
     applied_index: Index,
+    /// See [`Raft::settled_index`].
+    settled_index: Index,
+    /// See [`Input::Staging`].
+    staging_after: Option<Index>,
     snapshots: SnapshotSchedule,
     /// Servers for which entries are being read back, with the first index. The answers may arrive after the
     /// end of the leadership.
@@ -210,6 +216,8 @@ impl Raft {
             commit_index: Index(0),
             announced: (Term(0), Index(0)),
             applied_index: Index(0),
+            settled_index: Index(0),
+            staging_after: None,
             snapshots: SnapshotSchedule::default(),
             reading: BTreeMap::new(),
             followed_at: None,
@@ -263,6 +271,7 @@ impl Raft {
             Input::HoldCommits { from } => self.hold_commits(from, out),
             Input::Change { token, change } => self.change(token, change, out)?,
             Input::Transfer { token, to } => self.start_transfer(token, to, out),
+            Input::Staging { after } => self.staging_after = after,
             Input::Applied { index } => self.applied(index, out)?,
             Input::SnapshotTaken { index, size_bytes, log_bytes_due } => {
                 self.snapshot_taken(index, size_bytes, log_bytes_due, out)?;

@@ -77,7 +77,7 @@ pub(super) fn receive(id: u64, message: Message) -> Input {
 pub(super) fn answer(id: u64, rejected: u64, last_index: u64) -> Input {
     let rejected = Index(rejected);
     let last_index = Index(last_index);
-    let features = message::Features::lease(Stamp(0)).with_promise(150);
+    let features = message::Features::lease(Stamp(0)).with_promise(150).with_staging();
     let result = message::AppendEntriesResult { term: Term(1), rejected, last_index, features };
     receive(id, Message::AppendEntriesResult(result))
 }

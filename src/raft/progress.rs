@@ -89,6 +89,8 @@ pub struct Progress {
     pub promise_ms: u64,
     /// Whether answers carry no stamps, as those of C servers. They are counted instead.
     pub lacks_stamps: bool,
+    /// Whether the server applies staged transactions; `None` until it has answered.
+    pub has_staging: Option<bool>,
     /// Whether the server has quick failover; `None` before its first answer.
     pub wants_pulse: Option<bool>,
     answers: AnswerCounter,
@@ -141,6 +143,7 @@ impl Progress {
             answered_stamp: Stamp(0),
             promise_ms: 0,
             lacks_stamps: false,
+            has_staging: None,
             wants_pulse: None,
             answers: AnswerCounter::new(),
             round_markers: RoundMarkers::default(),
@@ -179,6 +182,11 @@ impl Progress {
             }
             Mode::Snapshot { .. } => false,
         }
+    }
+
+    /// Whether the server lacks the staged commit at this index, and could not apply it.
+    pub fn must_skip(&self, staged_commit: Index) -> bool {
+        self.has_staging == Some(false) && self.next_index <= staged_commit
     }
 
     // ---- messages sent ----
@@ -429,6 +437,8 @@ impl Progress {
             // `match_index` of 0, from where it would get the whole log or a snapshot.
             Mode::Probe { .. } => self.next_index,
         };
+        // The server may return with another release.
+        self.has_staging.take_if(|has_staging| *has_staging);
         self.answers.connection_lost();
         self.round_markers.messages_lost();
         self.forget_fetched();

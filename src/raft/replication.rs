@@ -93,6 +93,7 @@ impl Raft {
         if is_stale || !self.configurations.current().contains(from.id) {
             return;
         }
+        self.note_staging_support(from.id, result.features.has_staging(), out);
         let stamp = self.answered_stamp(result.features);
         let StateData::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(&from.id) else { return };
@@ -382,7 +383,7 @@ impl Sender<'_> {
                 Some(prev) if !in_snapshot && !self.replaces_by_snapshot(progress) => Some(prev),
                 _ => None,
             };
-            if prev.is_none() && progress.may_send_snapshot(self.now) {
+            if prev.is_none() && progress.may_send_snapshot(self.now) && !self.awaits_snapshot(progress) {
                 self.send_term_starts(progress, leases, &mut send);
                 progress.snapshot_started(self.now, self.log.snapshot_index());
                 send(ToSend::Snapshot(self.log.snapshot_index()));
@@ -439,13 +440,19 @@ impl Sender<'_> {
     }
 
     /// Returns `prev_index` and `prev_term` of the next message; `None` if the log does not have them any
-    /// more.
+    /// more, or the server must not get it from there.
     fn prev(&self, progress: &Progress) -> Option<(Index, Term)> {
         let index = Index(progress.next_index.0 - 1);
-        if progress.next_index < self.log.first_index() {
+        if progress.next_index < self.log.first_index() || progress.must_skip(self.log.last_staged_commit()) {
             return None;
         }
         self.log.term_at(index).map(|term| (index, term))
+    }
+
+    /// Whether the server needs a newer snapshot than there is.
+    fn awaits_snapshot(&self, progress: &Progress) -> bool {
+        let staged_commit = self.log.last_staged_commit();
+        progress.must_skip(staged_commit) && self.log.snapshot_index() < staged_commit
     }
 
     /// Whether to send the snapshot because entries could not be read back.
@@ -461,9 +468,11 @@ impl Sender<'_> {
 
     /// Returns the entries of the next message and their size in bytes.
     fn batch(&self, progress: &Progress) -> (Vec<Entry>, usize) {
+        // This shortens only probes, because a server in another mode has answered.
+        let may_get = |entry: &&Entry| progress.has_staging.is_some() || !entry.is_staged_commit();
         match progress.fetched() {
-            [] => batch(self.log.entries_from(progress.next_index)),
-            fetched => batch(fetched.iter()),
+            [] => batch(self.log.entries_from(progress.next_index).take_while(may_get)),
+            fetched => batch(fetched.iter().take_while(may_get)),
         }
     }
 

@@ -122,7 +122,7 @@ impl Raft {
     fn is_snapshot_due(&self) -> bool {
         let Options { snapshot_threshold, snapshot_log_bytes, .. } = &self.options;
         let SnapshotSchedule { last_attempt, log_bytes, log_bytes_due, is_urgent, .. } = self.snapshots;
-        let entries = self.applied_index.0 - last_attempt.0;
+        let entries = self.settled_index().0 - last_attempt.0;
         if is_urgent && !self.has(RaftDefect::UrgentSnapshotWaits) {
             return entries > 0;
         }
@@ -140,9 +140,9 @@ impl Raft {
         entries >= threshold.max(1) && (is_paid || is_long)
     }
 
-    /// Requests a snapshot at the applied index if one is due.
+    /// Requests a snapshot at the settled index if one is due.
     pub(super) fn take_snapshot_if_due(&mut self, out: &mut Outputs) {
-        let index = self.applied_index;
+        let index = self.settled_index();
         if !self.is_snapshot_due() || self.snapshots.in_progress.is_some() || self.persistence.has_failed() {
             return;
         }
@@ -213,6 +213,11 @@ impl Raft {
             self.snapshots.is_urgent = true;
             self.take_snapshot_if_due(out);
         }
+    }
+
+    /// Returns the index of the snapshot that is being written, if one is.
+    pub fn snapshot_in_progress(&self) -> Option<Index> {
+        self.snapshots.in_progress.map(|(index, _)| index)
     }
 
     fn finish_snapshot(&mut self, index: Index) -> Result<Term, StepError> {

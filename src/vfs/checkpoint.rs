@@ -13,7 +13,7 @@ use crate::config::CHECKPOINT_OVERDUE_FACTOR;
 
 use super::DatabaseDefect;
 use super::database::{DatabaseState, VfsDatabase};
-use super::pages::{PageNumber, note_freed_pages};
+use super::pages::{PageNumber, free_in_background, note_freed_pages};
 use super::scratch::Page;
 
 /// Result of [`DatabaseState::reclaim_frames`], to be finished without the lock of the database.
@@ -30,7 +30,7 @@ impl Reclaimed {
     /// Frees the pages and logs that readers lost their view. Must be called after all locks were released:
     /// both may take long, the log if nobody reads standard error, and the Raft thread needs the lock.
     pub(super) fn finish(self, database: &VfsDatabase) {
-        drop(self.unused);
+        free_in_background(self.unused);
         if self.has_evicted {
             let database = String::from_utf8_lossy(database.name());
             tracing::warn!(%database, "ended read transactions that kept too much memory");

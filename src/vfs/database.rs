@@ -24,7 +24,7 @@ use super::registration::Registration;
 use super::scratch::{Movable, Page, ScratchFile};
 use super::txn::{OpenWrite, Speculative};
 use super::wal::Wal;
-use super::{Fault, View};
+use super::{Fault, TransactionLimits, View};
 
 /// Database of a [`Vfs`](super::Vfs).
 #[derive(Debug)]
@@ -47,6 +47,7 @@ pub struct VfsDatabase {
     pub(super) histories: Arc<Histories>,
     pub(super) damage: Arc<Damage>,
     pub(super) budget: Arc<MemoryBudget>,
+    pub(super) transaction_limits: Arc<TransactionLimits>,
     /// Schema cookie of the committed state. Changed under the lock of `state`.
     schema_cookie: AtomicU32,
     pub(super) state: Ordered<RwLock<DatabaseState>, PAGES>,
@@ -92,6 +93,8 @@ pub(super) struct DatabaseState {
     pub(super) room: Vec<u8>,
     /// Charge for that buffer and for the pages of the transaction.
     pub(super) charge: Option<Charge>,
+    /// Frames of a large open transaction whose pages were written since its limits were last checked.
+    pub(super) fresh_frames: Vec<u32>,
     pub(super) next_transaction: u64,
     /// Highest id that a revision has got.
     last_revision: RevisionId,
@@ -149,6 +152,7 @@ impl VfsDatabase {
             writer: None,
             room: Vec::new(),
             charge: None,
+            fresh_frames: Vec::new(),
             next_transaction: 1,
             last_revision: 0,
             checkpoints: 0,
@@ -170,6 +174,7 @@ impl VfsDatabase {
             histories: Arc::clone(&registration.histories),
             damage: Arc::default(),
             budget: Arc::clone(&registration.budget),
+            transaction_limits: Arc::clone(&registration.transaction_limits),
             schema_cookie: AtomicU32::new(0),
             state: Ordered::new(RwLock::new(state)),
             planted,

@@ -11,17 +11,17 @@ use std::ptr;
 use std::slice;
 use std::sync::Arc;
 
-use crate::config::{PAGE_SIZE, TRANSACTION_PAGES_MAX};
+use crate::config::{MOVED_PAGES_MAX, PAGE_SIZE};
 use crate::sqlite::ffi;
 use crate::wal_index::REGION_BYTES;
 
-use super::Fault;
-use super::database::{DatabaseState, VfsDatabase};
+use super::database::DatabaseState;
 use super::file_size::fits_in_file;
 use super::handle::MainHandle;
 use super::pages::{PageNumber, PageRef};
 use super::scratch::{Content, FilePage};
-use super::wal::ReadError;
+use super::wal::{ReadError, frame_of_page};
+use super::{Fault, Limit};
 
 /// Memory layout of an open file: the `sqlite3_file` for SQLite, followed by a pointer.
 #[repr(C)]
@@ -334,7 +334,7 @@ unsafe extern "C" fn wal_read(
         match read {
             Ok(()) => ffi::SQLITE_OK,
             Err(ReadError::PastEnd) => ffi::SQLITE_IOERR_SHORT_READ,
-            Err(ReadError::InFile(page)) => read_from_disk(&page, out, 0),
+            Err(ReadError::InFile(page, header)) => read_from_disk(&page, &mut out[header..], 0),
             Err(ReadError::Bad(access)) => {
                 database.fault.record(&access.to_string());
                 ffi::SQLITE_IOERR_READ
@@ -357,8 +357,17 @@ unsafe extern "C" fn wal_write(
     // SAFETY: SQLite passes a buffer of `amount` bytes.
     let bytes = unsafe { slice::from_raw_parts(buffer.cast::<u8>(), amount) };
     guarded(&handle.database.fault, ffi::SQLITE_IOERR_WRITE, || {
-        let written = handle.access_wal(offset, |state, at| write_frame(&handle.database, state, bytes, at));
-        written.unwrap_or(ffi::SQLITE_IOERR_WRITE)
+        let write =
+            |state: &mut DatabaseState, at| (write_frame(handle, state, bytes, at), state.fresh_frames.len());
+        let Ok((code, fresh_frames)) = handle.access_wal(offset, write) else {
+            return ffi::SQLITE_IOERR_WRITE;
+        };
+        if code != ffi::SQLITE_OK || fresh_frames < MOVED_PAGES_MAX {
+            return code;
+        }
+        let Err(limit) = handle.database.admit_fresh_frames() else { return code };
+        *handle.exceeded.lock() = Some(limit);
+        ffi::SQLITE_FULL
     })
 }
 
@@ -367,16 +376,12 @@ fn may_grow(frames: u32) -> bool {
     /// Number of frames between two system calls for the limit of files.
     const CHECK_FRAMES: u32 = 64;
     let is_checked = frames > 0 && frames % CHECK_FRAMES == 0;
-    frames < TRANSACTION_PAGES_MAX && (!is_checked || fits_in_file((frames + CHECK_FRAMES) as usize))
+    !is_checked || fits_in_file((frames + CHECK_FRAMES) as usize)
 }
 
 /// Writes a part of a frame of the open write transaction.
-fn write_frame(
-    database: &VfsDatabase,
-    state: &mut DatabaseState,
-    bytes: &[u8],
-    offset: Option<u64>,
-) -> c_int {
+fn write_frame(handle: &MainHandle, state: &mut DatabaseState, bytes: &[u8], offset: Option<u64>) -> c_int {
+    let database = &handle.database;
     let (Some(writer), Some(offset)) = (state.writer, offset) else {
         database.fault.record("SQLite writes to the WAL outside of its transaction");
         return ffi::SQLITE_IOERR_WRITE;
@@ -384,8 +389,13 @@ fn write_frame(
     if !may_grow(state.wal.frame_count() - writer.base) && state.wal.extends(offset) {
         return ffi::SQLITE_FULL;
     }
-    if state.wal.extends(offset) && !state.has_memory(&database.budget) {
-        return ffi::SQLITE_IOERR_NOMEM;
+    if state.wal.extends(offset) {
+        if let Err(limit) = state.reserve_memory(database) {
+            *handle.exceeded.lock() = Some(limit).filter(|limit| *limit == Limit::Budget);
+            return ffi::SQLITE_IOERR_NOMEM;
+        }
+    } else if database.transaction_limits.is_large(state.wal.frame_count() - writer.base) {
+        state.fresh_frames.extend(frame_of_page(offset));
     }
     match state.wal.write(bytes, offset, writer.base) {
         Ok(()) => ffi::SQLITE_OK,

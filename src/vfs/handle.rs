@@ -27,7 +27,7 @@ use super::pages::{PageNumber, PageRef};
 use super::scratch::{Content, Page};
 use super::txn::Deletion;
 use super::wal::shared_offset;
-use super::{DatabaseDefect, Error, Registration, View};
+use super::{DatabaseDefect, Error, Limit, Registration, View};
 use crate::lock_order::{OPEN_FILE, Ordered};
 use crate::sqlite::{DELETE_MUST_BE_ALONE, SchemaEpoch, ffi};
 use crate::wal_index::WalIndex;
@@ -57,6 +57,8 @@ pub(super) struct MainHandle {
     pub(super) schema_epoch: Arc<SchemaEpoch>,
     /// Whether SQLite was refused an access because its lock was released; see [`Self::take_lost_view`].
     lost_view: AtomicBool,
+    /// Limit for which a write of SQLite was refused, until the client is told.
+    pub(super) exceeded: Mutex<Option<Limit>>,
     state: Ordered<Mutex<HandleState>, OPEN_FILE>,
 }
 
@@ -121,6 +123,7 @@ impl MainHandle {
             database,
             _registration: registration,
             lost_view: AtomicBool::new(false),
+            exceeded: Mutex::default(),
             state: Ordered::default(),
         }
     }

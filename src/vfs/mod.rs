@@ -6,7 +6,7 @@
 //! [`VfsDatabase::take_transaction`]. The transaction is now in the pipeline: the next writer sees it,
 //! readers do not. When its log entry is committed, [`VfsDatabase::publish_next`] makes it visible to
 //! readers. When the leadership is lost, [`VfsDatabase::abort`] drops it. Followers call
-//! [`VfsDatabase::append`] instead. All these methods hold only locks that are held briefly.
+//! [`VfsDatabase::append_with`] instead. All these methods hold only locks that are held briefly.
 //!
 //! | file | content |
 //! |---|---|
@@ -16,6 +16,7 @@
 //! | `versions`, `history` | the committed state and earlier ones, for page clients |
 //! | `old_states`, `kept_versions` | the pages that slow readers need |
 //! | `pages`, `wal`, `locks` | the parts of a database |
+//! | `staged`, `transaction_limits` | large transactions |
 //! | `scratch` | disk mode: the file for pages that need not be in memory |
 
 mod capture;
@@ -34,6 +35,8 @@ mod pages;
 mod planted;
 mod registration;
 mod scratch;
+mod staged;
+mod transaction_limits;
 mod txn;
 mod versions;
 mod wal;
@@ -44,12 +47,14 @@ pub use digest::digest_part;
 pub use file_size::{FileSizeSignalBlock, fits_in_file};
 pub use history::{HistoryClient, VersionClaim};
 pub use pages::{
-    PageRef, declared_size, is_wal_page1, limit_free_memory, note_much_freed, page_from, return_memory,
-    schema_cookie, take_many_freed,
+    PageRef, declared_size, free_in_background, is_wal_page1, limit_free_memory, note_much_freed, page_from,
+    return_memory, schema_cookie, take_many_freed,
 };
 #[doc(hidden)]
 pub use planted::DatabaseDefect;
 pub use scratch::{Page, PageStore};
+pub use staged::StagedPages;
+pub use transaction_limits::{Followers, Limit, TransactionLimits};
 pub use txn::{Transaction, TransactionId};
 pub use versions::Head;
 
@@ -110,6 +115,7 @@ pub enum Error {
     },
     /// Page number 0, which does not exist: page numbers begin at 1.
     #[error("a transaction contains page number 0")]
+    #[cfg(feature = "internals")]
     PageZero,
     /// The image is empty, or its first page is not that of a database in WAL mode with the supported page
     /// size.
@@ -158,6 +164,7 @@ pub struct Vfs {
     pinned_pages_max: AtomicU32,
     /// Scratch file, in disk mode.
     file: Mutex<Option<Arc<ScratchFile>>>,
+    staged: StagedPages,
     planted: Planted,
 }
 
@@ -178,7 +185,14 @@ impl Vfs {
         let registration = Registration::register(name)?;
         let pinned_pages_max = AtomicU32::new(PINNED_PAGES_MAX);
         let file = Mutex::default();
-        Ok(Vfs { registration, checkpoint_threshold, pinned_pages_max, file, planted: Planted::default() })
+        Ok(Vfs {
+            registration,
+            checkpoint_threshold,
+            pinned_pages_max,
+            file,
+            staged: StagedPages::default(),
+            planted: Planted::default(),
+        })
     }
 
     /// Sets the number of pages that dumps and slow readers may keep, instead of
@@ -198,6 +212,16 @@ impl Vfs {
     /// Returns the budget to which large transactions are charged.
     pub fn memory_budget(&self) -> &Arc<MemoryBudget> {
         &self.registration.budget
+    }
+
+    /// Returns the limits for the size of a transaction.
+    pub fn transaction_limits(&self) -> &TransactionLimits {
+        &self.registration.transaction_limits
+    }
+
+    /// Returns the pages of transactions whose last entry is still to come.
+    pub fn staged(&self) -> &StagedPages {
+        &self.staged
     }
 
     /// Creates an empty database.
@@ -328,6 +352,11 @@ impl VfsConnection {
     /// transaction had lost its view.
     pub fn take_lost_view(&self) -> bool {
         self.handle.take_lost_view()
+    }
+
+    /// Returns the limit for which a write of SQLite was refused since the last call.
+    pub fn take_exceeded_limit(&self) -> Option<Limit> {
+        self.handle.exceeded.lock().take()
     }
 
     /// Returns the database of this connection.

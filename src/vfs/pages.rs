@@ -33,6 +33,9 @@ pub type PageRef = Arc<[u8; PAGE_SIZE]>;
 /// Page number. The first page has number 1.
 pub type PageNumber = u32;
 
+/// Number of pages from which they are freed in the background: 64 MiB.
+const BACKGROUND_PAGES_MIN: usize = 16_384;
+
 const MAGIC: &[u8; 16] = b"SQLite format 3\0";
 const HEADER_SIZE: usize = 100;
 const SIZE_OFFSET: usize = 28;
@@ -53,6 +56,18 @@ static MANY_FREED: AtomicBool = AtomicBool::new(false);
 pub(super) fn note_freed_pages(pages: usize) {
     if pages >= RETURNED_BYTES_MIN / PAGE_SIZE {
         MANY_FREED.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Drops pages. Many take a thread of their own if the system allows one, because a gigabyte takes about
+/// 100 ms, and the caller may be the Raft thread.
+pub fn free_in_background<T: Send + 'static>(pages: Vec<T>) {
+    if pages.len() >= BACKGROUND_PAGES_MIN {
+        let free = move || {
+            drop(pages);
+            note_much_freed();
+        };
+        let _ = std::thread::Builder::new().name("dqlite/free".into()).spawn(free);
     }
 }
 

@@ -34,6 +34,10 @@ defects! {
     LaggingServerSendsPages,
     /// A response brings the pages of a transaction that is not committed, and may fail.
     ImagesAreSpeculative,
+    /// A new term applies the pieces of an unfinished transaction instead of dropping them.
+    FailoverAppliesPieces,
+    /// The pieces of a transaction that was rolled back stay, and the next transaction applies them.
+    PiecesSurviveRollback,
     /// Reads are not confirmed.
     ReadUnconfirmed,
     /// A connection keeps its page cache although others have written.

@@ -23,7 +23,7 @@ use super::handle::MainHandle;
 use super::history::Histories;
 use super::planted::Planted;
 use super::scratch::ScratchFile;
-use super::{Error, Fault};
+use super::{Error, Fault, TransactionLimits};
 
 const ESCAPE: &[u8] = b"./";
 const WAL_SUFFIX: &[u8] = b"-wal";
@@ -44,6 +44,7 @@ pub(super) struct Registration {
     pub(super) last_deletion: Arc<AtomicU64>,
     pub(super) histories: Arc<Histories>,
     pub(super) budget: Arc<MemoryBudget>,
+    pub(super) transaction_limits: Arc<TransactionLimits>,
 }
 
 #[derive(Default)]
@@ -95,6 +96,7 @@ impl Registration {
             last_deletion: Arc::default(),
             histories: Arc::default(),
             budget: Arc::default(),
+            transaction_limits: Arc::default(),
         });
         // SAFETY: no other code uses `vfs` before it is registered.
         unsafe { (*vfs).pAppData = Arc::as_ptr(&registration).cast_mut().cast() };

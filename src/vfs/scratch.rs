@@ -2,7 +2,7 @@
 //! memory. The page cache of the kernel keeps as many of them in memory as fit.
 //!
 //! ```text
-//! memory:        page 1 of each database, the newest pages, transactions that are not committed
+//! memory:        page 1 of each database, the newest pages, small transactions that are not committed
 //! scratch file:  the other pages, one per slot of 4096 bytes, in any order
 //! ```
 //!
@@ -34,7 +34,7 @@ use crate::config::{
 
 use super::database::{DatabaseState, VfsDatabase};
 use super::digest::hash;
-use super::pages::{PageNumber, PageRef};
+use super::pages::{PageNumber, PageRef, page_from, zeros};
 use super::{Fault, Vfs};
 
 /// Number of pages that checkpoints leave in memory in disk mode, for all databases together: 16 MiB. Pages
@@ -72,6 +72,12 @@ impl Page {
     /// Creates a page in memory.
     pub fn new(page: PageRef) -> Page {
         Page { hash: hash(&page), content: Content::Memory(page) }
+    }
+
+    /// Copies an image of [`PAGE_SIZE`] bytes. All pages of zeros share their memory, because
+    /// `secure_delete` turns a whole table into them.
+    pub fn copy_of(image: &[u8]) -> Page {
+        if image == [0; PAGE_SIZE] { zeros() } else { Page::new(page_from(image).expect("a whole page")) }
     }
 
     /// Returns the page if it is in memory. Page 1 of a database always is.
@@ -189,6 +195,10 @@ impl ScratchFile {
     /// Moves pages from memory to the file. After an error, some of them are still in memory.
     fn take(self: &Arc<ScratchFile>, pages: &mut [Page]) -> io::Result<()> {
         self.check_space(pages.len())?;
+        self.write(pages.iter_mut())
+    }
+
+    fn write<'a>(self: &Arc<ScratchFile>, pages: impl Iterator<Item = &'a mut Page>) -> io::Result<()> {
         for place in pages {
             let Some(page) = place.in_memory() else { continue };
             let slot = self.slots.lock().take().ok_or(io::ErrorKind::FileTooLarge)?;
@@ -248,12 +258,29 @@ impl Slots {
 
 /// Place for the pages of new images: memory, or the scratch file in disk mode.
 #[derive(Debug, Clone, Default)]
-pub struct PageStore(Option<Arc<ScratchFile>>);
+pub struct PageStore(pub(super) Option<Arc<ScratchFile>>);
 
 impl PageStore {
     /// Moves pages to this place, which may wait for the disk.
     pub fn take(&self, pages: &mut [Page]) -> io::Result<()> {
         self.0.as_ref().map_or(Ok(()), |file| file.take(pages))
+    }
+
+    /// Does the same for the pages of a transaction, except for page 1.
+    pub fn take_numbered(&self, pages: &mut [(PageNumber, Page)]) -> io::Result<()> {
+        let Some(file) = &self.0 else { return Ok(()) };
+        file.check_space(pages.iter().filter(|(_, page)| page.in_memory().is_some()).count())?;
+        file.write(pages.iter_mut().filter(|(number, _)| *number != 1).map(|(_, page)| page))
+    }
+
+    /// Whether this place is the scratch file.
+    pub fn is_on_disk(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Requests a call of [`Vfs::move_pages`].
+    pub fn request_move(&self) {
+        self.0.iter().for_each(|file| file.work.notify_one());
     }
 }
 
@@ -444,6 +471,10 @@ impl Vfs {
                     Some(largest) if largest.movable_pages() > 0 => largest.move_oldest(&file)?,
                     _ => break,
                 }
+            }
+            // Staged pages may keep coming, so they take turns with the others.
+            if self.staged.move_some(&self.page_store())? {
+                file.work.notify_one();
             }
             Ok(())
         };

@@ -8,16 +8,17 @@
 //! ```
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::config::PAGE_SIZE;
-use crate::memory_budget::{Charge, MemoryBudget};
+use crate::memory_budget::Charge;
 
 use super::database::{DatabaseState, Revision, RevisionId, VfsDatabase};
-use super::pages::{PageNumber, PageRef, declared_size, deleted_database, schema_cookie};
-use super::scratch::Page;
-use super::{DatabaseDefect, Error, View};
+use super::pages::{
+    PageNumber, PageRef, declared_size, deleted_database, free_in_background, note_freed_pages, schema_cookie,
+};
+use super::scratch::{Page, PageStore};
+use super::{DatabaseDefect, Error, Limit, View};
 
 /// Largest size of a command without its pages, in bytes: the name of a database and some fields.
 const COMMAND_HEAD_MAX: usize = 1024;
@@ -27,6 +28,8 @@ const MEMORY_LOOK_PAGES: u32 = 256;
 /// that cannot fail, in all threads that handle the command. `malloc` returns a block of this size to the
 /// system at once, so the check itself uses no memory.
 const MEMORY_SPARE: usize = 64 << 20;
+/// Further such memory for each page of the transaction, in bytes. It is for the lists that name the page.
+const MEMORY_SPARE_PER_PAGE: usize = 128;
 
 /// Open write transaction of the connection that holds the WRITE lock.
 #[derive(Debug, Clone, Copy)]
@@ -68,6 +71,9 @@ pub(super) struct Speculative {
 pub struct TransactionId(u64);
 
 impl TransactionId {
+    /// Id that no transaction has.
+    pub const NONE: TransactionId = TransactionId(0);
+
     /// Returns the number. The first transaction has number 1.
     pub fn number(self) -> u64 {
         self.0
@@ -80,8 +86,10 @@ impl TransactionId {
 pub struct Transaction {
     /// Id for [`VfsDatabase::publish_next`].
     pub id: TransactionId,
-    /// Numbers and images of the pages.
+    /// Numbers and images of the pages, unless the transaction is large.
     pub pages: Vec<(PageNumber, PageRef)>,
+    /// Pages of a large transaction, which may be in the scratch file.
+    pub large_pages: Vec<(PageNumber, Page)>,
     /// Empty buffer for the command that contains the pages. If the command is large, its memory was
     /// allocated while the transaction could still fail.
     pub room: Vec<u8>,
@@ -100,13 +108,45 @@ impl VfsDatabase {
         // The deletion makes all earlier frames of the transaction obsolete, and C accepts a deletion only as
         // a single page.
         let last = speculative.result.last_frame;
-        let frames =
-            state.wal.range(if speculative.deletes { last } else { last + 1 - speculative.frames }, last);
-        let in_memory =
-            |page: &Page| page.in_memory().cloned().expect("uncommitted pages never leave memory");
-        let pages = frames.map(|(number, page)| (number, in_memory(page))).collect();
+        let first = if speculative.deletes { last } else { last + 1 - speculative.frames };
+        let id = speculative.id;
         let room = std::mem::take(&mut speculative.room);
-        Some(Transaction { id: speculative.id, pages, room })
+        Some(Transaction { room, ..self.transaction_of(state, id, first, last) })
+    }
+
+    /// Returns the transaction that has these frames. One that was large before a `ROLLBACK TO` may still
+    /// have pages in the scratch file.
+    fn transaction_of(&self, state: &DatabaseState, id: TransactionId, first: u32, last: u32) -> Transaction {
+        let frames = || state.wal.range(first, last);
+        let mut transaction =
+            Transaction { id, pages: Vec::new(), large_pages: Vec::new(), room: Vec::new() };
+        if self.transaction_limits.is_large(last + 1 - first)
+            || frames().any(|(_, page)| page.in_memory().is_none())
+        {
+            transaction.large_pages = frames().map(|(number, page)| (number, page.clone())).collect();
+        } else {
+            let in_memory = |page: &Page| page.in_memory().cloned().expect("this was checked above");
+            transaction.pages = frames().map(|(number, page)| (number, in_memory(page))).collect();
+        }
+        transaction
+    }
+
+    /// Checks the limits of the large open transaction, and in disk mode moves its fresh frames to the
+    /// scratch file. Only its writer may call this, so the frames stay as they are without the lock.
+    pub(super) fn admit_fresh_frames(&self) -> Result<(), Limit> {
+        let mut state = self.state.write();
+        let written = state.open_frames();
+        let frames = std::mem::take(&mut state.fresh_frames);
+        let pages = frames.iter().map(|frame| state.wal.frame(*frame));
+        let mut pages: Vec<_> = pages.map(|(number, page)| (number, page.clone())).collect();
+        drop(state);
+        PageStore(self.file.clone()).take_numbered(&mut pages).map_err(|_| Limit::Disk)?;
+        let mut state = self.state.write();
+        for (frame, (_, moved)) in frames.into_iter().zip(&mut pages) {
+            std::mem::swap(state.wal.page_mut(frame).expect("the transaction is still open"), moved);
+        }
+        drop(state);
+        self.transaction_limits.check(written, self.file.is_some())
     }
 
     /// Adds a transaction that SQLite has executed elsewhere to the pipeline, and takes it. It gives the
@@ -117,15 +157,13 @@ impl VfsDatabase {
         size: u32,
         charge: Option<Charge>,
     ) -> Result<Transaction, Error> {
-        let shared = |(number, page): &(PageNumber, Page)| Some((*number, page.in_memory()?.clone()));
-        let images: Vec<_> = pages.iter().filter_map(shared).collect();
-        assert!(!pages.is_empty() && images.len() == pages.len(), "a transaction has pages in memory");
+        assert!(!pages.is_empty(), "a transaction has pages");
         let state = &mut *self.state.write();
         if !state.write_is_free() || !state.pipeline.is_empty() || state.wal.frame_count() != state.committed
         {
             return Err(Error::Busy);
         }
-        if let Some(page1) = newest_page1_of(&images) {
+        if let Some(page1) = newest_page1_of(&pages) {
             self.note_next_cookie(schema_cookie(page1), state.digest.current().is_some());
         }
         pages.into_iter().for_each(|(number, page)| state.wal.push_hashed(number, page));
@@ -133,7 +171,8 @@ impl VfsDatabase {
         let speculative = state.add_speculative(result);
         speculative.taken = true;
         speculative._charge = charge;
-        Ok(Transaction { id: speculative.id, pages: images, room: Vec::new() })
+        let id = speculative.id;
+        Ok(self.transaction_of(state, id, state.committed + 1, result.last_frame))
     }
 
     /// Makes the oldest speculative transaction visible to readers, after its log entry was committed.
@@ -152,7 +191,8 @@ impl VfsDatabase {
         state.commit(oldest.result);
         self.note_commit(&mut state, first);
         let reclaimed = state.reclaim_frames(self);
-        drop((state, forgotten));
+        drop(state);
+        free_in_background(Vec::from(forgotten));
         reclaimed.finish(self);
         Ok(())
     }
@@ -167,16 +207,22 @@ impl VfsDatabase {
         let unused = state.drop_speculation();
         self.history.fetch_add(1, Ordering::AcqRel);
         drop(state);
-        drop(unused);
+        free_in_background(unused);
         Ok(())
     }
 
-    /// Applies a transaction that the leader has executed. Fails if the database has speculative
-    /// transactions, or while too many pages wait for the scratch file.
+    /// Does what [`VfsDatabase::append_with`] does, with any images. For tests.
+    #[cfg(feature = "internals")]
     pub fn append(&self, pages: &[(PageNumber, PageRef)]) -> Result<(), Error> {
         if pages.iter().any(|(number, _)| *number == 0) {
             return Err(Error::PageZero);
         }
+        self.append_with(|| pages.iter().map(|(number, page)| (*number, Page::new(page.clone()))).collect())
+    }
+
+    /// Applies a transaction that the leader has executed. Fails without calling `take_pages` if the database
+    /// has speculative transactions, or while too many pages wait for the scratch file.
+    pub fn append_with(&self, take_pages: impl FnOnce() -> Vec<(PageNumber, Page)>) -> Result<(), Error> {
         let mut state = self.state.write();
         if !state.write_is_free() || !state.pipeline.is_empty() || !state.has_room() {
             return Err(Error::Busy);
@@ -188,16 +234,19 @@ impl VfsDatabase {
         }
         let first = state.committed + 1;
         let mut forgotten = VecDeque::new();
+        let pages = take_pages();
         if !pages.is_empty() {
-            let revision = state.add_frames(pages);
-            let deletes = newest_page1_of(pages).is_some_and(|page1| declared_size(page1) == 0);
+            let declared = newest_page1_of(&pages).map(declared_size);
+            let deletes = declared == Some(0);
+            let revision = state.add_frames(pages, declared);
             forgotten = self.record(&state, revision.last_frame, revision.size, deletes);
-            state.written += pages.len() as u64;
+            state.written += u64::from(revision.last_frame - state.committed);
             state.commit(revision);
         }
         self.note_commit(&mut state, first);
         let reclaimed = state.reclaim_frames(self);
-        drop((state, forgotten));
+        drop(state);
+        free_in_background(Vec::from(forgotten));
         reclaimed.finish(self);
         Ok(())
     }
@@ -235,29 +284,34 @@ impl DatabaseState {
         self.writer.insert(writer).result.id
     }
 
-    /// Whether there is enough memory for another frame of the open write transaction, and for the steps
-    /// after its commit, which cannot fail. Checks this every [`MEMORY_LOOK_PAGES`] frames, while SQLite can
-    /// still roll the transaction back.
-    pub(super) fn has_memory(&mut self, budget: &Arc<MemoryBudget>) -> bool {
+    /// Returns the number of frames of the open write transaction.
+    fn open_frames(&self) -> u32 {
+        self.writer.map_or(0, |writer| self.wal.frame_count() - writer.base)
+    }
+
+    /// Fails unless there is memory for another frame of the open write transaction, and for the steps after
+    /// its commit, which cannot fail. Checks this every [`MEMORY_LOOK_PAGES`] frames, while SQLite can still
+    /// roll the transaction back.
+    pub(super) fn reserve_memory(&mut self, database: &VfsDatabase) -> Result<(), Limit> {
         if self.wal.frames_ever() % u64::from(MEMORY_LOOK_PAGES) != 0 {
-            return true;
+            return Ok(());
         }
-        let frames = self.wal.frame_count();
-        let written = frames - self.writer.map_or(frames, |writer| writer.base);
-        if written > 0 {
-            let size = COMMAND_HEAD_MAX + (written + MEMORY_LOOK_PAGES) as usize * (PAGE_SIZE + 8);
-            // Small transactions are not charged, so that they succeed whatever other clients do.
-            if written >= MEMORY_LOOK_PAGES && !budget.charge(&mut self.charge, 2 * size) {
-                return false;
-            }
+        let limits = &database.transaction_limits;
+        let written = self.open_frames();
+        let pages = written.saturating_add(MEMORY_LOOK_PAGES);
+        let charged = limits.charged_bytes(pages, database.file.is_some());
+        // Small transactions are not charged, so that they succeed whatever other clients do.
+        if written >= MEMORY_LOOK_PAGES && !database.budget.charge(&mut self.charge, charged) {
+            return Err(Limit::Budget);
+        }
+        if written > 0 && !limits.is_large(written) {
+            let size = COMMAND_HEAD_MAX + pages as usize * (PAGE_SIZE + 8);
             // A new buffer, because growing the old one could copy its unused memory.
             self.room = Vec::new();
-            if self.room.try_reserve_exact(size).is_err() {
-                return false;
-            }
+            self.room.try_reserve_exact(size).map_err(|_| Limit::Memory)?;
         }
-        let mut spare = Vec::<u8>::new();
-        spare.try_reserve_exact(std::hint::black_box(MEMORY_SPARE)).is_ok()
+        let spare = MEMORY_SPARE.saturating_add((written as usize).saturating_mul(MEMORY_SPARE_PER_PAGE));
+        Vec::<u8>::new().try_reserve_exact(std::hint::black_box(spare)).map_err(|_| Limit::Memory)
     }
 
     /// Ends the open write transaction. Frames after its result belong to a savepoint or transaction that was
@@ -268,6 +322,8 @@ impl DatabaseState {
         let unused = self.wal.truncate(writer.result.last_frame);
         let room = std::mem::take(&mut self.room);
         let charge = self.charge.take();
+        self.fresh_frames = Vec::new();
+        note_freed_pages(unused.len());
         if writer.result.last_frame > writer.base {
             let closed = self.add_speculative(writer.result);
             closed.deletes = writer.deletion == Deletion::Written;
@@ -311,23 +367,26 @@ impl DatabaseState {
         self.wal.truncate(kept.last_frame)
     }
 
-    /// Adds the pages of a transaction after the committed frames. Returns the revision that they form.
-    fn add_frames(&mut self, pages: &[(PageNumber, PageRef)]) -> Revision {
+    /// Adds the pages of a transaction after the committed frames. Returns the revision that they form,
+    /// with the size that their page 1 has `declared`.
+    fn add_frames(&mut self, pages: Vec<(PageNumber, Page)>, declared: Option<u32>) -> Revision {
+        let count = pages.len();
         for (number, page) in pages {
-            self.wal.push(*number, PageRef::clone(page));
+            self.wal.push_hashed(number, page);
         }
         self.wal.index_new_frames();
         // SQLite writes every page that it adds, except the lock-byte page. The limit protects against a
         // wrong size, which would take memory for all pages up to it at every start.
-        let most = self.size.saturating_add(u32::try_from(pages.len() * 2).unwrap_or(u32::MAX));
-        let size = newest_page1_of(pages).map_or(self.size, |page1| declared_size(page1).clamp(1, most));
+        let most = self.size.saturating_add(u32::try_from(count * 2).unwrap_or(u32::MAX));
+        let size = declared.map_or(self.size, |size| size.clamp(1, most));
         self.new_revision(self.wal.frame_count(), size)
     }
 }
 
 /// Returns the last image of page 1 in a transaction, if there is one. It contains the size of the database.
-fn newest_page1_of(pages: &[(PageNumber, PageRef)]) -> Option<&[u8; PAGE_SIZE]> {
-    pages.iter().rev().find_map(|(number, page)| (*number == 1).then_some(&**page))
+fn newest_page1_of(pages: &[(PageNumber, Page)]) -> Option<&[u8; PAGE_SIZE]> {
+    let (_, page) = pages.iter().rfind(|(number, _)| *number == 1)?;
+    Some(page.in_memory().expect("page 1 never leaves memory"))
 }
 
 #[cfg(test)]
@@ -353,7 +412,7 @@ mod tests {
         let mut state = database.state.write();
         state.begin_write();
         for _ in 0..pages {
-            state.has_memory(&database.budget).then_some(())?;
+            state.reserve_memory(&database).ok()?;
             state.wal.push(1, PageRef::clone(&page));
         }
         Some(state.room.capacity())
@@ -368,7 +427,8 @@ mod tests {
     #[test]
     fn a_large_transaction_is_charged_twice_its_command_and_gets_the_buffer_for_it_before_the_commit() {
         let size = command_size(3 * LOOK);
-        assert!(room_after(LOOK, 3 * LOOK, 2 * size).unwrap() >= size);
-        assert_eq!(room_after(LOOK, 3 * LOOK, 2 * size - 1), None);
+        let charged = 2 * (size - COMMAND_HEAD_MAX);
+        assert!(room_after(LOOK, 3 * LOOK, charged).unwrap() >= size);
+        assert_eq!(room_after(LOOK, 3 * LOOK, charged - 1), None);
     }
 }

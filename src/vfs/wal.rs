@@ -12,12 +12,14 @@ use std::sync::Arc;
 
 use crate::config::PAGE_SIZE;
 
-use super::pages::{PageNumber, PageRef, page_from};
+use super::pages::{PageNumber, PageRef};
 use super::scratch::{Content, FilePage, Page};
 
 const FILE_HEADER_SIZE: usize = 32;
 const FRAME_HEADER_SIZE: usize = 24;
 const FRAME_SIZE: usize = FRAME_HEADER_SIZE + PAGE_SIZE;
+/// Number of new frames from which the index is built again, which is faster than as many insertions.
+const REBUILT_FRAMES_MIN: usize = 4096;
 
 /// WAL frame. SQLite writes the header before the page, which is zeros until then.
 #[derive(Debug, Clone)]
@@ -40,8 +42,9 @@ pub(super) struct BadAccess {
 pub(super) enum ReadError {
     /// The frame does not exist yet.
     PastEnd,
-    /// The page is in the scratch file, which must be read without the lock of the database.
-    InFile(Arc<FilePage>),
+    /// The page is in the scratch file, which must be read without the lock of the database. It
+    /// belongs behind this number of bytes of the frame header, which were read.
+    InFile(Arc<FilePage>, usize),
     /// SQLite never reads in this way.
     Bad(BadAccess),
 }
@@ -75,6 +78,12 @@ pub(super) fn shared_offset(offset: u64, own: u32, shared: u32) -> Option<u64> {
     }
 }
 
+/// Returns the number of the frame whose page begins at this offset.
+pub(super) fn frame_of_page(offset: u64) -> Option<u32> {
+    let Place::Frame { slot, offset: FRAME_HEADER_SIZE } = place(offset)? else { return None };
+    u32::try_from(slot + 1).ok()
+}
+
 fn place(offset: u64) -> Option<Place> {
     let offset = usize::try_from(offset).ok()?;
     match offset.checked_sub(FILE_HEADER_SIZE) {
@@ -103,8 +112,12 @@ impl Wal {
     /// Lets [`Wal::find`] see all frames. Must be called when a transaction is complete.
     pub(super) fn index_new_frames(&mut self) {
         let indexed = self.index.len();
-        for (serial, frame) in (self.removed + indexed as u64 + 1..).zip(&self.frames[indexed..]) {
-            self.index.insert((page_number(&frame.header), serial));
+        let frames = (self.removed + indexed as u64 + 1..).zip(&self.frames[indexed..]);
+        let keys = frames.map(|(serial, frame)| (page_number(&frame.header), serial));
+        if self.frames.len() - indexed >= indexed.max(REBUILT_FRAMES_MIN) {
+            self.index.append(&mut keys.collect());
+        } else {
+            self.index.extend(keys);
         }
     }
 
@@ -197,8 +210,8 @@ impl Wal {
                     let from = (start + in_header) - FRAME_HEADER_SIZE;
                     match &frame.page.content {
                         Content::Memory(page) => body.copy_from_slice(&page[from..from + body.len()]),
-                        Content::File(page) if start == FRAME_HEADER_SIZE => {
-                            return Err(ReadError::InFile(Arc::clone(page)));
+                        Content::File(page) if from == 0 => {
+                            return Err(ReadError::InFile(Arc::clone(page), in_header));
                         }
                         Content::File(_) => return Err(ReadError::Bad(self.bad_access(body.len(), offset))),
                     }
@@ -237,9 +250,9 @@ impl Wal {
                 Ok(())
             }
             Some(Place::Frame { slot, offset: FRAME_HEADER_SIZE }) if slot >= base as usize => {
-                match (self.frames.get_mut(slot), page_from(bytes)) {
-                    (Some(frame), Some(page)) => {
-                        frame.page = Page::new(page);
+                match (self.frames.get_mut(slot), bytes.len()) {
+                    (Some(frame), PAGE_SIZE) => {
+                        frame.page = Page::copy_of(bytes);
                         Ok(())
                     }
                     _ => Err(self.bad_access(bytes.len(), offset)),

@@ -52,6 +52,22 @@ async fn all(changes: &mut Changes) -> Vec<Change> {
 }
 
 #[tokio::test]
+async fn a_staged_transaction_is_one_change_also_from_a_position_among_its_pieces() {
+    let node = lone_node();
+    let db = node.database("app");
+    db.execute_batch("CREATE TABLE t (b)").await.unwrap();
+    let mut copy = Copy::take(&db).await;
+    let sql = "INSERT INTO t VALUES (1); INSERT INTO t VALUES (randomblob(9e6)); INSERT INTO t VALUES (2)";
+    node.open("app").exec(sql).unwrap();
+    let changes = all(&mut db.changes(copy.position)).await;
+    let [before, staged, _] = &changes[..] else { panic!("{} changes", changes.len()) };
+    changes.iter().for_each(|change| copy.apply(change));
+    assert!(copy == Copy::take(&db).await);
+    let among = Position { index: before.position.index + 4, ..before.position };
+    assert!(db.changes(among).next().await.unwrap().unwrap().pages == staged.pages);
+}
+
+#[tokio::test]
 async fn a_copy_with_the_changes_after_it_is_the_database_at_each_position() {
     let node = lone_node();
     let client = node.client().build();

@@ -19,6 +19,7 @@ mod follower_reads;
 mod founder;
 mod founding;
 mod hostile;
+mod large_transactions;
 mod leadership;
 mod manual;
 mod metrics;

@@ -282,7 +282,12 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, relay: &Relay) -> io::R
                 );
             lateness = state.lateness.take();
             let mut cut = None;
-            if let Operation::Commit(commit) = &mut operation {
+            let commit = match &mut operation {
+                Operation::Commit(commit) => Some(commit),
+                Operation::Part(part) if part.is_last() => Some(&mut part.commit),
+                _ => None,
+            };
+            if let Some(commit) = commit {
                 commit.images = Bytes::new();
                 cut = state.cuts.pop_front();
                 if let Some(left) = state.stray_lines.checked_sub(1) {

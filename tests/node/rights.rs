@@ -163,6 +163,8 @@ fn requests_about_others(ticket: Ticket) -> Vec<(Request, Answer)> {
         Pages(PageRequest { operation: Op::Unlock, .. }) => pages(Op::Unlock), needs("read-only");
         Pages(PageRequest { operation: Op::Lock { .. }, .. }) =>
             pages(Op::Lock { held, wait_us: 1 }), needs("write-pages");
+        Pages(PageRequest { operation: Op::Part(_), .. }) =>
+            pages(Op::Part(commit.clone().into())), needs("write-pages");
         Pages(PageRequest { operation: Op::Commit(_), .. }) =>
             pages(Op::Commit(commit)), needs("write-pages");
         Describe { .. } => Describe { format: 0 }, unlimited();

@@ -399,18 +399,6 @@ fn a_node_is_started_once_and_says_so() {
 }
 
 #[test]
-fn a_transaction_too_large_for_one_log_entry_is_refused_and_leaves_nothing() {
-    let node = lone_node();
-    let mut client = node.open("test.db");
-    client.exec("CREATE TABLE t (data BLOB)").unwrap();
-    let refused = client.exec("INSERT INTO t VALUES (zeroblob(300000000)), (zeroblob(300000000))");
-    assert_eq!(refused, Err(Failure::new(13, "database or disk is full")));
-    assert_eq!(client.integer("SELECT count(*) FROM t"), 0);
-    client.exec("INSERT INTO t VALUES (zeroblob(1000000))").unwrap();
-    assert_eq!(client.text("PRAGMA integrity_check"), "ok");
-}
-
-#[test]
 fn a_start_that_sets_acknowledged_entries_aside_says_so() {
     let mut node = Cluster::builder().with(|raw| raw.set_segment_size(8 << 10)).node(1).started();
     let mut client = node.open("test.db");

@@ -91,6 +91,8 @@ pub const DATABASES: &[Required] = &[
             "change of the configuration",
             "checkpoint",
             "checkpoint under a pipeline",
+            "staged transaction committed",
+            "staging cut off",
             "client hung up",
             "connections replaced",
             "crash",

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::pages::Way;
-use super::restore::{Destination, Existing, can_replace};
+use super::restore::{Destination, Existing};
 use super::source::Source;
 use crate::backup::partial::Partial;
 use crate::backup::signals;
@@ -81,7 +81,7 @@ impl Delivery<'_> {
             if let Some(notes) = destination.recognise(&source, path, way)? {
                 return Ok(delivered(notes));
             }
-            self.allow_replacement(&source, &content)?;
+            self.allow_replacement(&content)?;
             existing = Existing::Replaced;
         }
         let notes = destination.fill(&source, path, way, existing, shows_progress)?;
@@ -90,18 +90,10 @@ impl Delivery<'_> {
         })
     }
 
-    /// Fails unless `source` can and may take the place of this `content`.
-    fn allow_replacement(&self, source: &Source, content: &str) -> Result<(), String> {
+    /// Fails unless the file may take the place of this `content`.
+    fn allow_replacement(&self, content: &str) -> Result<(), String> {
         let Delivery { database, origin, .. } = self;
         let found = format!("{database} has {content}");
-        if !can_replace(source, self.way) {
-            return Err(format!(
-                "{found}, and {origin} is too large to replace them in one commit: {} MB. Nothing was \
-                 changed. Name a new database, or first save this one with `database copy` and empty it with \
-                 `database reset`",
-                megabytes(source.size)
-            ));
-        }
         match self.refusal {
             Some(advice) => Err(format!("{found}. Nothing was changed. {advice}")),
             None => consent::demand(&self.consent, &format!("{found}, which {origin} will replace.")),

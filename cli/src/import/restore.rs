@@ -5,7 +5,6 @@ use std::collections::HashSet;
 use std::path::Path;
 
 use clap::parser::ValueSource;
-use dqlite::tooling::page_copy::PAGE_SIZE;
 use dqlite::tooling::rights::Right;
 use dqlite::{Client, Database, Error, Transaction, params};
 use serde::Serialize;
@@ -29,7 +28,7 @@ use crate::output::{Outcome, failed, print_json, printable, program_name};
 use crate::quoting::identifier;
 use crate::sqlite_file::is_refused_schema;
 
-/// Largest content in bytes for SQL. Servers accept transactions of 127,000 pages, which is a little more.
+/// Largest content in bytes for SQL. C servers accept transactions of 127,000 pages, which is a little more.
 const SIZE_MAX: u64 = 480_000_000;
 /// Number of times that the transaction is tried. Each may wait for another leader.
 const ATTEMPTS_MAX: u32 = 5;
@@ -46,9 +45,9 @@ const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> --from-file <FILE
 /// has either the old content or the new one. Other writers wait meanwhile, or fail with "database is
 /// locked". A damaged file is refused before anything changes.
 ///
-/// The pages of the file are copied as they are, whatever its schema uses. A file above 520 MB needs a new or
-/// empty database; if the command is interrupted, run it again, and it continues. With a leader of C dqlite
-/// or without the right write-pages, the content is copied through SQL and compared, up to 480 MB.
+/// The pages of the file are copied as they are, whatever its schema uses. If the command is interrupted in a
+/// new or empty database, run it again, and it continues. With a leader of C dqlite or without the right
+/// write-pages, the content is copied through SQL and compared, up to 480 MB.
 ///
 /// A database that has tables, or a file that exists, is replaced only after a question, or with --yes.
 ///
@@ -131,10 +130,7 @@ fn restore<'a>(
     let source = Source::open(file, !json)?;
     let destination = Destination::new(cluster, database)?;
     let content = destination.content(&source, file)?;
-    // A larger file replaces nothing, so that there is nothing to ask.
-    if let Some(content) = &content
-        && can_replace(&source, way)
-    {
+    if let Some(content) = &content {
         let question = format!("All content of {database} will be replaced, {content}.");
         if !consent::is_given(&Consent { yes: *yes, json: *json }, &question) {
             return Ok(None);
@@ -147,11 +143,6 @@ fn restore<'a>(
     let file = file.display().to_string();
     let tables = source.user_tables().count() as u64;
     Ok(Some(Restored { database, file, tables, size: source.size, notes }))
-}
-
-/// Whether one transaction can have the whole file.
-pub(super) fn can_replace(source: &Source, way: &Way) -> bool {
-    source.size <= SIZE_MAX.max(u64::from(way.replacing_pages_max()) * PAGE_SIZE as u64)
 }
 
 /// Fate of the tables and views that a database has.
@@ -212,8 +203,7 @@ impl Destination {
         shows_progress: bool,
     ) -> Result<Option<Vec<String>>, String> {
         let Destination { client, db, runtime } = self;
-        // The database may be a copy of a file that is too large to replace it.
-        let replaces = existing == Existing::Replaced && can_replace(source, way);
+        let replaces = existing == Existing::Replaced;
         let progress = || Progress::new(&format!("restoring {}", db.name()), shows_progress);
         let copy = Copy { client, db, source, path, way, replaces };
         let reason = match runtime.block_on(copy.run(&mut progress()))? {

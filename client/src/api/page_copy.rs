@@ -9,12 +9,12 @@ use tokio::time::Instant;
 
 use crate::config::PAGE_SIZE;
 use crate::routing::{Database, Peer};
-use crate::rules::page_commit::{Attempt, CommitRetry, Decision, new_commit};
+use crate::rules::page_commit::{AfterPart, Attempt, CommitRetry, Decision, after_part, new_commit};
 use crate::rules::retry::Retry;
 use crate::transport::{ServerConnection, deadline_after};
 use crate::values::{CallError, Cause, Error};
 use crate::wire::failure::NOT_PERMITTED;
-use crate::wire::pages::{Commit, Committed, Current, Operation, PageRequest, Version};
+use crate::wire::pages::{Checksum, Commit, Committed, Current, Operation, PageRequest, Version};
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
@@ -138,12 +138,49 @@ impl PageCopy {
             Ok(connection) => connection,
             Err(error) => return Ok(Err(error.before_execution())),
         };
+        let name = self.database.name.as_bytes();
+        let parts = commit.parts();
+        let mut next = 0;
+        let answer = loop {
+            let mut head = BytesMut::new();
+            let Some(part) = parts.get(next) else {
+                let checksum = commit.encode_head(name, &mut head).map_err(io::Error::other)?;
+                break self.call(&mut connection, (head, checksum), commit, read, limit).await?;
+            };
+            let checksum = part.encode_head(name, &mut head).map_err(io::Error::other)?;
+            let answer = self.call(&mut connection, (head, checksum), &part.commit, read, limit).await?;
+            if part.is_last() {
+                break answer;
+            }
+            next = match after_part(part, answer) {
+                Ok(AfterPart::Next) => next + 1,
+                Ok(AfterPart::Last) => parts.len() - 1,
+                Ok(AfterPart::Whole) => parts.len(),
+                Err(error) => break Err(error),
+            };
+        };
+        Ok(answer.and_then(|response| match response {
+            Response::Committed(committed) => {
+                self.connection = Some(connection);
+                Ok(committed)
+            }
+            Response::Servers(_) => Err(CallError::Misuse("the leader serves no pages".into())),
+            other => Err(CallError::unexpected(&other)),
+        }))
+    }
+
+    /// Sends the head of a request and then the pages of its `commit`, and returns the answer.
+    async fn call(
+        &self,
+        connection: &mut ServerConnection,
+        (mut part, mut checksum): (BytesMut, Checksum),
+        commit: &Commit,
+        read: &mut impl FnMut(u32, &mut [u8; PAGE_SIZE]) -> io::Result<()>,
+        limit: Duration,
+    ) -> io::Result<Result<Response, CallError>> {
         let router = &self.database.pool.router;
-        let peer = Peer::of(&connection);
-        let mut part = BytesMut::new();
+        let peer = Peer::of(connection);
         let mut page = [0; PAGE_SIZE];
-        let mut checksum =
-            commit.encode_head(self.database.name.as_bytes(), &mut part).map_err(io::Error::other)?;
         for numbers in commit.numbers.chunks(SENT_PAGES) {
             for number in numbers {
                 read(*number, &mut page)?;
@@ -160,15 +197,7 @@ impl PageCopy {
                 return Ok(Err(if is_last { error } else { error.before_execution() }));
             }
         }
-        let answer = router.supervise(&peer, deadline_after(limit), connection.response()).await;
-        Ok(answer.and_then(|response| match response {
-            Response::Committed(committed) => {
-                self.connection = Some(connection);
-                Ok(committed)
-            }
-            Response::Servers(_) => Err(CallError::Misuse("the leader serves no pages".into())),
-            other => Err(CallError::unexpected(&other)),
-        }))
+        Ok(router.supervise(&peer, deadline_after(limit), connection.response()).await)
     }
 
     async fn connection(&mut self, deadline: Instant) -> Result<ServerConnection, CallError> {

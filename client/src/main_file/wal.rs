@@ -18,6 +18,8 @@
 
 use std::ops::Range;
 
+use dqlite_protocol::system_memory;
+
 use super::codes::{FULL, IOERR_READ, IOERR_WRITE};
 use super::first_page::wrong_page_size;
 use super::{Error, PAGE_SIZE, Page, error};
@@ -29,8 +31,8 @@ pub const HEADER_BYTES: usize = 32;
 pub const FRAME_HEADER_BYTES: usize = 24;
 /// Size of a frame with its header.
 pub const FRAME_BYTES: usize = FRAME_HEADER_BYTES + PAGE_SIZE;
-/// Most frames of a transaction. A page has one frame, apart from the last, which SQLite may write twice.
-const OPEN_FRAMES_MAX: usize = TRANSACTION_PAGES_MAX as usize + 1;
+/// Number of frames of a very large transaction between two looks at the free memory: 4 MiB.
+const MEMORY_LOOK_FRAMES: usize = 1024;
 
 /// Magic number of a WAL whose checksums read little-endian words. The next one is for big-endian words.
 pub const MAGIC: u32 = 0x377f_0682;
@@ -172,8 +174,11 @@ impl Wal {
     }
 
     fn append(&mut self, part: &Range<usize>) -> Result<(), Error> {
-        if self.open.len() == OPEN_FRAMES_MAX {
-            let text = format!("a transaction can change at most {TRANSACTION_PAGES_MAX} pages: split it");
+        let frames = self.open.len();
+        let must_look = frames > TRANSACTION_PAGES_MAX as usize && frames % MEMORY_LOOK_FRAMES == 0;
+        if must_look && !system_memory::lets_grow(frames as u64 * FRAME_BYTES as u64) {
+            let text = "a transaction can take at most four fifths of the free memory of this machine: split \
+                it, or run it with 'dqlite shell'";
             return Err(error(FULL, text));
         }
         let last_part_end = if part.start == 0 { FRAME_BYTES } else { FRAME_HEADER_BYTES };

@@ -8,16 +8,51 @@ use std::io;
 use bytes::Bytes;
 use rustix::rand::{GetRandomFlags, getrandom};
 
-use crate::values::CallError;
-use crate::wire::failure::{CODE_FORGOTTEN, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER};
+use crate::config::TRANSACTION_PAGES_MAX;
+use crate::values::{CallError, SqlError};
+use crate::wire::commit_parts::CommitPart;
+use crate::wire::failure::{CODE_FORGOTTEN, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER, TOO_LARGE_FOR_OLD_SERVER};
 use crate::wire::pages::{Commit, Version};
-use crate::wire::result_code::{BUSY, BUSY_SNAPSHOT, IOERR};
+use crate::wire::response::Response;
+use crate::wire::result_code::{AUTH, BUSY, BUSY_SNAPSHOT, IOERR};
 
 /// Returns a COMMIT without its pages, with a new id. The kernel gives a parent and its child different ones.
 pub(crate) fn new_commit(base: Version, size: u32, numbers: Vec<u32>) -> io::Result<Commit> {
     let mut id = [0; 8];
     rustix::io::retry_on_intr(|| getrandom(&mut id, GetRandomFlags::empty()))?;
     Ok(Commit { base, id: u64::from_le_bytes(id).max(1), size, numbers, images: Bytes::new() })
+}
+
+/// Request that follows a PART which was not the last one.
+pub(crate) enum AfterPart {
+    /// The next part.
+    Next,
+    /// The last part, only to learn what has become of earlier copies.
+    Last,
+    /// A COMMIT with all pages, because the server knows no parts.
+    Whole,
+}
+
+/// Decides what follows the answer to such a part. After an error, this copy is not committed.
+pub(crate) fn after_part(
+    part: &CommitPart,
+    answer: Result<Response, CallError>,
+) -> Result<AfterPart, CallError> {
+    match answer {
+        Ok(Response::Empty) => return Ok(AfterPart::Next),
+        Ok(Response::Servers(_)) => {}
+        Err(error) if error.is_unknown_format() => {}
+        Err(CallError::Refused(refusal)) if matches!(refusal.code as u64, AUTH | BUSY_SNAPSHOT) => {
+            return Ok(AfterPart::Last);
+        }
+        Err(error) => return Err(error.before_execution()),
+        Ok(other) => return Err(CallError::unexpected(&other).before_execution()),
+    }
+    if part.total <= TRANSACTION_PAGES_MAX {
+        return Ok(AfterPart::Whole);
+    }
+    let refusal = TOO_LARGE_FOR_OLD_SERVER;
+    Err(CallError::Refused(SqlError::new(refusal.code, refusal.text.as_bytes())))
 }
 
 /// Fate of a copy of a COMMIT that was not answered with "committed".

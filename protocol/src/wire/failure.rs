@@ -133,6 +133,15 @@ failures! {
     /// COMMIT with more pages than a log entry can hold.
     TOO_MANY_PAGES = FULL, "database or disk is full: the transaction changes more pages than a log entry \
         can hold: divide it";
+    /// Transaction that needs several log entries, while a follower cannot apply such transactions.
+    TOO_LARGE_FOR_OLD_SERVER = FULL, "database or disk is full: a transaction can change at most 520 MB \
+        while a server runs C dqlite or a release before 0.1.2: upgrade all servers, or divide it";
+    /// Transaction that would leave the machine too little memory.
+    TOO_LARGE_FOR_MEMORY = FULL, "database or disk is full: a transaction can take at most four fifths of \
+        the free memory of the leader: provide more memory, use disk mode, or divide the transaction";
+    /// Transaction for which the memory budget of the node has no room.
+    TOO_LARGE_FOR_BUDGET = NOMEM, "out of memory: open transactions can take at most a quarter of the memory \
+        budget of the node: raise the budget, use disk mode, or divide the transaction";
     /// COMMIT whose log entry would exceed the limit of the process for the size of files.
     FILE_TOO_LARGE = FULL, "database or disk is full: the transaction is larger than the files that the node \
         may write: divide it, or raise the limit of the node (ulimit -f)";

@@ -11,6 +11,7 @@
 
 pub mod access;
 pub mod changes;
+pub mod commit_parts;
 pub mod failure;
 pub mod files;
 pub mod frame;

@@ -35,6 +35,7 @@ use std::hash::Hasher;
 use bytes::{BufMut, Bytes, BytesMut};
 use twox_hash::XxHash3_64;
 
+use super::commit_parts::{CommitPart, PART_FORMAT};
 use super::frame::{self, Header, TooLarge};
 use super::request::RequestType;
 use super::response::{self, ResponseType};
@@ -197,6 +198,8 @@ pub enum Operation {
     Unlock,
     /// COMMIT, which returns [`Committed`] and releases the write lane.
     Commit(Commit),
+    /// PART of a large COMMIT.
+    Part(CommitPart),
 }
 
 impl Operation {
@@ -230,28 +233,40 @@ impl Commit {
     /// one image for each number after it, and so need not copy them. It adds them to the checksum, which it
     /// sends last.
     pub fn encode_head(&self, name: &[u8], out: &mut BytesMut) -> Result<Checksum, TooLarge> {
+        self.encode_head_as(COMMIT_FORMAT, name, &[], out)
+    }
+
+    /// Does the same for a request that has further `words` after its name.
+    pub(super) fn encode_head_as(
+        &self,
+        format: u64,
+        name: &[u8],
+        words: &[u8],
+        out: &mut BytesMut,
+    ) -> Result<Checksum, TooLarge> {
         let count = self.numbers.len();
-        let head = 8 + pad8(name.len() + 1) + 32 + pad8(4 * count);
+        let head = 8 + pad8(name.len() + 1) + 32 + words.len() + pad8(4 * count);
         let size = head as u64 + count as u64 * PAGE_SIZE as u64 + 8;
         let header = frame::header(RequestType::Cluster as u8, 0, size)?;
         out.put_slice(&Header { extra: HAS_CHECKSUM, ..header }.encode());
         let start = out.len();
-        out.put_u64_le(COMMIT_FORMAT);
+        out.put_u64_le(format);
         out.put_text(name);
+        out.put_slice(words);
         self.encode_fields(out);
         let mut hasher = XxHash3_64::new();
         hasher.write(&out[start..]);
         Ok(Checksum(hasher))
     }
 
-    fn encode_fields(&self, out: &mut BytesMut) {
+    pub(super) fn encode_fields(&self, out: &mut BytesMut) {
         self.base.encode(out);
         out.put_u64_le(self.id);
         out.put_u32_le(self.size);
         encode_numbers(&self.numbers, out);
     }
 
-    fn decode(body: &mut Reader) -> Result<Commit, Truncated> {
+    pub(super) fn decode(body: &mut Reader) -> Result<Commit, Truncated> {
         let base = Version::decode(body)?;
         let id = body.u64()?;
         let size = body.u32()?;
@@ -280,7 +295,7 @@ impl Checksum {
 pub(super) fn is_damaged_commit(header: Header, body: &[u8]) -> bool {
     let has_checksum = header.extra == HAS_CHECKSUM
         && header.kind == RequestType::Cluster as u8
-        && body.starts_with(&COMMIT_FORMAT.to_le_bytes());
+        && [COMMIT_FORMAT, PART_FORMAT].iter().any(|format| body.starts_with(&format.to_le_bytes()));
     let is_intact = |(covered, checksum): (_, &_)| XxHash3_64::oneshot(covered).to_le_bytes() == *checksum;
     has_checksum && !body.split_last_chunk::<8>().is_some_and(is_intact)
 }
@@ -299,6 +314,7 @@ impl PageRequest {
             Operation::Lock { .. } => LOCK_FORMAT,
             Operation::Unlock => UNLOCK_FORMAT,
             Operation::Commit(_) => COMMIT_FORMAT,
+            Operation::Part(_) => PART_FORMAT,
         });
         out.put_text(&self.name);
         match &self.operation {
@@ -313,6 +329,7 @@ impl PageRequest {
                 out.put_u32_le(*count);
             }
             Operation::Unlock => {}
+            Operation::Part(part) => part.encode(out),
             Operation::Commit(commit) => {
                 assert_eq!(
                     commit.images.len(),
@@ -339,6 +356,7 @@ impl PageRequest {
             LOCK_FORMAT => |b| Ok(Operation::Lock { held: Version::decode(b)?, wait_us: b.u64()? }),
             UNLOCK_FORMAT => |_| Ok(Operation::Unlock),
             COMMIT_FORMAT => |b| Commit::decode(b).map(Operation::Commit),
+            PART_FORMAT => |b| CommitPart::decode(b).map(Operation::Part),
             _ => return Ok(None),
         };
         let mut request = PageRequest::new(body.text()?, operation(body)?);
@@ -565,6 +583,7 @@ mod tests {
             Operation::Unlock,
             Operation::Commit(commit(&[4])),
             Operation::Commit(commit(&[1, 5])),
+            Operation::Part(CommitPart { offset: 2, total: 9, commit: commit(&[4]) }),
         ] {
             let (header, body) = split(encoded(operation.clone()));
             let Ok(Request::Pages(decoded)) = Request::decode(header, body.clone()) else { panic!() };

@@ -494,7 +494,7 @@ impl DatabaseConnection {
             INTERRUPT if self.budget.leadership_ended() => Refused::NotLeader.into(),
             INTERRUPT if self.budget.was_refused() => failure::TOO_MANY_STATEMENTS.into(),
             code if lost_view && code == failure::VIEW_LOST.code => failure::VIEW_LOST.into(),
-            _ => failure,
+            _ => self.name_limit(failure),
         }
     }
 

@@ -4,16 +4,14 @@
 use super::DatabaseConnection;
 use super::undo_point::Ending;
 use crate::db::outcomes::Registration;
-use crate::db::replication::command::{self, Additions, Mark};
-use crate::db::{Failure, Proposal, SessionRequest};
+use crate::db::replication::command::{Additions, Mark};
+use crate::db::{Failure, Proposal};
 use crate::sqlite::{self, TransactionState};
 use crate::vfs::{Transaction, VfsConnection};
 use crate::wire::outcome::{Receipt, Tracking};
 use crate::wire::result_code::CONSTRAINT;
 use crate::wire::rights::Rights;
 use std::sync::Arc;
-use std::time::Instant;
-use tokio::sync::oneshot;
 
 /// Ids of the requests of a connection.
 pub(super) struct RequestIds {
@@ -86,31 +84,25 @@ impl DatabaseConnection {
     }
 
     fn send_proposal(&mut self, transaction: Transaction, mark: Option<Mark>) {
-        let Transaction { id, pages, room } = transaction;
         let additions = Additions {
             id: mark.map_or(0, |mark| mark.id),
             receipt: mark.map(|mark| mark.receipt),
             has_page_clients: self.database.vfs.has_page_clients(),
         };
-        let command = command::encode(&self.database.name, additions, &pages, room);
         // Behind a transaction of several requests there are probably others, which need its commit.
         let began_earlier = self.conditions.base.is_none();
         let writers = if began_earlier { 0 } else { self.database.lane.waiting() };
-        let (done, outcome) = oneshot::channel();
-        let proposal = Proposal {
-            database: self.database.clone(),
-            transaction: id,
-            void_count: self.void_count,
-            executed_at: Instant::now(),
-            may_wait: self.resources.group.add(command.len(), writers),
-            command,
-            done,
-            _registration: self.ids.as_ref().and_then(|ids| ids.registration.clone()),
-        };
-        self.database.note_proposed(id);
+        let (mut proposal, outcome) = Proposal::new(&self.database, transaction.id, self.void_count);
+        proposal._registration = self.ids.as_ref().and_then(|ids| ids.registration.clone());
         self.conditions.own = Some(outcome);
         self.conditions.proposals += 1;
-        self.resources.send(SessionRequest::Propose(proposal));
+        self.resources.propose(proposal, transaction, additions, writers);
+    }
+
+    /// Replaces SQLite's text for a transaction that has grown too large by one with limit and remedy.
+    pub(super) fn name_limit(&self, failure: Failure) -> Failure {
+        let limit = self.sqlite.as_ref().and_then(VfsConnection::take_exceeded_limit);
+        limit.map(Failure::from).filter(|named| named.code == failure.code).unwrap_or(failure)
     }
 }
 

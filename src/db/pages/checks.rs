@@ -1,6 +1,7 @@
 //! Checks of the pages of a client, for everything that replication depends on: each server, also one of C,
 //! must be able to apply them and to restore a snapshot that contains them.
 
+use super::upload::Upload;
 use crate::config::{PAGE_SIZE, TRANSACTION_PAGES_MAX};
 use crate::db::Failure;
 use crate::vfs::{Head, declared_size, is_wal_page1};
@@ -21,7 +22,7 @@ fn require(condition: bool, reason: &str) -> Result<(), Failure> {
 }
 
 /// Returns page 1 if the commit has it.
-pub(super) fn first_page(commit: &Commit) -> Option<&[u8; PAGE_SIZE]> {
+fn first_page(commit: &Commit) -> Option<&[u8; PAGE_SIZE]> {
     if commit.numbers.first() == Some(&1) { commit.images.first_chunk() } else { None }
 }
 
@@ -50,9 +51,9 @@ pub(super) fn check_form(commit: &Commit) -> Result<(), Failure> {
 
 /// Checks that the pages fit the state that they follow. Servers take the size from page 1, and C cannot
 /// store a database with a gap.
-pub(super) fn check_growth(commit: &Commit, before: Head) -> Result<(), Failure> {
+pub(super) fn check_growth(commit: &Upload, before: Head) -> Result<(), Failure> {
     let keeps_size = before.exists && commit.size == before.size;
-    require(keeps_size || first_page(commit).is_some(), "the size changes without page 1")?;
+    require(keeps_size || commit.first_page().is_some(), "the size changes without page 1")?;
     let added = commit.numbers.len() - commit.numbers.partition_point(|number| *number <= before.size);
     let passes_lock_bytes = before.size < LOCK_BYTE_PAGE && LOCK_BYTE_PAGE <= commit.size;
     let needed = commit.size.saturating_sub(before.size) - u32::from(passes_lock_bytes);

@@ -4,6 +4,7 @@
 //! leader, which accepts it if nobody has written meanwhile. So the node writes first. It commits page 1 as
 //! it is, which changes no data and makes the version of the transaction old on every server.
 
+use super::upload::Upload;
 use super::{PageConnection, Writing};
 use crate::config::PAGE_SIZE;
 use crate::db::blockers::{Ending, WriteTransaction};
@@ -47,6 +48,6 @@ impl PageConnection {
         let images = Bytes::copy_from_slice(image.ok_or(failure::PAGE_UNREADABLE)?);
         // Nobody asks for the outcome of this commit, so it has no id.
         let commit = Commit { base, id: 0, size: head.size, numbers: vec![1], images };
-        self.propose(commit, head, writing).map(Some)
+        self.propose(Upload::default(), commit.into(), head, writing).map(Some)
     }
 }

@@ -13,12 +13,14 @@
 //! The idle lock adds nothing to the argument for safety. The client has the newest version because of the
 //! lease, and its commit is checked like any other.
 
+use super::upload::Upload;
 use super::{PageConnection, Writing};
 use crate::config::LEASE_MS_MAX;
 use crate::db::read_leases::{Promise, ReadLease};
 use crate::db::{Failure, Stage};
 use crate::vfs::DatabaseDefect;
-use crate::wire::pages::{Commit, Committed, Current, Operation, Version, Wants};
+use crate::wire::commit_parts::CommitPart;
+use crate::wire::pages::{Committed, Current, Operation, Version, Wants};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -115,13 +117,16 @@ impl PageConnection {
         Ok((current, Some(lease)))
     }
 
-    /// Executes COMMIT. Its lease counts from this call, and never delays the answer.
-    pub async fn commit(&mut self, commit: Commit) -> Result<(Committed, Option<PageLease>), Failure> {
+    /// Executes COMMIT or the last PART. Its lease counts from this call, and never delays the answer.
+    pub async fn commit(
+        &mut self,
+        commit: impl Into<CommitPart>,
+    ) -> Result<(Committed, Option<PageLease>), Failure> {
         self.return_continued_lease();
         let wants = std::mem::take(&mut self.wants);
         let keeps_lock = wants.kept_lock && self.holds_lane();
         let promise = if wants.lease { Promise::try_ask(&self.resources) } else { None };
-        let mut committed = self.commit_pages(commit, keeps_lock).await?;
+        let mut committed = self.commit_pages(commit.into(), keeps_lock).await?;
         let Some(mut promise) = promise.and_then(Promise::if_given) else { return Ok((committed, None)) };
         if wants.idle_lock && self.database.vfs.has(DatabaseDefect::IdleLockOutlivesLeader) {
             promise.end += Duration::from_millis(LEASE_MS_MAX);
@@ -147,7 +152,7 @@ impl PageConnection {
         self.unlock();
     }
 
-    fn return_continued_lease(&mut self) {
+    pub(super) fn return_continued_lease(&mut self) {
         self.continued.take().into_iter().for_each(ReadLease::give_back);
     }
 
@@ -172,6 +177,7 @@ impl PageConnection {
             database: database.clone(),
             void_count,
             granted: None,
+            upload: Upload::default(),
             transaction,
             lane,
             _counted: locks.count(),

@@ -33,26 +33,28 @@
 //! `writer.rs` and `Session::keep_lock`, and `ending.rs`.
 
 mod checks;
-mod encoding;
 mod ending;
 mod first_pages;
 mod lease;
 mod pollers;
 mod schema;
+mod upload;
 
 use super::blockers::WriteTransaction;
 use super::connection::check_name;
 use super::connection::progress::{Progress, Stage};
 use super::lane::{Busy, LaneGuard, LaneRequest, STALL_MS};
 use super::read_leases::ReadLease;
+use super::replication::command::Additions;
 use super::replication::commit_ids::Found;
 use super::replication::page_locks::CountedLock;
 use super::writing::enter_lane;
-use super::{Failure, Proposal, Refused, ReplicatedDatabase, Resources, SessionRequest};
+use super::{Failure, Proposal, Refused, ReplicatedDatabase, Resources};
 use crate::config::{ANSWER_MEMORY_MAX, PAGE_SIZE};
-use crate::vfs::{DatabaseDefect, Head, HistoryClient, fits_in_file};
+use crate::vfs::{DatabaseDefect, Head, HistoryClient};
+use crate::wire::commit_parts::CommitPart;
 use crate::wire::failure;
-use crate::wire::pages::{Changed, Commit, Committed, Current, READ_PAGES_MAX, Version, Wants, pages_head};
+use crate::wire::pages::{Changed, Committed, Current, READ_PAGES_MAX, Version, Wants, pages_head};
 use crate::wire::result_code::BUSY;
 use bytes::{Bytes, BytesMut};
 pub use lease::PageLease;
@@ -61,8 +63,9 @@ pub(super) use pollers::Pollers;
 pub use schema::is_schema_loadable;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::oneshot;
+use upload::Upload;
 
 /// Longest time for which LOCK waits for the lane.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -92,6 +95,8 @@ struct Writing {
     void_count: u64,
     /// Version with which LOCK has granted the lane.
     granted: Option<Version>,
+    /// Parts of a commit that have arrived.
+    upload: Upload,
     lane: LaneGuard,
     transaction: Arc<WriteTransaction>,
     _counted: CountedLock,
@@ -341,12 +346,34 @@ impl PageConnection {
         self.writing = None;
     }
 
-    /// Commits a transaction. Releases the lane, unless it succeeds and the client `keeps_lock`.
-    async fn commit_pages(&mut self, commit: Commit, keeps_lock: bool) -> Result<Committed, Failure> {
+    /// Executes a PART that is not the last one. Releases the lane if it fails.
+    pub async fn add_part(&mut self, part: CommitPart) -> Result<(), Failure> {
+        self.return_continued_lease();
         let held = self.take_writing();
-        let base = commit.base;
-        let id = commit.id;
-        checks::check_form(&commit).inspect_err(|_| self.count(|commits| &commits.malformed))?;
+        checks::check_form(&part.commit).inspect_err(|_| self.count(|commits| &commits.malformed))?;
+        let head = self.database.vfs.head();
+        if head.exists && head.last_change > part.commit.base.index {
+            return Err(failure::VERSION_OLD.into());
+        }
+        let mut writing = match held {
+            Some(writing) => writing,
+            None => self.take_lane(None).await?,
+        };
+        self.resources
+            .turns
+            .reserve
+            .call(true, || writing.upload.add(part, self.resources.registry.vfs()))?;
+        self.transaction.begin();
+        self.writing = Some(writing);
+        Ok(())
+    }
+
+    /// Commits a transaction. Releases the lane, unless it succeeds and the client `keeps_lock`.
+    async fn commit_pages(&mut self, last: CommitPart, keeps_lock: bool) -> Result<Committed, Failure> {
+        let held = self.take_writing();
+        let base = last.commit.base;
+        let id = last.commit.id;
+        checks::check_form(&last.commit).inspect_err(|_| self.count(|commits| &commits.malformed))?;
         // The outcome of a retry must not wait for the transaction of another client.
         let head = self.database.vfs.head();
         if head.exists && head.last_change > base.index && !self.accepts(head, base, id) {
@@ -364,8 +391,10 @@ impl PageConnection {
             drop(writing);
             return self.earlier_outcome(base, id).await;
         }
-        let is_large = commit.numbers.len() > SMALL_COMMIT_PAGES_MAX;
-        let outcome = self.resources.turns.reserve.call(is_large, || self.propose(commit, head, &writing))?;
+        let upload = std::mem::take(&mut writing.upload);
+        let is_large = last.total as usize > SMALL_COMMIT_PAGES_MAX;
+        let outcome =
+            self.resources.turns.reserve.call(is_large, || self.propose(upload, last, head, &writing))?;
         // A transfer must also wait until the proposal has reached the log.
         let _counted = self.resources.leadership.page_locks.count();
         let kept = (keeps_lock && !self.resources.leadership.page_locks.is_paused()).then_some(writing);
@@ -420,33 +449,22 @@ impl PageConnection {
     /// session ended meanwhile, the transaction would stay in the pipeline and never be published.
     fn propose(
         &self,
-        commit: Commit,
+        mut commit: Upload,
+        last: CommitPart,
         head: Head,
         writing: &Writing,
     ) -> Result<oneshot::Receiver<Result<(), Refused>>, Failure> {
         let vfs = &self.database.vfs;
-        let count = commit.numbers.len();
+        commit.add(last, self.resources.registry.vfs())?;
         let checked = checks::check_growth(&commit, head).and_then(|()| self.schema.check(&commit, vfs));
         checked.inspect_err(|_| self.count(|commits| &commits.malformed))?;
         if self.resources.disk_space.is_low() {
             return Err(failure::DISK_FULL.into());
         }
-        if count > SMALL_COMMIT_PAGES_MAX && !fits_in_file(count) {
-            return Err(failure::FILE_TOO_LARGE.into());
-        }
-        let (transaction, command) = encoding::add_and_encode(commit, &self.database, &self.resources)?;
-        let (done, outcome) = oneshot::channel();
-        self.database.note_proposed(transaction.id);
-        self.resources.send(SessionRequest::Propose(Proposal {
-            database: self.database.clone(),
-            transaction: transaction.id,
-            void_count: writing.void_count,
-            executed_at: Instant::now(),
-            may_wait: self.resources.group.add(command.len(), 0),
-            command,
-            done,
-            _registration: None,
-        }));
+        let additions = Additions { id: commit.id, receipt: None, has_page_clients: true };
+        let transaction = commit.into_transaction(&self.database, self.resources.registry.vfs())?;
+        let (proposal, outcome) = Proposal::new(&self.database, transaction.id, writing.void_count);
+        self.resources.propose(proposal, transaction, additions, 0);
         Ok(outcome)
     }
 
@@ -466,6 +484,7 @@ impl PageConnection {
             database: database.clone(),
             void_count: entered.void_count,
             granted: None,
+            upload: Upload::default(),
             lane: entered.lane,
             transaction: self.transaction.clone(),
             _counted: self.resources.leadership.page_locks.count(),

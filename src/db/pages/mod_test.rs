@@ -1,5 +1,5 @@
 use super::*;
-use crate::db::Leadership;
+use crate::db::{Leadership, SessionRequest};
 use crate::vfs::{PageRef, Vfs};
 use tokio::sync::mpsc;
 

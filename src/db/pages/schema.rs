@@ -8,13 +8,13 @@
 //! other clients may be forged. For them it runs whenever a page of the table changes, and refuses whatever
 //! SQLite might read in another way than this module.
 
-use super::checks::{first_page, malformed};
+use super::checks::malformed;
+use super::upload::Upload;
 use crate::config::PAGE_SIZE;
 use crate::db::Failure;
 use crate::sqlite::{check_definitions, is_loadable};
 use crate::vfs::{Head, VfsDatabase, schema_cookie};
 use crate::wire::failure;
-use crate::wire::pages::Commit;
 use parking_lot::Mutex;
 use std::collections::HashSet;
 
@@ -45,7 +45,7 @@ struct Passed {
 
 impl Passed {
     /// Whether the database still has this schema after a commit, which gives it this first page.
-    fn covers(&self, commit: &Commit, first: &[u8; PAGE_SIZE], database: &VfsDatabase) -> bool {
+    fn covers(&self, commit: &Upload, first: &[u8; PAGE_SIZE], database: &VfsDatabase) -> bool {
         let old = &*self.first_page;
         let (head, changed) = database.changes_since(self.head.last_change, self.head.digest);
         // Forged pages can have the digest of others, and then none would count as changed.
@@ -63,11 +63,11 @@ impl Passed {
 
 impl SchemaCheck {
     /// Fails if the commit gives the database a schema that is nested too deeply, or that cannot be checked.
-    pub fn check(&self, commit: &Commit, database: &VfsDatabase) -> Result<(), Failure> {
+    pub fn check(&self, commit: &Upload, database: &VfsDatabase) -> Result<(), Failure> {
         let head = database.head();
         let read = |number| page_after(commit, database, head, number);
         if !self.is_strict {
-            let Some(first) = first_page(commit) else { return Ok(()) };
+            let Some(first) = commit.first_page() else { return Ok(()) };
             if head.exists && schema_cookie(first) == database.schema_version() as u32 {
                 return Ok(());
             }
@@ -110,11 +110,11 @@ fn check_nesting(statements: impl Iterator<Item = Vec<u8>>) -> Result<(), Failur
 }
 
 /// Returns a page as it is after a commit that follows `head`.
-fn page_after(commit: &Commit, database: &VfsDatabase, head: Head, number: u32) -> Option<[u8; PAGE_SIZE]> {
-    match commit.numbers.binary_search(&number) {
-        Ok(position) => commit.images[position * PAGE_SIZE..].first_chunk().copied(),
-        Err(_) if number == 0 || number > commit.size => None,
-        Err(_) => {
+fn page_after(commit: &Upload, database: &VfsDatabase, head: Head, number: u32) -> Option<[u8; PAGE_SIZE]> {
+    match commit.page(number) {
+        Some(page) => page.read(&mut [0; PAGE_SIZE]).ok().copied(),
+        None if number == 0 || number > commit.size => None,
+        None => {
             let pages = database.pages_at(head.last_change, head.digest, number, 1)?;
             pages.first()?.read(&mut [0; PAGE_SIZE]).ok().copied()
         }

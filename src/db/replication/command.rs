@@ -1,4 +1,5 @@
-//! Commands in Raft entries. A write transaction is one FRAMES command.
+//! Commands in Raft entries. A write transaction is one FRAMES command, unless it is
+//! [staged](super::staging).
 //!
 //! ```text
 //!  0        u8 format = 1, u8 type, 6 bytes zero
@@ -15,10 +16,19 @@
 //! may ask for the outcome of the transaction. The flag 1 says that the database has page clients on the
 //! leader. C dqlite writes 0 for both. It ignores them and all bytes after the pages, and so do releases
 //! that do not know them.
+//!
+//! ```text
+//!  piece          an UNDO with the id "stagedpg", u64 pages in earlier pieces, then FRAMES from byte 8 on
+//!  discard        a first piece without pages
+//!  staged commit  "\x01Staged\0", u64 index of the first piece, u64 pages in all pieces, then FRAMES from
+//!                 byte 8 on, without pages
+//! ```
 
 use crate::codec::{Reader, Truncated, Writer, pad8};
 use crate::config::{DATABASE_NAME_MAX, PAGE_SIZE};
-use crate::vfs::{PageRef, is_wal_page1};
+use crate::raft::STAGED_COMMIT_HEAD;
+use crate::vfs::{Page, PageRef, is_wal_page1};
+use crate::wire::failure::{self, Failure};
 use crate::wire::outcome::Receipt;
 use bytes::{BufMut, Bytes};
 
@@ -28,6 +38,12 @@ const FRAMES: u8 = 2;
 const UNDO: u8 = 3;
 const CHECKPOINT: u8 = 4;
 
+const FRAMES_HEAD: [u8; 8] = [FORMAT, FRAMES, 0, 0, 0, 0, 0, 0];
+const UNDO_HEAD: [u8; 8] = [FORMAT, UNDO, 0, 0, 0, 0, 0, 0];
+const PIECE_ID: [u8; 8] = *b"stagedpg";
+/// Size of a piece or a staged commit before the name of its database.
+const STAGING_HEAD_SIZE: usize = 24;
+
 const HAS_PAGE_CLIENTS: u8 = 1;
 
 /// Decoded command.
@@ -35,8 +51,25 @@ const HAS_PAGE_CLIENTS: u8 = 1;
 pub enum Command {
     /// Pages that a transaction has changed.
     Frames(Frames),
+    /// Some pages of a staged transaction, after this number of others.
+    Piece(usize, Frames),
+    /// End of a staged transaction.
+    StagedCommit(StagedCommit),
     /// Command without an effect.
     Inert,
+}
+
+/// Command that applies the pieces of a transaction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StagedCommit {
+    /// Name of the database.
+    pub database: Bytes,
+    /// Index of the entry with the first piece.
+    pub first_index: u64,
+    /// Number of pages in all pieces.
+    pub pages: usize,
+    /// Whether the database had page clients on the leader.
+    pub has_page_clients: bool,
 }
 
 /// Pages that one transaction has changed in one database.
@@ -100,6 +133,12 @@ pub struct Additions {
     pub has_page_clients: bool,
 }
 
+impl Additions {
+    fn receipt_size(self) -> usize {
+        self.receipt.map_or(0, |receipt| receipt.to_bytes().len())
+    }
+}
+
 /// Encodes a transaction as C dqlite does.
 #[cfg(test)]
 pub fn encode_frames(database: &[u8], pages: &[(u32, PageRef)], out: Vec<u8>) -> Bytes {
@@ -113,7 +152,11 @@ pub fn frames_size(database: &[u8], pages: usize) -> usize {
 
 /// Returns the mark of a command, or `None` if it has no id.
 pub fn mark(payload: &[u8]) -> Option<Mark> {
-    let [FORMAT, FRAMES, _, _, _, _, _, _, rest @ ..] = payload else { return None };
+    let rest = match payload {
+        [FORMAT, FRAMES, _, _, _, _, _, _, rest @ ..] => rest,
+        _ if payload.starts_with(&STAGED_COMMIT_HEAD) => payload.get(STAGING_HEAD_SIZE..)?,
+        _ => return None,
+    };
     let name = rest.split(|byte| *byte == 0).next()?;
     let fields = rest.get(pad8(name.len() + 1)..)?;
     let id = Some(u64::from_le_bytes(*fields.first_chunk()?)).filter(|id| *id != 0)?;
@@ -126,13 +169,70 @@ pub fn mark(payload: &[u8]) -> Option<Mark> {
 /// Encodes the pages of a transaction. Copies each page once. Appends to `out`, which must be empty; its
 /// memory is used if it is large enough.
 pub fn encode(database: &[u8], additions: Additions, pages: &[(u32, PageRef)], mut out: Vec<u8>) -> Bytes {
-    let receipt = additions.receipt.map(Receipt::to_bytes);
-    let receipt = receipt.as_ref().map_or(&[][..], |bytes| bytes);
-    let size = frames_size(database, pages.len()) + receipt.len();
-    out.reserve_exact(size);
-    out.put_u8(FORMAT);
-    out.put_u8(FRAMES);
-    out.put_bytes(0, 6);
+    out.reserve_exact(frames_size(database, pages.len()) + additions.receipt_size());
+    out.put_slice(&FRAMES_HEAD);
+    put_fields(database, additions, pages, &mut out);
+    for (_, page) in pages {
+        out.put_slice(&page[..]);
+    }
+    with_receipt(additions, out)
+}
+
+/// Does the same for pages that may be in the scratch file, or too many for the memory.
+pub fn encode_large(database: &[u8], additions: Additions, pages: &[(u32, Page)]) -> Result<Bytes, Failure> {
+    read_into_command(&FRAMES_HEAD, database, additions, pages)
+}
+
+/// Encodes a piece of a transaction that follows `offset` pages. May wait for the scratch file.
+pub fn encode_piece(database: &[u8], offset: usize, pages: &[(u32, Page)]) -> Result<Bytes, Failure> {
+    read_into_command(&piece_head(offset), database, Additions::default(), pages)
+}
+
+/// Encodes the command that drops the pieces for a database.
+pub fn encode_discard(database: &[u8]) -> Bytes {
+    let mut out = piece_head(0);
+    put_fields::<Page>(database, Additions::default(), &[], &mut out);
+    out.into()
+}
+
+/// Encodes the command that applies the pieces from the entry `first_index` on, which have so many `pages`.
+pub fn encode_staged_commit(database: &[u8], additions: Additions, first_index: u64, pages: usize) -> Bytes {
+    let mut out = [STAGED_COMMIT_HEAD, first_index.to_le_bytes(), (pages as u64).to_le_bytes()].concat();
+    put_fields::<Page>(database, additions, &[], &mut out);
+    with_receipt(additions, out)
+}
+
+fn piece_head(offset: usize) -> Vec<u8> {
+    [UNDO_HEAD, PIECE_ID, (offset as u64).to_le_bytes()].concat()
+}
+
+fn read_into_command(
+    head: &[u8],
+    database: &[u8],
+    additions: Additions,
+    pages: &[(u32, Page)],
+) -> Result<Bytes, Failure> {
+    let size = head.len() + frames_size(database, pages.len()) + additions.receipt_size();
+    let mut out = Vec::new();
+    out.try_reserve_exact(size).map_err(|_| failure::NO_MEMORY)?;
+    out.put_slice(head);
+    put_fields(database, additions, pages, &mut out);
+    let mut room = [0; PAGE_SIZE];
+    for (_, page) in pages {
+        out.put_slice(page.read(&mut room).map_err(|_| failure::PAGE_UNREADABLE)?);
+    }
+    Ok(with_receipt(additions, out))
+}
+
+fn with_receipt(additions: Additions, mut out: Vec<u8>) -> Bytes {
+    if let Some(receipt) = additions.receipt {
+        out.put_slice(&receipt.to_bytes());
+    }
+    out.into()
+}
+
+/// Appends the part of FRAMES between its first word and its images.
+fn put_fields<P>(database: &[u8], additions: Additions, pages: &[(u32, P)], out: &mut Vec<u8>) {
     out.put_text(database);
     out.put_u64_le(additions.id);
     out.put_u32_le(0);
@@ -145,16 +245,11 @@ pub fn encode(database: &[u8], additions: Additions, pages: &[(u32, PageRef)], m
     for (number, _) in pages {
         out.put_u64_le(u64::from(*number));
     }
-    for (_, page) in pages {
-        out.put_slice(&page[..]);
-    }
-    out.put_slice(receipt);
-    debug_assert_eq!(out.len(), size);
-    out.into()
 }
 
 /// Decodes the payload of a log entry. The page images are slices of the payload.
 pub fn decode(payload: Bytes) -> Result<Command, CommandError> {
+    let is_staged_commit = payload.starts_with(&STAGED_COMMIT_HEAD);
     let mut r = Reader::new(payload);
     let format = r.u8()?;
     if format != FORMAT {
@@ -165,7 +260,16 @@ pub fn decode(payload: Bytes) -> Result<Command, CommandError> {
     match kind {
         FRAMES => decode_frames(r).map(Command::Frames),
         OPEN | CHECKPOINT => r.text().map(|_| Command::Inert).map_err(CommandError::from),
-        UNDO => r.u64().map(|_| Command::Inert).map_err(CommandError::from),
+        UNDO => match r.u64()?.to_le_bytes() {
+            PIECE_ID => Ok(Command::Piece(page_count(&mut r)?, decode_frames(r)?)),
+            _ => Ok(Command::Inert),
+        },
+        _ if is_staged_commit => {
+            let first_index = r.u64()?;
+            let pages = page_count(&mut r)?;
+            let Frames { database, has_page_clients, .. } = decode_frames(r)?;
+            Ok(Command::StagedCommit(StagedCommit { database, first_index, pages, has_page_clients }))
+        }
         other => Err(CommandError::Type(other)),
     }
 }
@@ -173,12 +277,18 @@ pub fn decode(payload: Bytes) -> Result<Command, CommandError> {
 /// Checks that a command can be applied, before it is stored. Also checks that its page 1, if it has one, is
 /// that of a supported database, because a snapshot with any other could not be restored.
 pub fn check(payload: &Bytes) -> Result<(), CommandError> {
-    let Command::Frames(frames) = decode(payload.clone())? else { return Ok(()) };
+    let (Command::Frames(frames) | Command::Piece(_, frames)) = decode(payload.clone())? else {
+        return Ok(());
+    };
     let mut first_pages = frames.pages.iter().filter(|(number, _)| *number == 1);
     if first_pages.all(|(_, image)| image.first_chunk().is_some_and(is_wal_page1)) {
         return Ok(());
     }
     Err(CommandError::NoDatabase(String::from_utf8_lossy(&frames.database).into_owned()))
+}
+
+fn page_count(r: &mut Reader) -> Result<usize, Truncated> {
+    r.u64().map(|count| usize::try_from(count).unwrap_or(usize::MAX))
 }
 
 fn decode_frames(mut r: Reader) -> Result<Frames, CommandError> {
@@ -297,6 +407,22 @@ mod tests {
         assert_eq!(with(40, &[0; 8]), CommandError::PageNumber(0));
         assert_eq!(with(40, &[0, 0, 0, 0, 1, 0, 0, 0]), CommandError::PageNumber(1 << 32));
         assert!(matches!(with(32, &[255; 4]), CommandError::Truncated(_)));
+    }
+
+    #[test]
+    fn a_piece_is_an_undo_to_others_and_only_the_staged_commit_has_the_mark() {
+        let piece = encode_piece(b"db", 5, &[(9, Page::new(page(1)))]).unwrap();
+        let additions = Additions { id: 7, receipt: Some(Receipt::NONE), has_page_clients: true };
+        let commit = encode_staged_commit(b"db", additions, 40, 6);
+        assert_eq!(piece[..2], [FORMAT, UNDO]);
+        assert_eq!([&piece, &commit].map(|bytes| mark(bytes).map(|mark| mark.id)), [None, Some(7)]);
+        for len in 0..56 {
+            assert!(decode(piece.slice(..len)).is_err() && decode(commit.slice(..len)).is_err(), "{len}");
+        }
+        assert!(matches!(decode(piece), Ok(Command::Piece(5, frames)) if frames.pages[0].0 == 9));
+        let expected =
+            StagedCommit { database: "db".into(), first_index: 40, pages: 6, has_page_clients: true };
+        assert_eq!(decode(commit), Ok(Command::StagedCommit(expected)));
     }
 
     #[test]

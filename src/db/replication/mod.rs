@@ -7,3 +7,4 @@ pub mod leadership;
 pub mod page_locks;
 pub mod proposal_group;
 pub mod snapshot;
+pub mod staging;

@@ -33,6 +33,7 @@ const PAGES_EXPECTED_MAX: u64 = 1 << 16;
 const RESTART: &str = "Restart this node: it then loads its databases from its disk";
 
 /// All databases at one index. Contains references to pages, so creating it copies nothing.
+#[derive(Clone)]
 pub struct Snapshot {
     /// Names and pages, in the order of creation.
     pub databases: Vec<(Bytes, Image)>,

@@ -4,11 +4,12 @@
 //! calls.
 
 use crate::db::{
-    self, DiskSpace, Fsm, Latency, Leadership, Proposal, Refused, Registry, Resources, Snapshot,
+    self, DiskSpace, Effect, Fsm, Latency, Leadership, Proposal, Refused, Registry, Resources, Snapshot,
+    StagingQueue,
 };
 use crate::node::replica::{Fault, StateMachine, refused};
 use crate::raft::{Index, Refusal, Time};
-use crate::vfs::DatabaseDefect;
+use crate::vfs::{DatabaseDefect, Followers};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,6 +21,7 @@ pub struct Applier {
     leadership: Arc<Leadership>,
     disk_space: Arc<DiskSpace>,
     latency: Arc<Latency>,
+    staging: Arc<StagingQueue>,
     fsm: Fsm,
 }
 
@@ -40,7 +42,8 @@ impl Applier {
         let leadership = resources.leadership.clone();
         let disk_space = resources.disk_space.clone();
         let latency = resources.latency.clone();
-        Applier { fsm: Fsm::new(registry.clone()), registry, leadership, disk_space, latency }
+        let staging = resources.staging.clone();
+        Applier { fsm: Fsm::new(registry.clone()), registry, leadership, disk_space, latency, staging }
     }
 
     fn has(&self, defect: DatabaseDefect) -> bool {
@@ -71,7 +74,9 @@ impl StateMachine for Applier {
     }
 
     fn must_hold(&self, proposal: &Proposal, has_quorum: bool) -> bool {
-        proposal.database.is_leased(has_quorum) && !self.has(DatabaseDefect::CommitIgnoresHolders)
+        matches!(proposal.effect, Effect::Commit)
+            && proposal.database.is_leased(has_quorum)
+            && !self.has(DatabaseDefect::CommitIgnoresHolders)
     }
 
     fn publish(&mut self, proposal: Proposal) -> Result<(), Fault> {
@@ -88,7 +93,9 @@ impl StateMachine for Applier {
     }
 
     fn void(&mut self, proposal: &Proposal) {
-        proposal.database.void_speculation();
+        if !matches!(proposal.effect, Effect::Discard) {
+            proposal.database.void_speculation();
+        }
     }
 
     fn refuse(&mut self, proposal: Proposal, why: Refused) {
@@ -124,6 +131,22 @@ impl StateMachine for Applier {
         pages * crate::config::PAGE_SIZE as u64
     }
 
+    fn begin_term(&mut self, index: Index) {
+        self.fsm.begin_term(index.0);
+    }
+
+    fn staging_after(&self) -> Option<Index> {
+        self.fsm.staging_after().map(Index)
+    }
+
+    fn set_may_stage(&mut self, may_stage: Option<bool>) {
+        self.registry.vfs().transaction_limits().set_followers(match may_stage {
+            Some(true) => Followers::Current,
+            Some(false) => Followers::Old,
+            None => Followers::Unknown,
+        });
+    }
+
     fn capture(&self) -> Snapshot {
         self.fsm.capture()
     }
@@ -152,6 +175,9 @@ impl StateMachine for Applier {
 
     fn set_ready(&mut self, is_ready: bool, lease_until: Option<Time>) {
         self.leadership.publish(is_ready, lease_until.map_or(0, |Time(ms)| ms));
+        if is_ready && self.fsm.staging_after().is_some() {
+            self.staging.wake();
+        }
     }
 
     fn set_transferring(&mut self, is_transferring: bool) {

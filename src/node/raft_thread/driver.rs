@@ -3,6 +3,7 @@
 
 use super::applier::{Applier, ReplyTo};
 use super::inbound::{Inbound, Received, Receivers};
+use super::last_snapshot::{SETTLING_TIMEOUT, is_unsettled, store_last_snapshot};
 use super::orders::Order;
 use super::ports::{NodeEvent, NodePorts, request};
 use crate::config::APPLY_RETRY_MS;
@@ -20,7 +21,7 @@ use crate::store;
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -43,6 +44,8 @@ pub struct Driver {
     is_blank: bool,
     /// Refusals that were reported.
     refusals: BTreeSet<String>,
+    /// Whether the node writes its last snapshot, for which a stop waits beyond its time limit.
+    pub is_saving: Arc<AtomicBool>,
 }
 
 /// Sources of events. The requests of sessions are in the ports instead, because the replica also takes them
@@ -100,6 +103,7 @@ impl Driver {
             is_held: false,
             is_blank: false,
             refusals: BTreeSet::new(),
+            is_saving: Arc::default(),
         }
     }
 
@@ -176,9 +180,18 @@ impl Driver {
 
     async fn run_as_task(mut self) {
         self.sources.receivers.follow_admissions();
+        let mut is_stopping = false;
         let fault = loop {
+            if is_stopping && !is_unsettled(self.replica.core()) {
+                break None;
+            }
             let happened = match self.select().await {
-                Woken::Stop => break None,
+                Woken::Stop if is_stopping => break None,
+                Woken::Stop => {
+                    is_stopping = true;
+                    self.stop_after(SETTLING_TIMEOUT);
+                    Ok(())
+                }
                 Woken::Event(event) => self.handle(event),
                 Woken::Inbound(inbound) => {
                     self.on_inbound(inbound);
@@ -187,6 +200,11 @@ impl Driver {
                 Woken::Received(received) => self.on_received(received),
                 Woken::Question(Question::Committed(at)) => {
                     self.handle(Event::Committed { index: Index(at.index), term: Term(at.term) })
+                }
+                Woken::Question(Question::Snapshot { index, answer }) => {
+                    let is_there = self.replica.core().status().snapshot_index >= index;
+                    let _ = answer.send(is_there);
+                    if is_there { Ok(()) } else { self.handle(Event::Disk(store::Event::SnapshotUrgent)) }
                 }
                 Woken::Question(question @ Question::Entries { after, .. }) => {
                     self.sources.log.answer(question, &self.replica, &self.ports.store);
@@ -215,7 +233,22 @@ impl Driver {
         // stop at once.
         tokio::task::yield_now().await;
         self.outlast_read_leases().await;
+        if self.fence.reason().is_none() {
+            self.is_saving.store(true, Ordering::Relaxed);
+            store_last_snapshot(&self.replica, &mut self.ports, &mut self.sources.store).await;
+            self.is_saving.store(false, Ordering::Relaxed);
+        }
         self.close();
+    }
+
+    /// Repeats the signal to stop after a delay.
+    fn stop_after(&mut self, delay: Duration) {
+        let (stop, stopped) = oneshot::channel();
+        self.sources.stop = stopped;
+        tokio::spawn(async move {
+            tokio::time::sleep(delay).await;
+            drop(stop);
+        });
     }
 
     /// Keeps the directory locked until the last read lease has ended. The next program in it may be the C

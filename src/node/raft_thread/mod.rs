@@ -4,6 +4,7 @@
 pub mod applier;
 pub(super) mod driver;
 pub(super) mod inbound;
+mod last_snapshot;
 pub(super) mod orders;
 pub(super) mod ports;
 pub(super) mod spools;

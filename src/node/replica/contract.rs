@@ -61,7 +61,15 @@ pub trait StateMachine {
     fn size_bytes(&self) -> u64 {
         0
     }
-    /// Returns the current state.
+    /// Called after the first entry of a term was applied, with its index.
+    fn begin_term(&mut self, _: Index) {}
+    /// Returns the last index at which no transaction of several entries was unfinished, if one is now.
+    fn staging_after(&self) -> Option<Index> {
+        None
+    }
+    /// Sets the result of [`Raft::may_stage`](crate::raft::Raft::may_stage).
+    fn set_may_stage(&mut self, _: Option<bool>) {}
+    /// Returns the state at [`StateMachine::staging_after`], or else the current one.
     fn capture(&self) -> Self::Snapshot;
     /// Replaces the state by that of a snapshot. Returns false if a session blocks that; the replica then
     /// tries again.

@@ -34,7 +34,7 @@ pub use proposals::refused;
 use crate::config::APPEND_BYTES_MAX;
 use crate::raft::message::InstallSnapshot;
 use crate::raft::{
-    EntryKind, Index, Input, Output, Outputs, Raft, Seq, ServerState, SnapshotPoint, Start, Time, Token,
+    EntryKind, Index, Input, Output, Outputs, Raft, Seq, ServerState, SnapshotPoint, Start, Term, Time, Token,
 };
 use crate::store;
 use contract::Tokens;
@@ -49,6 +49,8 @@ pub struct Replica<M: StateMachine> {
     machine: M,
     /// Highest index whose entry is applied to the state machine.
     applied: Index,
+    /// Term of the last entry that was applied.
+    applied_term: Term,
     /// Highest index known to be committed.
     committed: Index,
     /// Applied index that was last reported to the core.
@@ -85,6 +87,7 @@ impl<M: StateMachine> Replica<M> {
             core,
             machine,
             applied: Index(0),
+            applied_term: Term(0),
             committed: Index(0),
             reported: Index(0),
             is_blocked: false,
@@ -105,7 +108,6 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Returns the state machine.
-    #[cfg(feature = "internals")]
     pub fn machine(&self) -> &M {
         &self.machine
     }
@@ -128,7 +130,6 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Whether a snapshot of the leader is being installed.
-    #[cfg(feature = "internals")]
     pub fn is_installing(&self) -> bool {
         self.installing.is_some()
     }
@@ -398,6 +399,7 @@ impl<M: StateMachine> Replica<M> {
             self.handle_durable(ports, now)?;
         }
         self.read_if_missing(ports, now);
+        self.machine.set_may_stage(self.core.may_stage());
         self.machine.set_ready(self.core.is_ready_to_execute(), self.lease_until());
         if self.is_transferring != self.core.is_transferring() {
             self.is_transferring = self.core.is_transferring();
@@ -413,6 +415,10 @@ impl<M: StateMachine> Replica<M> {
         let is_new = self.reported != self.applied_to_report();
         if is_new {
             self.reported = self.applied_to_report();
+            let after = self.machine.staging_after();
+            if after != self.core.staging_after() {
+                self.step_once(ports, now, Input::Staging { after })?;
+            }
             self.step_once(ports, now, Input::Applied { index: self.reported })?;
         }
         if self.core.wants_data_size() {
@@ -493,7 +499,8 @@ impl<M: StateMachine> Replica<M> {
                 self.machine.grant(reply_to, duration_ms);
             }
             Output::TakeSnapshot { index, term, configuration, configuration_index } => {
-                assert_eq!(index, self.applied, "a snapshot is captured at the applied index");
+                let settled = self.machine.staging_after().unwrap_or(self.applied);
+                assert_eq!(index, settled, "a snapshot is captured at the settled index");
                 let point = SnapshotPoint { index, term, configuration, configuration_index };
                 ports.store_snapshot(point, self.machine.capture());
             }
@@ -527,6 +534,9 @@ impl<M: StateMachine> Replica<M> {
             } else if entry.kind == EntryKind::Command && !self.machine.apply(&entry.payload).map_err(at)? {
                 self.is_blocked = true;
                 break;
+            }
+            if std::mem::replace(&mut self.applied_term, entry.term) != entry.term {
+                self.machine.begin_term(index);
             }
             self.applied = index;
             self.read_back.forget_through(index);

@@ -14,6 +14,7 @@ use crate::vfs::Image;
 use crate::wire::changes::Position;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -24,6 +25,8 @@ const COPY_PAUSE_FACTOR: u32 = 9;
 const COMMIT_TIME_STEP_MS: u64 = 1000;
 /// Number of such times that are kept. In a busy cluster they reach back for an hour.
 const COMMIT_TIMES_MAX: usize = 4096;
+/// Pause between two questions of a session that waits for a snapshot.
+const SNAPSHOT_POLL_PERIOD: Duration = Duration::from_millis(500);
 
 /// Access of sessions to the log.
 #[derive(Clone)]
@@ -56,6 +59,8 @@ pub enum Question {
     },
     /// Says that an entry is committed. It has no answer.
     Committed(Position),
+    /// Asks whether a snapshot contains an applied entry, and for such a snapshot otherwise.
+    Snapshot { index: Index, answer: oneshot::Sender<bool> },
 }
 
 /// Answer to the question for entries.
@@ -143,6 +148,18 @@ impl LogReader {
         found.await.ok()
     }
 
+    /// Requests a snapshot that contains an applied entry, and waits for it; `None` if the node is stopping.
+    pub async fn snapshot_with(&self, index: u64) -> Option<()> {
+        loop {
+            let (answer, is_there) = oneshot::channel();
+            self.questions.send(Question::Snapshot { index: Index(index), answer }).await.ok()?;
+            if is_there.await.ok()? {
+                return Some(());
+            }
+            tokio::time::sleep(SNAPSHOT_POLL_PERIOD).await;
+        }
+    }
+
     /// Tells the Raft thread of a committed entry, which it then applies as soon as the log has it.
     pub async fn announce(&self, committed: Position) {
         // Sending fails only if the node is stopping.
@@ -215,7 +232,7 @@ impl LogSource {
             }
             // The session has ended.
             Question::Entries { .. } | Question::Copy { .. } => {}
-            Question::Committed(_) => unreachable!("an event of the replica"),
+            Question::Committed(_) | Question::Snapshot { .. } => unreachable!("an event of the replica"),
         }
     }
 
@@ -315,7 +332,7 @@ mod tests {
             tokio::spawn(async move { reader.copy(database).await.is_some() });
         }
         let Some(Question::Copy { mut next_copy, .. }) = source.next().await else { panic!("no copy") };
-        let end_of_pause = Instant::now() + std::time::Duration::from_secs(1);
+        let end_of_pause = Instant::now() + Duration::from_secs(1);
         *next_copy = end_of_pause;
         drop(next_copy);
         assert!(source.next().await.is_some() && Instant::now() >= end_of_pause);

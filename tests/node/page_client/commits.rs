@@ -24,6 +24,24 @@ fn a_commit_happens_once_wherever_its_connection_is_cut() {
 }
 
 #[test]
+fn a_commit_in_parts_happens_once_if_its_last_part_or_its_answer_is_lost() {
+    let served = Proxied::start();
+    served.node.open(NAME).exec("INSERT INTO big VALUES (zeroblob(8000000))").unwrap();
+    let mut writer = served.session("");
+    for (count, cut) in (1..).zip([Cut::InRequest, Cut::AfterRequest, Cut::BeforeAnswer]) {
+        let (size, counted) = begin_write(&mut writer);
+        let unchanged: Vec<_> = (2..size).map(|number| page(&mut writer, number).unwrap()).collect();
+        let pages: Vec<_> = (2..).zip(unchanged.iter().chain([&counted])).collect();
+        served.proxy.state().cuts = [cut].into();
+        writer.commit(size, &pages).unwrap();
+        writer.end();
+        assert_eq!(counter(&mut served.session("max_age=0")), count, "{cut:?}");
+    }
+    assert_eq!(served.proxy.count(|seen| matches!(seen, Operation::Commit(_))), 0);
+    assert!(served.proxy.state().cuts.is_empty());
+}
+
+#[test]
 fn a_commit_that_is_damaged_on_its_way_is_sent_again() {
     let served = Proxied::start();
     served.proxy.state().stray_lines = 2;
@@ -142,7 +160,8 @@ fn an_invalid_or_too_large_transaction_is_refused_and_frees_the_lock() {
     writer.end();
     begin_write(&mut writer);
     let pages: Vec<_> = (1..=127_001).map(|number| (number, &junk)).collect();
-    assert_fails(writer.commit(127_001, &pages), 13, "split it");
+    served.proxy.state().old = Some(proxy::Old::Servers);
+    assert_fails(writer.commit(127_001, &pages), 13, "upgrade all servers");
     served.write();
 }
 

@@ -1,6 +1,7 @@
 //! The conditional commit, and its retry.
 
 use super::*;
+use dqlite::internals::wire::commit_parts::CommitPart;
 use dqlite::internals::wire::pages::Changed;
 
 const COUNTER: &str = "CREATE TABLE t (x); INSERT INTO t VALUES (0)";
@@ -136,4 +137,28 @@ fn page_writers_and_sql_writers_lose_no_increment() {
         }
     });
     assert_eq!(node.open(NAME).integer("SELECT x FROM t"), 5 * ROUNDS);
+}
+
+#[test]
+fn parts_commit_only_together_in_their_order_and_under_one_lock() {
+    let node = lone_node();
+    let mut sql = node.open(NAME);
+    let mut client = node.connect();
+    sql.exec("CREATE TABLE t (x)").unwrap();
+    let whole = client.transaction(&insert_pages(5));
+    let total = whole.numbers.len();
+    let part = |first: usize, end: usize| {
+        let images = whole.images.slice(first * PAGE_SIZE..end * PAGE_SIZE);
+        let commit = Commit { numbers: whole.numbers[first..end].to_vec(), images, ..whole };
+        Operation::Part(CommitPart { offset: first as u32, total: total as u32, commit })
+    };
+    client.pages(part(0, 2)).unwrap();
+    assert_eq!(client.pages(part(3, total)).unwrap_err().code, 11, "a gap");
+    client.pages(part(0, 2)).unwrap();
+    client.pages(Operation::Unlock).unwrap();
+    assert_eq!(client.pages(part(2, total)).map(drop), refusal(failure::DATABASE_LOCKED));
+    client.pages(part(0, 2)).unwrap();
+    assert_eq!(sql.integer("SELECT count(*) FROM t"), 0);
+    assert!(matches!(client.pages(part(2, total)), Ok(Response::Committed(_))));
+    assert_eq!(sql.integer("SELECT count(*) FROM t"), 5);
 }

@@ -63,9 +63,19 @@ const NEED_PAGE_CLIENTS: [(Defect, bool); 15] = [
     (Defect::Core(RaftDefect::StartIgnoresReadLeases), true),
 ];
 
+/// Defects that show only in worlds that stage transactions.
+#[cfg(feature = "planted-bugs")]
+const NEED_STAGING: [Defect; 2] = [
+    Defect::Databases(vfs::DatabaseDefect::FailoverAppliesPieces),
+    Defect::Databases(vfs::DatabaseDefect::PiecesSurviveRollback),
+];
+
 /// Returns the distance between the seeds in which a defect is looked for.
 #[cfg(feature = "planted-bugs")]
 fn seed_distance(defect: Defect) -> u64 {
+    if NEED_STAGING.contains(&defect) {
+        return super::settings::STAGING_EVERY;
+    }
     let needs = NEED_PAGE_CLIENTS.iter().find(|(other, _)| *other == defect);
     needs.map_or(1, |(_, is_quiet)| super::settings::PAGE_CLIENTS_EVERY * (1 + u64::from(*is_quiet)))
 }
@@ -84,6 +94,7 @@ fn every_planted_bug_of_the_databases_is_found() {
         .chain(around)
         .filter(|defect| seed_distance(*defect) == 1)
         .chain(NEED_PAGE_CLIENTS.map(|(defect, _)| defect))
+        .chain(NEED_STAGING)
         .map(|defect| (defect, seed_distance(defect)));
     let seeds = number("SIM_DB_BUG_SEEDS", SEEDS);
     campaign::find_defects::<World>(

@@ -425,7 +425,8 @@ impl World {
             let rows = self.reference.at(*index, home.database).seen.map_or(0, |seen| seen.rows);
             self.told[home.database] = self.told[home.database].max(rows);
         }
-        if !running.entries.is_empty() {
+        // The staging task proposes large transactions, so their entries have no known owner.
+        if !running.entries.is_empty() || matches!(running.work, Work::Insert(_)) {
             self.count("transaction acknowledged");
             self.clients[number].served |= self.recovering;
         }

@@ -42,7 +42,9 @@ impl World {
         running.all(|running| {
             running.is_some_and(|running| {
                 let replica = running.replica();
-                replica.applied() == last && replica.core().status().last_index == last
+                replica.applied() == last
+                    && replica.core().status().last_index == last
+                    && running.resources.registry.vfs().staged().is_empty()
             })
         })
     }

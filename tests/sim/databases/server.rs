@@ -205,6 +205,9 @@ impl World {
         }
         let now = Time(self.now / 1000);
         let started = replica.start(&mut Hands::of(self, node), now, start, snapshot);
+        if let Some(pages) = self.settings.unstaged_pages_max {
+            self.spawn_on(node, |resources| resources.stage_transactions(pages));
+        }
         self.start_follower_reads(node, &resources, &replica);
         self.after(node, replica, started);
     }
@@ -311,6 +314,9 @@ impl World {
     /// Counts the uncommitted transactions that the end of a leadership drops.
     pub(super) fn note_abort(&mut self, node: usize) {
         let registry = self.running(node).resources.registry.clone();
+        if !registry.vfs().staged().is_empty() {
+            self.count("staging cut off");
+        }
         for database in NAMES.iter().filter_map(|name| registry.get(name.as_bytes())) {
             self.count(match database.vfs.pipeline().count {
                 0 => "pipeline cut off: empty",
@@ -359,6 +365,9 @@ impl World {
         while verdict.is_ok() && self.reference.last() < up_to {
             let entry = self.servers[node].disk.entry_of(core, self.reference.last().next());
             let entry = entry.expect("the checker has seen it").clone();
+            if entry.is_staged_commit() {
+                self.count("staged transaction committed");
+            }
             verdict = self.reference.apply(&entry).and_then(|()| self.check_entry_for_pages(&entry));
         }
         self.judge(verdict);
@@ -777,6 +786,9 @@ impl Ports<Applier> for Hands<'_> {
             }
             // A node syncs this mark before it asks its core.
             Output::ReadLease { .. } => world.servers[node].disk.has_lease_mark = true,
+            Output::TakeSnapshot { index, .. } if *index < replica.applied() => {
+                world.count("snapshot during a staging")
+            }
             Output::LogLost { .. } => world.count("loss of a log noticed"),
             _ => {}
         }

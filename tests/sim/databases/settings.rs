@@ -8,6 +8,8 @@ use dqlite::internals::raft::{Options, TrailingStrategy};
 pub const PAGE_CLIENTS_EVERY: u64 = 3;
 /// One of this many seeds has quick failover.
 const QUICK_FAILOVER_EVERY: u64 = 5;
+/// One of this many seeds stages transactions.
+pub const STAGING_EVERY: u64 = 4;
 
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -50,6 +52,8 @@ pub struct Settings {
     pub page_clients: usize,
     /// Whether writes are so rare that page clients mostly have read leases.
     pub is_quiet: bool,
+    /// Number of pages above which transactions are staged, if they are.
+    pub unstaged_pages_max: Option<u32>,
 }
 
 impl Settings {
@@ -84,13 +88,16 @@ impl Settings {
             held_us: random.one_of(&[5_000, 100_000]),
             page_clients: 0,
             is_quiet: false,
+            unstaged_pages_max: None,
         }
     }
 
-    /// Adds quick failover and page clients if the seed has them. Half of the worlds with page clients are
-    /// quiet, and so fast that an election fits in a lease.
+    /// Adds quick failover, staging and page clients if the seed has them. Half of the worlds with page
+    /// clients are quiet, and so fast that an election fits in a lease.
     pub fn for_seed(mut self, seed: u64, random: &mut Random) -> Settings {
         self.is_quick = seed.is_multiple_of(QUICK_FAILOVER_EVERY);
+        self.unstaged_pages_max =
+            seed.is_multiple_of(STAGING_EVERY).then(|| random.one_of(&[3, 5, 9]) as u32);
         if !seed.is_multiple_of(PAGE_CLIENTS_EVERY) {
             return self;
         }

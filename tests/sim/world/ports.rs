@@ -51,7 +51,7 @@ pub struct List {
 impl List {
     fn refuse_operation(&mut self, number: Option<usize>, why: Refused) {
         let outcome = match why {
-            Refused::NotLeader | Refused::DiskFull => Outcome::Refused,
+            Refused::NotLeader | Refused::DiskFull | Refused::GivenUp(_) => Outcome::Refused,
             Refused::LeadershipLost => Outcome::Unknown,
         };
         self.answers.extend(number.map(|number| (number, outcome)));

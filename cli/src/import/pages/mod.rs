@@ -38,7 +38,7 @@ pub struct Way {
     /// its text encoding and auto_vacuum.
     #[arg(long)]
     sql: bool,
-    /// Number of pages in each commit into an empty database, and in the one commit into another.
+    /// Number of pages in each commit into an empty database.
     #[arg(long, hide = true, value_parser = clap::value_parser!(u32).range(2..=i64::from(PIECE_PAGES)))]
     piece_pages: Option<u32>,
     /// Whether a file with another page size is converted just to see whether the database is a copy of it.
@@ -50,11 +50,6 @@ impl Way {
     /// Returns the usual way, for a command whose second run must recognise what it has copied.
     pub fn repeatable() -> Way {
         Way { sql: false, piece_pages: None, finds_converted: true }
-    }
-
-    /// Returns the largest number of pages that can replace a database with tables.
-    pub fn replacing_pages_max(&self) -> u32 {
-        self.piece_pages.unwrap_or(TRANSACTION_PAGES_MAX)
     }
 }
 
@@ -242,7 +237,7 @@ impl Transfer<'_> {
             }
             None => (NextCommit::Replace, image.size),
         };
-        let fits = image.size <= self.copy.way.replacing_pages_max();
+        let fits = image.size <= TRANSACTION_PAGES_MAX;
         let shrinks = |size| size < current.size || image.header.has_auto_vacuum();
         if shrinks(next_size) && may_have_c_server(self.copy.client).await {
             let reason = "the database would shrink, which is not safe while a server may run C dqlite";
@@ -252,10 +247,7 @@ impl Transfer<'_> {
                 NextCommit::Sql(reason.into())
             });
         }
-        Ok(match step {
-            NextCommit::Replace if !fits && !header.is_empty() => NextCommit::Sql(NOT_EMPTY.into()),
-            step => step,
-        })
+        Ok(step)
     }
 
     /// Commits the pieces after the first `count` ones, and then the rest. See [`Transfer::finish`].

@@ -12,6 +12,7 @@ mod fetched;
 mod outcome;
 mod read;
 mod ticket;
+mod upload;
 mod write;
 
 use std::sync::Arc;

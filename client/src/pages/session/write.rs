@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::failure::Stage;
+use super::upload::send_commit;
 use super::{CommitTicket, Lane, Session, View, current};
-use crate::config::TRANSACTION_PAGES_MAX;
 use crate::pages::call::Call;
 use crate::pages::core::{Cache, Snapshot};
 use crate::pages::error::{AUTH, BUSY, BUSY_SNAPSHOT, Error, FULL, IOERR_WRITE, NOMEM, READONLY};
@@ -16,7 +16,7 @@ use crate::pages::{Page, now};
 use crate::rules::page_commit::{Attempt, CommitRetry, Decision, new_commit};
 use crate::rules::silence::CHECK_AFTER;
 use crate::values::CallError;
-use crate::wire::failure::DATABASE_LOCKED;
+use crate::wire::failure::{DATABASE_LOCKED, TOO_LARGE_FOR_OLD_SERVER};
 use crate::wire::pages::{Commit, Committed, Operation, Version, Wants};
 use crate::wire::response::Response;
 
@@ -271,13 +271,6 @@ impl Session {
             }
             None => return Err(self.error(IOERR_WRITE, "a commit needs the write lock")),
         }
-        if pages.len() > TRANSACTION_PAGES_MAX as usize {
-            let count = pages.len();
-            let most = TRANSACTION_PAGES_MAX;
-            let problem =
-                format!("the transaction has {count} pages, and at most {most} are possible: split it");
-            return Err(self.error(FULL, problem));
-        }
         new_commit(self.snapshot.version, size, pages.iter().map(|(number, _)| *number).collect())
             .map_err(|error| self.error(IOERR_WRITE, format_args!("the kernel gives no random id: {error}")))
     }
@@ -315,7 +308,14 @@ impl Session {
             match copies.decide(Attempt::from(&error)) {
                 Decision::Retry if copies.is_in_doubt() => self.retry_in_doubt(&mut call, error, end)?,
                 Decision::Retry => call.retry_after(error).map_err(|last| self.unsent_error(&last))?,
-                Decision::Refused => return Err(self.refusal_error(&error)),
+                Decision::Refused => {
+                    if error.says(TOO_LARGE_FOR_OLD_SERVER) {
+                        // A leader that knows no parts has kept the lock.
+                        self.lane = call.take_link().map(|link| Lane { link, version: Version::NONE });
+                        self.release_lock();
+                    }
+                    return Err(self.refusal_error(&error));
+                }
                 Decision::Conflict => return Err(self.error(IOERR_WRITE, CONFLICT)),
                 Decision::Unknown => break,
             }
@@ -333,12 +333,7 @@ impl Session {
         commit: &Commit,
         pages: &[(u32, &Page)],
     ) -> Result<Committed, CallError> {
-        let answer = call.attempt(|link, wait| {
-            let mut checksum =
-                commit.encode_head(self.database.name(), &mut link.out).expect("the size is checked");
-            pages.iter().for_each(|(_, page)| checksum.add(page));
-            link.send_pages(pages, &checksum.finish(), wait)
-        });
+        let answer = call.attempt(|link, wait| send_commit(link, self.database.name(), commit, pages, wait));
         match answer? {
             Response::Committed(committed) => Ok(committed),
             other => Err(CallError::unexpected(&other)),

@@ -5,6 +5,7 @@
 //! slowly delays only itself.
 
 use super::databases::Mode;
+use super::staged_changes::StagedChange;
 use super::{Closed, Session, Unanswered};
 use crate::config::{
     APPEND_BYTES_MAX, CHANGES_WAIT_MAX_MS, LARGE_REQUEST_GRACE_MS, LARGE_REQUEST_RATE_MIN, PAGE_SIZE,
@@ -28,6 +29,16 @@ struct Transaction {
     position: Position,
     time: SystemTime,
     frames: Frames,
+}
+
+/// Transactions of a database in consecutive entries.
+#[derive(Default)]
+struct Batch {
+    changes: Vec<Transaction>,
+    /// Transaction after them, which needs a response of its own.
+    staged: Option<StagedChange>,
+    /// Whether the entries have pieces for any database, so that the log grows as fast as the disk allows.
+    has_pieces: bool,
 }
 
 impl Session {
@@ -75,16 +86,26 @@ impl Session {
         loop {
             let permit = log.permit().await.ok_or(failure::SHUTTING_DOWN)?;
             let mut is_waiting = false;
+            let mut is_behind = false;
             match log.entries(position).await.ok_or(failure::SHUTTING_DOWN)? {
                 Found::Entries(found) => {
-                    let changes = transactions(&found, database)?;
-                    position = found.iter().next_back().map_or(position, |(last, ..)| last);
+                    let Batch { changes, staged, has_pieces } =
+                        transactions(&found, database, &mut position)?;
+                    is_behind = has_pieces;
                     drop(found);
                     if !changes.is_empty() {
                         let pages: usize = changes.iter().map(|change| change.frames.pages.len()).sum();
                         return tokio::select! {
                             sent = self.send_changes(position, changes) => sent,
                             () = overdue(&log, pages * PAGE_SIZE) => Err(Unanswered::Closed),
+                        };
+                    }
+                    if let Some(staged) = staged {
+                        return tokio::select! {
+                            sent = Box::pin(self.send_staged_change(&staged)) => sent,
+                            () = overdue(&log, staged.commit.pages.saturating_mul(PAGE_SIZE)) => {
+                                Err(Unanswered::Closed)
+                            }
                         };
                     }
                 }
@@ -104,7 +125,9 @@ impl Session {
             if Instant::now() >= deadline {
                 return self.send_changes(position, Vec::new()).await;
             }
-            tokio::time::sleep(Duration::from_millis(CHANGES_PAUSE_MS)).await;
+            if !is_behind {
+                tokio::time::sleep(Duration::from_millis(CHANGES_PAUSE_MS)).await;
+            }
         }
     }
 
@@ -119,11 +142,17 @@ impl Session {
         changes_head(&mut self.out, position, counts).map_err(|_| failure::TOO_BIG)?;
         for Transaction { position, time, frames } in changes {
             change_head(&mut self.out, position, time, frames.pages.iter().map(|(number, _)| *number));
-            for (_, content) in frames.pages {
-                self.out.extend_from_slice(&content);
-                if self.out.len() > APPEND_BYTES_MAX {
-                    self.send_promptly().await?;
-                }
+            self.send_images(frames.pages).await?;
+        }
+        Ok(())
+    }
+
+    /// Appends pages to the response, and sends it so far whenever it is large.
+    pub(super) async fn send_images(&mut self, pages: Vec<(u32, Bytes)>) -> Result<(), Unanswered> {
+        for (_, content) in pages {
+            self.out.extend_from_slice(&content);
+            if self.out.len() > APPEND_BYTES_MAX {
+                self.send_promptly().await?;
             }
         }
         Ok(())
@@ -142,26 +171,34 @@ async fn overdue(log: &LogReader, size: usize) {
     }
 }
 
-/// Returns the transactions of a database.
-fn transactions(entries: &CommittedEntries, database: &Bytes) -> Result<Vec<Transaction>, Closed> {
+/// Returns the transactions of a database up to the first staged one. Moves `end` to the entry before that,
+/// or else to the last one.
+fn transactions(entries: &CommittedEntries, database: &Bytes, end: &mut Position) -> Result<Batch, Closed> {
     let now = SystemTime::now();
     let now_ms = clock_ms();
-    let mut found = Vec::new();
+    let mut batch = Batch::default();
     for (position, Time(applied_ms), entry) in entries.iter() {
-        if entry.kind != EntryKind::Command {
-            continue;
-        }
-        let command = decode_command(entry.payload.clone()).map_err(|error| {
+        let command = (entry.kind == EntryKind::Command).then(|| decode_command(entry.payload.clone()));
+        let command = command.transpose().map_err(|error| {
             tracing::error!(index = position.index, %error, "the log has a command that cannot be read");
             Closed
         })?;
-        let Command::Frames(frames) = command else { continue };
-        if frames.database == *database {
-            let age = Duration::from_millis(now_ms.saturating_sub(applied_ms));
-            found.push(Transaction { position, time: now.checked_sub(age).unwrap_or(now), frames });
+        let age = Duration::from_millis(now_ms.saturating_sub(applied_ms));
+        let time = now.checked_sub(age).unwrap_or(now);
+        match command {
+            Some(Command::Frames(frames)) if frames.database == *database => {
+                batch.changes.push(Transaction { position, time, frames });
+            }
+            Some(Command::StagedCommit(commit)) if commit.database == *database => {
+                batch.staged = Some(StagedChange { position, time, commit });
+                break;
+            }
+            Some(Command::Piece(..)) => batch.has_pieces = true,
+            _ => {}
         }
+        *end = position;
     }
-    Ok(found)
+    Ok(batch)
 }
 
 #[cfg(test)]

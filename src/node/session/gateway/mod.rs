@@ -13,6 +13,7 @@ mod local;
 mod options;
 mod outcome;
 mod pages;
+mod staged_changes;
 mod visible;
 mod wait;
 mod watch;

@@ -74,6 +74,7 @@ impl Session {
     fn require_writer(&self, command: Bytes) -> Result<(), Failure> {
         let right = match decode_command(command) {
             Ok(Command::Frames(frames)) => self.client.rights.on(&frames.database),
+            Ok(Command::StagedCommit(commit)) => self.client.rights.on(&commit.database),
             _ => None,
         };
         if right >= Some(Right::ReadWrite) { Ok(()) } else { Err(failure::NOT_PERMITTED.into()) }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::{Closed, Session};
 use crate::config::ANSWER_MEMORY_MAX;
 use crate::db::{Failure, PageConnection};
+use crate::wire::commit_parts::CommitPart;
 use crate::wire::failure;
 use crate::wire::pages::{Committed, Current, Operation, PageRequest, Wants};
 use crate::wire::request::Request;
@@ -68,12 +69,8 @@ impl Session {
             Operation::Read { version, first, count } => {
                 return pages.read(version, first, count, &mut self.out).await;
             }
-            Operation::Commit(commit) => {
-                let (committed, lease) = pages.commit(commit).await?;
-                self.lease = lease;
-                committed.encode(&mut self.out);
-                return Ok(());
-            }
+            Operation::Commit(commit) => return self.commit_part(commit.into()).await,
+            Operation::Part(part) => return self.commit_part(part).await,
             Operation::Unlock => unreachable!("answered by the caller"),
         };
         if let Some(pages) = &self.databases.pages {
@@ -84,11 +81,27 @@ impl Session {
         Ok(())
     }
 
+    async fn commit_part(&mut self, part: CommitPart) -> Result<(), Failure> {
+        let pages = self.databases.pages.as_mut().ok_or(failure::NOT_LEADER)?;
+        if part.is_last() {
+            let (committed, lease) = pages.commit(part).await?;
+            self.lease = lease;
+            committed.encode(&mut self.out);
+        } else {
+            pages.add_part(part).await?;
+            response::empty(&mut self.out);
+        }
+        Ok(())
+    }
+
     /// Returns the answer to a request without the right, if it repeats a COMMIT that is stored. A change of
     /// rights ends the connection, also in a commit, and a refusal would leave the client in doubt.
     pub(super) fn stored_commit(&self, request: &Request) -> Option<Committed> {
-        let Request::Pages(PageRequest { name, operation: Operation::Commit(commit), .. }) = request else {
-            return None;
+        let Request::Pages(PageRequest { name, operation, .. }) = request else { return None };
+        let commit = match operation {
+            Operation::Commit(commit) => commit,
+            Operation::Part(part) if part.is_last() => &part.commit,
+            _ => return None,
         };
         let index = self.gateway.resources.registry.ids().find(name, commit.id, commit.base.index).index()?;
         Some(Committed { index, ..Committed::default() })
@@ -144,6 +157,6 @@ fn shown_text(operation: &Operation) -> &'static str {
         Operation::Read { .. } => "-- pages: READ",
         Operation::Lock { .. } => "-- pages: LOCK",
         Operation::Unlock => "-- pages: UNLOCK",
-        Operation::Commit(_) => "-- pages: COMMIT",
+        Operation::Commit(_) | Operation::Part(_) => "-- pages: COMMIT",
     }
 }

@@ -21,7 +21,7 @@ mod session;
 
 use super::reference::{NAMES, hash_of_page, new_vfs};
 use super::{Fate, World};
-use dqlite::internals::db::{Command, decode_command};
+use dqlite::internals::db::{Command, command_mark, decode_command};
 use dqlite::internals::pages::Page;
 use dqlite::internals::pages::core::Snapshot;
 use dqlite::internals::raft::{Entry, EntryKind, Index};
@@ -85,15 +85,18 @@ impl World {
     /// Checks the newest entry of the reference.
     pub(super) fn check_entry_for_pages(&mut self, entry: &Entry) -> Result<(), String> {
         let command = (entry.kind == EntryKind::Command).then(|| decode_command(entry.payload.clone()));
-        let Some(Ok(Command::Frames(frames))) = command else { return Ok(()) };
-        let database = NAMES.iter().position(|name| *name == frames.database).ok_or("an unknown database")?;
+        let changed = match command {
+            Some(Ok(Command::Frames(frames))) => frames.database,
+            Some(Ok(Command::StagedCommit(commit))) => commit.database,
+            _ => return Ok(()),
+        };
+        let database = NAMES.iter().position(|name| *name == changed).ok_or("an unknown database")?;
         let index = self.reference.last();
         let before = Index(index.0 - 1);
         if self.is_leased(database) && !self.reference.is_unchanged(database, before, index) {
             return Err(format!("entry {index} changes {:?} under a read lease", NAMES[database]));
         }
-        let offset = 8 + (frames.database.len() + 1).next_multiple_of(8);
-        let id = u64::from_le_bytes(entry.payload[offset..offset + 8].try_into().unwrap());
+        let id = command_mark(&entry.payload).map_or(0, |mark| mark.id);
         let Some(sent) = self.pages.commits.get_mut(&id) else { return Ok(()) };
         match sent.index.replace(index) {
             Some(first) => Err(format!("commit {id} is executed twice, at {first} and {index}")),

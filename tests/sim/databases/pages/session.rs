@@ -143,6 +143,7 @@ impl Session {
                 self.lease = lease;
                 return Ok(Answer::Committed(committed));
             }
+            Operation::Part(_) => unreachable!("the commits of these clients are small"),
             Operation::Unlock => unreachable!("answered above"),
         };
         pages.add_images(&mut current, wants);

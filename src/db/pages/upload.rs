@@ -1,0 +1,99 @@
+//! Pages of a commit on their way from its requests into the pipeline.
+//!
+//! The pages are in memory twice at most: first in the request and here, then in the transaction and in its
+//! command. So nothing else may keep a slice of the request, such as the name in it. In disk mode, those of a
+//! large commit go to the scratch file as they arrive.
+
+use super::SMALL_COMMIT_PAGES_MAX;
+use super::checks::malformed;
+use crate::config::PAGE_SIZE;
+use crate::db::replication::command;
+use crate::db::{Failure, Refused, ReplicatedDatabase};
+use crate::memory_budget::Charge;
+use crate::vfs::{Limit, Page, Transaction, Vfs, fits_in_file};
+use crate::wire::commit_parts::CommitPart;
+use crate::wire::failure;
+
+/// Commit of a page client, as far as it has arrived.
+#[derive(Default)]
+pub(super) struct Upload {
+    pub id: u64,
+    /// Size of the database after the commit, in pages.
+    pub size: u32,
+    /// Numbers of the pages, in ascending order.
+    pub numbers: Vec<u32>,
+    pages: Vec<(u32, Page)>,
+    charge: Option<Charge>,
+}
+
+impl Upload {
+    /// Adds the next part, whose form was checked. The limits apply to the whole commit from its first part
+    /// on. May wait for the disk.
+    pub fn add(&mut self, part: CommitPart, vfs: &Vfs) -> Result<(), Failure> {
+        let CommitPart { offset, total, commit } = part;
+        if offset == 0 {
+            *self = Upload { id: commit.id, size: commit.size, ..Upload::default() };
+        } else if self.numbers.is_empty() {
+            // The earlier parts were lost with the lock, so the client must begin again.
+            return Err(failure::DATABASE_LOCKED.into());
+        }
+        let start = self.numbers.len();
+        let continues = (commit.id, commit.size, offset as usize) == (self.id, self.size, start)
+            && self.numbers.last() < commit.numbers.first()
+            && start + commit.numbers.len() <= total as usize;
+        if !continues {
+            return Err(malformed("a part does not continue the earlier ones"));
+        }
+        if total as usize > SMALL_COMMIT_PAGES_MAX {
+            self.check_limits(total, vfs)?;
+        }
+        // The allocation of a page cannot fail, so the memory for all of them is tried first.
+        drop(std::hint::black_box(allocate(commit.images.len())?));
+        self.pages.extend(commit.pages().map(|(number, image)| (number, Page::copy_of(image))));
+        self.numbers.extend(commit.numbers);
+        if vfs.transaction_limits().is_large(total) {
+            vfs.page_store().take_numbered(&mut self.pages[start..]).map_err(|_| Limit::Disk)?;
+        }
+        Ok(())
+    }
+
+    fn check_limits(&mut self, total: u32, vfs: &Vfs) -> Result<(), Failure> {
+        let limits = vfs.transaction_limits();
+        let is_on_disk = vfs.page_store().is_on_disk();
+        if !fits_in_file(total as usize) {
+            return Err(failure::FILE_TOO_LARGE.into());
+        }
+        if limits.is_large(total) {
+            limits.check(total, is_on_disk)?;
+        }
+        if !vfs.memory_budget().charge(&mut self.charge, limits.charged_bytes(total, is_on_disk)) {
+            return Err(Limit::Budget.into());
+        }
+        Ok(())
+    }
+
+    /// Returns a page if the commit has it.
+    pub fn page(&self, number: u32) -> Option<&Page> {
+        self.numbers.binary_search(&number).ok().map(|position| &self.pages[position].1)
+    }
+
+    /// Returns page 1 if the commit has it.
+    pub fn first_page(&self) -> Option<&[u8; PAGE_SIZE]> {
+        self.page(1)?.in_memory().map(|page| &**page)
+    }
+
+    /// Adds the pages of a checked commit to the pipeline. The caller must propose the transaction.
+    pub fn into_transaction(self, database: &ReplicatedDatabase, vfs: &Vfs) -> Result<Transaction, Failure> {
+        let count = self.pages.len();
+        let is_large = vfs.transaction_limits().is_large(count as u32);
+        let room = allocate(if is_large { 0 } else { command::frames_size(&database.name, count) })?;
+        let added = database.vfs.add_transaction(self.pages, self.size, self.charge);
+        Ok(Transaction { room, ..added.map_err(|_| Refused::NotLeader)? })
+    }
+}
+
+fn allocate(size: usize) -> Result<Vec<u8>, failure::Failure> {
+    let mut room = Vec::new();
+    room.try_reserve_exact(size).map_err(|_| failure::NO_MEMORY)?;
+    Ok(room)
+}

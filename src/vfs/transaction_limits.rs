@@ -1,0 +1,136 @@
+//! Limits for the size of one transaction. They are checked while it grows, so a statement that cannot be
+//! committed fails early, and an endless one takes neither all memory nor the whole disk.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU8, AtomicU32, Ordering::Relaxed};
+
+use dqlite_protocol::system_memory;
+use parking_lot::Mutex;
+
+use crate::config::{PAGE_SIZE, TRANSACTION_PAGES_MAX};
+
+/// Memory that a page in the scratch file takes until its transaction is committed, in bytes.
+const MOVED_PAGE_BYTES: usize = 256;
+
+/// Limit that a transaction has exceeded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Limit {
+    /// A follower needs it as a single entry.
+    OldServer,
+    /// The memory budget of the node.
+    Budget,
+    /// The free memory of the machine.
+    Memory,
+    /// The free space in the data directory.
+    Disk,
+}
+
+/// Knowledge of a leader about the servers that get its log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Followers {
+    /// None is an obstacle to staged transactions.
+    Current,
+    /// One does not answer, and may run C dqlite.
+    Unknown,
+    /// One runs C dqlite or a release before 0.1.2.
+    Old,
+}
+
+/// Limits for the transactions of a node. By default none is large, and each must fit in one entry.
+#[derive(Debug)]
+pub struct TransactionLimits {
+    small_pages_max: AtomicU32,
+    followers: AtomicU8,
+    directory: Mutex<Option<PathBuf>>,
+}
+
+impl Default for TransactionLimits {
+    fn default() -> TransactionLimits {
+        TransactionLimits {
+            small_pages_max: AtomicU32::new(TRANSACTION_PAGES_MAX),
+            followers: AtomicU8::new(Followers::Old as u8),
+            directory: Mutex::default(),
+        }
+    }
+}
+
+impl TransactionLimits {
+    /// Sets the number of pages above which a transaction is large. Its session does not encode it, and in
+    /// disk mode its further pages go to the scratch file at once.
+    pub fn set_small_pages_max(&self, pages: u32) {
+        self.small_pages_max.store(pages, Relaxed);
+    }
+
+    /// Whether a transaction with this number of pages is large.
+    pub fn is_large(&self, pages: u32) -> bool {
+        pages > self.small_pages_max.load(Relaxed)
+    }
+
+    /// Sets the directory of the log.
+    pub fn set_directory(&self, directory: PathBuf) {
+        *self.directory.lock() = Some(directory);
+    }
+
+    /// Sets what is known about the followers.
+    pub fn set_followers(&self, followers: Followers) {
+        if self.followers() != followers {
+            self.followers.store(followers as u8, Relaxed);
+        }
+    }
+
+    /// Returns what is known about the followers.
+    pub fn followers(&self) -> Followers {
+        [Followers::Current, Followers::Unknown, Followers::Old][usize::from(self.followers.load(Relaxed))]
+    }
+
+    /// Returns the part of the memory budget that a transaction takes, in bytes: its pages, and its command
+    /// or the pages that it replaces.
+    pub fn charged_bytes(&self, pages: u32, is_on_disk: bool) -> usize {
+        let twice = |pages: u32| (pages as usize).saturating_mul(2 * (PAGE_SIZE + 8));
+        if is_on_disk && self.is_large(pages) && self.followers() == Followers::Current {
+            let moved = (pages as usize).saturating_mul(MOVED_PAGE_BYTES);
+            return moved.saturating_add(twice(self.small_pages_max.load(Relaxed)) / 2);
+        }
+        twice(pages)
+    }
+
+    /// Checks that a large transaction may have this number of pages. Makes system calls.
+    pub fn check(&self, pages: u32, is_on_disk: bool) -> Result<(), Limit> {
+        if pages > TRANSACTION_PAGES_MAX {
+            let page_bytes = if is_on_disk { MOVED_PAGE_BYTES } else { PAGE_SIZE };
+            if self.followers() == Followers::Old {
+                return Err(Limit::OldServer);
+            }
+            if !system_memory::lets_grow(u64::from(pages) * page_bytes as u64) {
+                return Err(Limit::Memory);
+            }
+        }
+        // Pieces that filled the disk would leave no room for the snapshot that removes them.
+        let directory = self.directory.lock().clone();
+        let disk = directory.and_then(|directory| rustix::fs::statvfs(directory).ok());
+        // Some file systems report no sizes.
+        let free =
+            disk.filter(|disk| disk.f_blocks > 0).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+        if free.is_some_and(|free| free < u64::from(pages) * (PAGE_SIZE as u64 + 8)) {
+            return Err(Limit::Disk);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_old_follower_limits_a_transaction_to_one_entry() {
+        let limits = TransactionLimits::default();
+        assert_eq!(limits.check(TRANSACTION_PAGES_MAX, true), Ok(()));
+        assert_eq!(limits.check(TRANSACTION_PAGES_MAX + 1, true), Err(Limit::OldServer));
+        for followers in [Followers::Unknown, Followers::Current] {
+            limits.set_followers(followers);
+            assert_eq!(limits.check(TRANSACTION_PAGES_MAX + 1, true), Ok(()));
+        }
+        assert_eq!(limits.check(u32::MAX, false), Err(Limit::Memory));
+    }
+}
