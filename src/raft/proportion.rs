@@ -7,8 +7,8 @@
 //! at any size, and a start reads a small multiple of the data. Before the threshold of entries is reached,
 //! a snapshot must free more: C would take none, and the two should write about the same.
 //!
-//! **Data that grows quickly gets a snapshot whenever it has doubled**, because a snapshot is compressed and loads
-//! faster. Together these write less than twice the last one.
+//! **Data that grows quickly gets a snapshot whenever it has doubled**, because a snapshot is compressed and
+//! loads faster. Together these write less than twice the last one.
 //!
 //! **The trailing log is at most as large as the data**, or [`TRAILING_BYTES_MIN`]. For a reader that is
 //! further behind, a new copy is cheaper. But readers that are at work keep their part of the log, up to
@@ -56,11 +56,6 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// Returns the size of all databases in bytes, when they were last measured.
-    pub fn data_bytes(&self) -> u64 {
-        self.data_bytes
-    }
-
     /// Notes applied entries. Each counts as a page at least, which bounds the memory for their headers.
     pub fn log_grew(&mut self, entries: u64, size_bytes: u64) {
         self.unmeasured_bytes += size_bytes.max(entries * PAGE_SIZE as u64);

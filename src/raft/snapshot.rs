@@ -96,11 +96,6 @@ impl Raft {
         self.take_snapshot_if_due(out);
     }
 
-    /// Returns the recent size of all databases in bytes; 0 if the host has set snapshot parameters.
-    pub fn data_bytes(&self) -> u64 {
-        self.snapshots.sizes.data_bytes()
-    }
-
     /// Whether so many entries follow the snapshot that C dqlite would need long to start with them: about a
     /// millisecond for each.
     pub fn is_log_long(&self) -> bool {

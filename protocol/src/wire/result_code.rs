@@ -8,7 +8,7 @@ macro_rules! result_codes {
     ($($name:ident = $value:expr;)*) => {
         $(pub const $name: u64 = $value;)*
 
-        /// The same codes with the type that they have in SQLite's API and in the errors of the client.
+        /// Result codes with the type that they have in SQLite's API and in the errors of the client.
         pub mod int {
             $(pub const $name: i32 = super::$name as i32;)*
 

@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 import pytest
+
 from cluster import Client, wait_for
 
 MB = 1_000_000
