@@ -33,6 +33,7 @@ pub use registry::{Registry, ReplicatedDatabase};
 pub use replication::command::{
     Command, Frames, StagedCommit, check as check_command, decode as decode_command, mark as command_mark,
 };
+pub use replication::difference;
 pub use replication::fsm::{Error as FsmError, Fsm};
 pub use replication::leadership::{Leadership, clock_ms};
 pub use replication::proposal_group::{GroupedRequests, ProposalGroup};

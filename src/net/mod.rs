@@ -3,6 +3,7 @@
 
 pub mod advertised;
 pub mod client_socket;
+pub mod difference;
 pub mod http;
 pub mod listen;
 mod outbox;

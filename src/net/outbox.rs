@@ -20,6 +20,7 @@ use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::difference::Answerer;
 use super::stream::Stream;
 use crate::config::{PEER_QUEUE_BYTES_MAX, SNAPSHOT_PIECE_SIZE};
 use crate::lock_order::{OUTBOX, Ordered};
@@ -35,6 +36,10 @@ const PEER_WRITE_PIECES: usize = 256;
 pub trait Ticket: Send {
     /// The snapshot was written to the socket completely.
     fn sent(&mut self);
+    /// Takes the leader's side of the dialogue, if the snapshot is sent as a difference.
+    fn take_answerer(&mut self) -> Option<Box<dyn Answerer>> {
+        None
+    }
 }
 
 /// Result of adding a message.
@@ -224,7 +229,7 @@ impl Outbox {
     /// Moves all messages up to the first snapshot to `writing`, which must be empty.
     pub fn take(&self, writing: &mut Writing) {
         let mut state = self.state.lock();
-        while writing.payload.is_none() && state.is_ready() {
+        while writing.payload.is_none() && writing.difference.is_none() && state.is_ready() {
             let Some(parcel) = state.parcels.pop_front() else { break };
             writing.add(parcel);
         }
@@ -274,6 +279,25 @@ pub struct Writing {
     parcels: VecDeque<Remaining>,
     /// Snapshot that follows the pieces and belongs to the last message.
     payload: Option<Payload>,
+    /// Difference that follows the messages.
+    difference: Option<(Difference, Box<dyn Answerer>)>,
+}
+
+/// Message that begins a difference. It counts in the queue until its dialogue has ended.
+pub struct Difference {
+    /// Encoded message.
+    pub head: Bytes,
+    ticket: Option<Box<dyn Ticket>>,
+}
+
+impl Difference {
+    /// Removes the message from the queue after the last answer was written.
+    pub fn sent(self, outbox: &Outbox) {
+        outbox.written(Written { bytes: self.head.len(), count: 1, snapshot: true });
+        if let Some(mut ticket) = self.ticket {
+            ticket.sent();
+        }
+    }
 }
 
 struct Remaining {
@@ -288,18 +312,27 @@ impl Writing {
     /// Returns a message with the first bytes of a connection, which come from no queue.
     pub fn greeting(bytes: Bytes) -> Writing {
         let greeting = Remaining { size: bytes.len() as u64, charge: 0, count: 0, ticket: None };
-        Writing { pieces: VecDeque::from([bytes]), parcels: VecDeque::from([greeting]), payload: None }
+        Writing { pieces: VecDeque::from([bytes]), parcels: VecDeque::from([greeting]), ..Writing::default() }
     }
 
     fn add(&mut self, parcel: Parcel) {
-        let Parcel { encoded, charge, ticket } = parcel;
+        let Parcel { encoded, charge, mut ticket } = parcel;
+        if let Some(answerer) = ticket.as_mut().and_then(|ticket| ticket.take_answerer()) {
+            self.difference = Some((Difference { head: encoded.head, ticket }, answerer));
+            return;
+        }
         self.parcels.push_back(Remaining { size: encoded.size(), charge, count: 1, ticket });
         self.pieces.push_back(encoded.head);
         self.pieces.extend(encoded.payloads);
         self.payload = encoded.snapshot.map(Payload::new);
     }
 
-    /// Whether everything was written.
+    /// Takes the difference, once all messages before it were written.
+    pub fn take_difference(&mut self) -> Option<(Difference, Box<dyn Answerer>)> {
+        self.difference.take_if(|_| self.parcels.is_empty())
+    }
+
+    /// Whether all messages were written. A difference may still follow them.
     pub fn is_empty(&self) -> bool {
         self.parcels.is_empty()
     }

@@ -47,8 +47,9 @@ use tracing::debug;
 
 use super::advertised::look_up;
 use super::connect::{Connect, ConnectError};
+use super::difference::{Answerer, answer_all};
 use super::framed::TryRead;
-use super::outbox::{Outbox, Pushed, Ticket, Writing};
+use super::outbox::{Difference, Outbox, Pushed, Ticket, Writing};
 use super::stream::{Detached, Stream};
 use crate::cluster_id::record::IdRecord;
 use crate::config::{CONTACT_PERIOD_MS, PEER_RECONNECT_MAX_MS, PEERS_MAX};
@@ -214,8 +215,16 @@ impl Peers {
     /// Queues a snapshot, and reports [`PeerEvent::SnapshotSent`] when it was written or cannot be. Later
     /// messages wait behind it.
     pub fn send_snapshot(&mut self, to: ServerId, address: &str, message: InstallSnapshot) {
-        let ticket = SnapshotTicket { to, sent: false, shared: self.shared.clone() };
+        let ticket = SnapshotTicket { to, sent: false, answerer: None, shared: self.shared.clone() };
         let encoded = encode(Message::InstallSnapshot(message));
+        self.link(to, address).outbox.push_snapshot(encoded, Box::new(ticket));
+    }
+
+    /// Does the same for a snapshot that the message `head` offers as a difference.
+    pub fn send_difference(&mut self, to: ServerId, address: &str, head: Bytes, answerer: Box<dyn Answerer>) {
+        let ticket =
+            SnapshotTicket { to, sent: false, answerer: Some(answerer), shared: self.shared.clone() };
+        let encoded = Encoded { head, payloads: Vec::new(), snapshot: None };
         self.link(to, address).outbox.push_snapshot(encoded, Box::new(ticket));
     }
 
@@ -319,12 +328,17 @@ fn greeting(own: &Peer, record: Option<&IdRecord>) -> Bytes {
 struct SnapshotTicket {
     to: ServerId,
     sent: bool,
+    answerer: Option<Box<dyn Answerer>>,
     shared: Arc<Shared>,
 }
 
 impl Ticket for SnapshotTicket {
     fn sent(&mut self) {
         self.sent = true;
+    }
+
+    fn take_answerer(&mut self) -> Option<Box<dyn Answerer>> {
+        self.answerer.take()
     }
 }
 
@@ -469,6 +483,27 @@ impl Task {
         }
     }
 
+    /// Holds the dialogue of a difference, which counts as a long message.
+    async fn send_difference(
+        &self,
+        stream: &Stream,
+        difference: Difference,
+        answerer: Box<dyn Answerer>,
+    ) -> io::Result<()> {
+        let mut reported = Instant::now();
+        let heard = || {
+            if reported.elapsed() >= Duration::from_millis(CONTACT_PERIOD_MS) {
+                reported = Instant::now();
+                (self.shared.events)(PeerEvent::Accepting { id: self.to });
+            }
+        };
+        self.outbox.is_stalled.store(true, Ordering::Relaxed);
+        answer_all(stream, &difference.head, answerer, heard).await?;
+        self.outbox.is_stalled.store(false, Ordering::Relaxed);
+        difference.sent(&self.outbox);
+        Ok(())
+    }
+
     /// Writes messages from the queue until the connection ends.
     async fn converse(&self, stream: &Arc<Stream>) -> LinkError {
         let mut ended = pin!(end(stream));
@@ -480,6 +515,16 @@ impl Task {
         let mut reported = Instant::now();
         self.outbox.take(&mut writing);
         loop {
+            if let Some((difference, answerer)) = writing.take_difference() {
+                if let Err(error) = self.send_difference(stream, difference, answerer).await {
+                    tracing::warn!(to = %self.to, %error, "a difference cannot be sent");
+                    return if error.kind() == io::ErrorKind::UnexpectedEof {
+                        LinkError::Closed
+                    } else {
+                        error.into()
+                    };
+                }
+            }
             if writing.is_empty() && !stream.has_unsent() {
                 if !std::mem::replace(&mut attached, true) {
                     self.outbox.attach(stream.clone());
@@ -489,6 +534,7 @@ impl Task {
                     error = &mut ended => return error,
                     () = self.outbox.ready() => self.outbox.take(&mut writing),
                 }
+                continue;
             }
             // A damaged snapshot must not end like a valid one, so the connection is closed instead.
             let refilled = tokio::select! {
@@ -524,7 +570,7 @@ impl Task {
     }
 }
 
-/// Waits for the end of the connection. The other server never writes on it.
+/// Waits for the end of the connection. The other server writes on it only during a difference.
 async fn end(stream: &Stream) -> LinkError {
     let mut bytes = [0; 1];
     loop {

@@ -2,14 +2,15 @@
 //! task that serves this connection.
 //!
 //! Messages are delivered in order, one at a time. Nothing is read during a delivery, so TCP slows down a
-//! server that sends too fast. This side never writes; responses are sent on an outgoing connection, see
-//! [`super::peer`].
+//! server that sends too fast. This side writes only during a [`difference`]; responses are sent on an
+//! outgoing connection, see [`super::peer`].
 //!
 //! A snapshot is written to disk while it arrives. The node receives one snapshot at a time. Other
 //! connections that bring one wait.
 
 use std::future::Future;
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,9 +18,10 @@ use bytes::{BufMut, BytesMut};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use super::difference::{self, Asker};
 use super::stream::Stream;
 use crate::config::{CONTACT_PERIOD_MS, LARGE_ALLOCATION, SNAPSHOT_PIECE_SIZE};
-use crate::raft::message::{Message, SnapshotData};
+use crate::raft::message::{InstallSnapshot, Message, SnapshotData};
 use crate::wire::raft::{Head, MessageError};
 use crate::wire::raft_decoder::{Decoded, MessageDecoder};
 
@@ -73,7 +75,15 @@ pub trait SpoolSource: Send + Sync {
     /// Begins to store a snapshot of `size` bytes. Returns [`io::ErrorKind::WouldBlock`] while another one is
     /// stored. This and the methods of [`Spool`] block.
     fn begin(&self, size: u64) -> io::Result<Box<dyn Spool>>;
+
+    /// Prepares to build an offered snapshot of `size` bytes in a spool, from a difference. Does not block.
+    fn prepare_difference(&self, _: &InstallSnapshot, _size: u64, _: Box<dyn Spool>) -> Preparing<'_> {
+        Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
+    }
 }
+
+/// Result of [`SpoolSource::prepare_difference`].
+pub type Preparing<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn Asker>>> + Send + 'a>>;
 
 /// Snapshot that is being received. Removed when dropped.
 pub trait Spool: Send {
@@ -181,6 +191,14 @@ async fn receive_snapshot(
 ) -> Result<Message, Ended> {
     let size = head.payload_size();
     let not_stored = |error| Ended::NotStored { size, error };
+    if let Some(offer) = head.offer() {
+        if !decoder.is_between_messages() {
+            return Err(not_stored(difference::unrequested()));
+        }
+        let preparing = async { spools.prepare_difference(offer, size, begin(spools, size).await?).await };
+        let data = difference::ask_all(stream, preparing, || contact.has_arrived()).await;
+        return Ok(head.complete_with_snapshot(data.map_err(not_stored)?));
+    }
     let mut spool = begin(spools, size).await.map_err(not_stored)?;
     let mut left = size;
     let mut piece = decoder.take(left);

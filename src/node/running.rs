@@ -65,6 +65,9 @@ const RESTORE_THREAD_KEPT_S: u64 = u32::MAX as u64;
 /// Number of additional threads for blocking work: receiving snapshots, and connect functions of the host
 /// program.
 const BLOCKING_THREADS_MAX: usize = if crate::config::SHORT_ADDRESSES { 8 } else { 64 };
+/// Least log that a follower gets as a difference instead, in bytes. A difference ends the read transactions
+/// of the follower and replaces its log, which a short absence is not worth.
+const DIFFERENCE_LOG_BYTES_MIN: u64 = 8 << 20;
 
 /// Threads of a running node. Must be stopped with [`Running::stop`] before it is dropped.
 pub struct Running {
@@ -412,7 +415,7 @@ fn start_store(
     let receivers = Receivers::new(membership.clone());
     let sources =
         Sources { store: store_events, peers, reads, inbound, orders, log, stop, receivers, founder };
-    let core = Raft::new(core_options(node, settings), seed());
+    let core = Raft::new(core_options(node, settings), seed()).with_differences(DIFFERENCE_LOG_BYTES_MIN);
     Ok((Driver::new(core, ports, sources, resources, shared.fence.clone(), lease_mark), spools))
 }
 

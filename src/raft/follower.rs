@@ -185,6 +185,8 @@ impl Raft {
         let features = if self.has_amnesia() { features.with_amnesia() } else { features };
         let is_quick = self.options.quick_timeout_ms.is_some();
         let features = if is_quick { features.with_quick_failover() } else { features };
+        let takes_differences = self.difference_log_bytes_min.is_some();
+        let features = if takes_differences { features.with_differences() } else { features };
         AppendEntriesResult { term: self.term, rejected, last_index, features }
     }
 

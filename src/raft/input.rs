@@ -233,6 +233,14 @@ pub enum Input {
         /// New leader; `None` lets the core choose.
         to: Option<ServerId>,
     },
+    /// Chooses how a follower with a [gap](super::Raft::gap) catches up. The core must know the applied
+    /// index.
+    CloseGap {
+        /// The follower.
+        id: ServerId,
+        /// Whether it gets a difference instead of the log.
+        by_difference: bool,
+    },
     /// Reports the end of [`Output::SendSnapshot`](super::Output::SendSnapshot).
     SnapshotSent {
         /// Receiver.

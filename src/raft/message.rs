@@ -16,6 +16,7 @@
 //!   have further flag bits, which are 0 from C.
 
 use super::configuration::Configuration;
+use super::input::SnapshotPoint;
 use super::types::{Entry, Index, ServerId, Stamp, Term};
 use bytes::Bytes;
 use std::any::Any;
@@ -180,6 +181,7 @@ impl Features {
     const HAS_QUICK_FAILOVER: u64 = 1 << 61;
     const HAS_STAGING: u64 = 1 << 60;
     const PROMISE_SHIFT: u32 = 48;
+    const TAKES_DIFFERENCES: u64 = 1 << 59;
 
     /// Creates the word of a server that supports leases, with the stamp of the message that it answers.
     pub fn lease(stamp: Stamp) -> Features {
@@ -216,6 +218,16 @@ impl Features {
         self.stamp().is_some() && self.0 & Features::HAS_STAGING != 0
     }
 
+    /// Adds that the sender takes a snapshot as a difference, in bit 59.
+    pub fn with_differences(self) -> Features {
+        Features(self.0 | Features::TAKES_DIFFERENCES)
+    }
+
+    /// Whether the sender takes a snapshot as a difference.
+    pub fn takes_differences(self) -> bool {
+        self.stamp().is_some() && self.0 & Features::TAKES_DIFFERENCES != 0
+    }
+
     /// Adds that the sender takes part in quick failover. See [`suspicion`](super::suspicion).
     pub fn with_quick_failover(self) -> Features {
         Features(self.0 | Features::HAS_QUICK_FAILOVER)
@@ -248,6 +260,14 @@ pub struct InstallSnapshot {
     pub configuration: Configuration,
     /// Content of all databases.
     pub data: SnapshotData,
+}
+
+impl InstallSnapshot {
+    /// Creates the message of a leader in `term` for the snapshot at `point`.
+    pub fn new(term: Term, point: SnapshotPoint, data: SnapshotData) -> InstallSnapshot {
+        let SnapshotPoint { index: last_index, term: last_term, configuration, configuration_index } = point;
+        InstallSnapshot { term, last_index, last_term, configuration_index, configuration, data }
+    }
 }
 
 /// Reference to the databases in a snapshot, which usually are in a file. The core never reads them.

@@ -25,6 +25,7 @@ mod barrier;
 mod commit;
 mod companions;
 pub mod configuration;
+mod difference;
 mod disk_full;
 mod election;
 mod error;
@@ -58,6 +59,7 @@ pub mod types;
 
 pub use arrears::Arrears;
 pub use configuration::{Configuration, Server};
+pub use difference::Gap;
 pub use error::StepError;
 pub use input::{Input, MembershipChange, Peer, SnapshotPoint, Start};
 pub use log::EntryHeader;
@@ -140,6 +142,8 @@ pub struct Raft {
     reading: BTreeMap<ServerId, Index>,
     /// Time of the last [`Input::LogFollowed`].
     followed_at: Option<Time>,
+    /// Least log that a [`difference`] may replace, in bytes; `None` if this server has no differences.
+    difference_log_bytes_min: Option<u64>,
     installation: Option<Installation>,
     /// Time at which appends are retried after the disk was full.
     disk_retry_at: Option<Time>,
@@ -221,6 +225,7 @@ impl Raft {
             snapshots: SnapshotSchedule::default(),
             reading: BTreeMap::new(),
             followed_at: None,
+            difference_log_bytes_min: None,
             installation: None,
             disk_retry_at: None,
             next_installation: None,
@@ -284,6 +289,7 @@ impl Raft {
                     self.retry_snapshot(out);
                 }
             }
+            Input::CloseGap { id, by_difference } => self.close_gap(id, by_difference, out),
             Input::SnapshotSent { to, ok } => self.snapshot_sent(to, ok),
             Input::EntriesRead { to, entries } => self.entries_read(to, entries, out)?,
             Input::Committed { index, term } => self.commit_announced(index, term, out),

@@ -132,6 +132,8 @@ pub enum Output {
         term: Term,
         /// Last index of the snapshot.
         index: Index,
+        /// Whether the owner sends its current state as a difference, instead of the snapshot on disk.
+        is_difference: bool,
     },
     /// Reads log entries from the disk for a follower; reported with `EntriesRead`. The answer has as many
     /// entries as fit in one message, at least one. All of them are durable, but a newer snapshot may have

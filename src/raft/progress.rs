@@ -17,6 +17,8 @@
 //! each failure, because a server without space for a snapshot refuses it at once.
 
 use super::answer_counter::AnswerCounter;
+use super::difference::Differences;
+use super::log::Log;
 use super::round_marker::RoundMarkers;
 use super::types::{Entry, Index, Stamp, Term, Time};
 use crate::config::{INFLIGHT_MESSAGES_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS, LEASE_MS_MAX};
@@ -118,6 +120,8 @@ pub struct Progress {
     sent_snapshot: Option<(Index, Time)>,
     /// Whether a snapshot has not left this server completely.
     pub is_sending_snapshot: bool,
+    /// Snapshots that are sent as differences.
+    pub differences: Differences,
     /// Time of the last answer, or of the last sign that the server accepts a long message.
     pub last_contact: Time,
     /// Entries that were read back from the disk, from `next_index` on.
@@ -157,6 +161,7 @@ impl Progress {
             failed_snapshots: 0,
             sent_snapshot: None,
             is_sending_snapshot: false,
+            differences: Differences::default(),
             last_contact: Time(0),
             fetched: Vec::new(),
             failed_reads: 0,
@@ -187,6 +192,19 @@ impl Progress {
     /// Whether the server lacks the staged commit at this index, and could not apply it.
     pub fn must_skip(&self, staged_commit: Index) -> bool {
         self.has_staging == Some(false) && self.next_index <= staged_commit
+    }
+
+    /// Returns `prev_index` and `prev_term` of the next message; `None` if the server needs a snapshot,
+    /// because the entries have left the log, could not be read back, or must not be sent to it.
+    pub fn prev_in(&self, log: &Log) -> Option<(Index, Term)> {
+        let next = self.next_index;
+        let is_unreadable =
+            self.has_read_back_failed() && log.is_evicted(next) && next <= log.snapshot_index();
+        if next < log.first_index() || is_unreadable || self.must_skip(log.last_staged_commit()) {
+            return None;
+        }
+        let index = Index(next.0 - 1);
+        log.term_at(index).map(|term| (index, term))
     }
 
     // ---- messages sent ----
@@ -277,7 +295,7 @@ impl Progress {
 
     /// Ends the catching up after a snapshot if the server has the log up to `index`.
     pub fn caught_up_with(&mut self, index: Index) {
-        if self.match_index >= index {
+        if self.sent_snapshot.is_some_and(|(sent, _)| self.match_index >= index.max(sent)) {
             self.sent_snapshot = None;
         }
     }

@@ -61,6 +61,7 @@ impl Raft {
             readable,
             needs_round_markers,
             is_quick,
+            has_differences: self.difference_log_bytes_min.is_some(),
         };
         let reading = &mut self.reading;
         sender.run(progress, leases, heartbeat, |output| {
@@ -69,7 +70,9 @@ impl Raft {
                 ToSend::Append(message) => {
                     Output::Send { to: id, address, message: Message::AppendEntries(message), after: None }
                 }
-                ToSend::Snapshot(index) => Output::SendSnapshot { to: id, address, term: self.term, index },
+                ToSend::Snapshot { index, is_difference } => {
+                    Output::SendSnapshot { to: id, address, term: self.term, index, is_difference }
+                }
                 ToSend::FromDisk { first, last } => {
                     reading.insert(id, first);
                     Output::ReadEntries { to: id, first, last }
@@ -97,6 +100,7 @@ impl Raft {
         let stamp = self.answered_stamp(result.features);
         let StateData::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(&from.id) else { return };
+        let has_returned = progress.returns_with(result, self.now, self.options.heartbeat_timeout_ms);
         progress.answer_received();
         progress.last_contact = self.now;
         progress.lacks_stamps = stamp.is_none();
@@ -122,6 +126,7 @@ impl Raft {
         } else {
             self.append_succeeded(from.id, result.last_index, stamp, out);
         }
+        self.find_gap(from.id, has_returned);
         let was_silent = self.has_fallen_silent();
         self.note_pulse_answered();
         if was_silent {
@@ -324,7 +329,10 @@ impl Raft {
 
 enum ToSend {
     Append(AppendEntries),
-    Snapshot(Index),
+    Snapshot {
+        index: Index,
+        is_difference: bool,
+    },
     /// Entries to be read back from the disk first.
     FromDisk {
         first: Index,
@@ -347,6 +355,8 @@ struct Sender<'a> {
     needs_round_markers: bool,
     /// Whether this follower may expect the next message within a pulse.
     is_quick: bool,
+    /// Whether this leader sends differences.
+    has_differences: bool,
 }
 
 impl Sender<'_> {
@@ -357,6 +367,12 @@ impl Sender<'_> {
         heartbeat: bool,
         mut send: impl FnMut(ToSend),
     ) {
+        if progress.differences.gap.is_some() {
+            return;
+        }
+        if let Some(index) = progress.differences.chosen.take() {
+            self.send_snapshot(Some(index), progress, leases, &mut send);
+        }
         let due = |sent: Time| self.now.0 >= sent.0 + self.heartbeat_ms;
         let again = progress.last_send.is_none_or(due);
         let mut heartbeat = heartbeat || again;
@@ -379,14 +395,12 @@ impl Sender<'_> {
                 return;
             }
             let in_snapshot = matches!(progress.mode, Mode::Snapshot { .. });
-            let prev = match self.prev(progress) {
-                Some(prev) if !in_snapshot && !self.replaces_by_snapshot(progress) => Some(prev),
-                _ => None,
-            };
-            if prev.is_none() && progress.may_send_snapshot(self.now) && !self.awaits_snapshot(progress) {
-                self.send_term_starts(progress, leases, &mut send);
-                progress.snapshot_started(self.now, self.log.snapshot_index());
-                send(ToSend::Snapshot(self.log.snapshot_index()));
+            let prev = if in_snapshot { None } else { progress.prev_in(self.log) };
+            // A difference begins with the answer to the heartbeat below.
+            let needs_file =
+                prev.is_none() && !(self.has_differences && progress.differences.replace_snapshots());
+            if needs_file && progress.may_send_snapshot(self.now) && !self.awaits_snapshot(progress) {
+                self.send_snapshot(None, progress, leases, &mut send);
                 continue;
             }
             // The entries of a probe are sent again when an answer is overdue, not with every heartbeat.
@@ -425,13 +439,33 @@ impl Sender<'_> {
         }
     }
 
+    /// Sends the difference that ends at this index, or else the snapshot on disk.
+    fn send_snapshot(
+        &self,
+        difference: Option<Index>,
+        progress: &mut Progress,
+        leases: &mut Leases,
+        send: &mut impl FnMut(ToSend),
+    ) {
+        let index = difference.unwrap_or(self.log.snapshot_index());
+        self.send_term_starts(index, progress, leases, send);
+        progress.snapshot_started(self.now, index);
+        send(ToSend::Snapshot { index, is_difference: difference.is_some() });
+    }
+
     /// Tells a server where the terms in the snapshot began, as far as its log may differ there; see
     /// [`lost_commits`](super::lost_commits). C servers may end their process at a contradiction.
-    fn send_term_starts(&self, progress: &mut Progress, leases: &mut Leases, send: &mut impl FnMut(ToSend)) {
+    fn send_term_starts(
+        &self,
+        last: Index,
+        progress: &mut Progress,
+        leases: &mut Leases,
+        send: &mut impl FnMut(ToSend),
+    ) {
         if progress.has_amnesia || progress.lacks_stamps {
             return;
         }
-        let mut starts = self.log.term_starts(self.log.snapshot_index());
+        let mut starts = self.log.term_starts(last);
         starts.retain(|(index, _)| *index > progress.match_index);
         for (index, term) in starts {
             progress.message_sent(self.now);
@@ -439,27 +473,10 @@ impl Sender<'_> {
         }
     }
 
-    /// Returns `prev_index` and `prev_term` of the next message; `None` if the log does not have them any
-    /// more, or the server must not get it from there.
-    fn prev(&self, progress: &Progress) -> Option<(Index, Term)> {
-        let index = Index(progress.next_index.0 - 1);
-        if progress.next_index < self.log.first_index() || progress.must_skip(self.log.last_staged_commit()) {
-            return None;
-        }
-        self.log.term_at(index).map(|term| (index, term))
-    }
-
     /// Whether the server needs a newer snapshot than there is.
     fn awaits_snapshot(&self, progress: &Progress) -> bool {
         let staged_commit = self.log.last_staged_commit();
         progress.must_skip(staged_commit) && self.log.snapshot_index() < staged_commit
-    }
-
-    /// Whether to send the snapshot because entries could not be read back.
-    fn replaces_by_snapshot(&self, progress: &Progress) -> bool {
-        progress.has_read_back_failed()
-            && self.log.is_evicted(progress.next_index)
-            && progress.next_index <= self.log.snapshot_index()
     }
 
     fn has_in_memory(&self, progress: &Progress) -> bool {

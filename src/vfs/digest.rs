@@ -62,6 +62,8 @@ pub struct DigestPeriod {
 pub(super) struct Digest {
     /// Hash of each page.
     hashes: Vec<u64>,
+    /// Low 32 bits of the index of the entry that has last written each page; 0 if that is unknown.
+    written_by: Vec<u32>,
     sum: u64,
     /// Index of the entry that has caused the current content. `None` while other servers may have another
     /// content, because the database is new or deleted.
@@ -93,12 +95,14 @@ impl Digest {
     /// Sets the digest to that of these pages.
     pub(super) fn replace(&mut self, pages: &PageTable) {
         self.hashes = pages.iter().map(|page| page.hash).collect();
+        self.written_by = vec![0; self.hashes.len()];
         let parts = self.hashes.iter().enumerate().map(|(position, hash)| part(position, *hash));
         self.sum = parts.fold(0, u64::wrapping_add);
     }
 
     /// Adds or removes pages at the end. Pages that no transaction writes are zeros.
     fn resize(&mut self, size: usize) {
+        self.written_by.resize(size, 0);
         while self.hashes.len() > size {
             let hash = self.hashes.pop().unwrap_or_default();
             self.sum = self.sum.wrapping_sub(part(self.hashes.len(), hash));
@@ -118,6 +122,7 @@ impl Digest {
         if let Some(old) = self.hashes.get_mut(position) {
             let change = hash.wrapping_sub(std::mem::replace(old, hash));
             self.sum = self.sum.wrapping_add(part(position, change));
+            self.written_by[position] = self.since.unwrap_or_default() as u32;
         }
     }
 
@@ -178,6 +183,15 @@ impl VfsDatabase {
     pub fn changed_by(&self) -> u64 {
         let since = self.state.read().digest.since;
         since.unwrap_or_else(|| self.index.load(Ordering::Relaxed))
+    }
+
+    /// Estimates the number of pages that the entries after `index` have written. Those in a snapshot that
+    /// was restored do not count.
+    pub fn pages_written_after(&self, index: u64) -> u64 {
+        let state = self.state.read();
+        let Some(last) = state.digest.since.filter(|last| *last > index) else { return 0 };
+        let age = |written_by: u32| u64::from((last as u32).wrapping_sub(written_by));
+        state.digest.written_by.iter().filter(|written_by| age(**written_by) < last - index).count() as u64
     }
 
     /// Returns the digest of the committed content.
@@ -267,6 +281,7 @@ mod tests {
         pages[1] = Arc::new([4; PAGE_SIZE]);
         database.append(&[(2, Arc::clone(&pages[1]))]).unwrap();
         assert_eq!(database.digests(9), [period(&pages, 6)]);
+        assert_eq!([4, 5, 6].map(|index| database.pages_written_after(index)), [1, 1, 0]);
         assert_eq!([4, 5, 6].map(|index| database.past_digest(index).is_some()), [false, true, false]);
         for index in 7..3 * RECENT_ENTRIES {
             vfs.set_index(index);

@@ -56,6 +56,8 @@ defects! {
     CaptureIsSpeculative,
     /// Databases of a follower are restored during open transactions.
     RestoreUnderReaders,
+    /// A follower that catches up by difference keeps a range of pages that have changed.
+    CatchUpSkipsChangedRange,
     /// Commits of page clients are accepted on an old version.
     CommitIgnoresVersion,
     /// Commits of page clients are executed again when they are retried.

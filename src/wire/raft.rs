@@ -27,6 +27,8 @@
 //!    40 configuration, see [`crate::raft::configuration`] | 40+c u64 size of the payload | 48+c unused word
 //!    payload: the snapshot, not compressed
 //! 6  0 term | 8 last index | 16 last term
+//! 0xd1ff  Difference, only to servers with bit 59 in their features: the header of 5, with the size of the
+//!    snapshot. Instead of a payload, the dialogue of `net::difference` follows
 //! ```
 //!
 //! cowsql has a version of the message in bits 16 to 23 of the type. It uses bits 0 to 31 of the features of
@@ -84,6 +86,8 @@ pub enum MessageType {
     InstallSnapshot = 5,
     /// Message [`TimeoutNow`].
     TimeoutNow = 6,
+    /// Message [`InstallSnapshot`] whose content is sent as a difference. The number is far from those of C.
+    Difference = 0xd1ff,
 }
 
 impl MessageType {
@@ -95,6 +99,7 @@ impl MessageType {
             4 => MessageType::RequestVoteResult,
             5 => MessageType::InstallSnapshot,
             6 => MessageType::TimeoutNow,
+            0xd1ff => MessageType::Difference,
             _ => return None,
         })
     }
@@ -105,7 +110,7 @@ impl MessageType {
             MessageType::AppendEntriesResult => matches!(size, 24 | 32),
             MessageType::RequestVote => matches!(size, 32 | 40),
             MessageType::RequestVoteResult => matches!(size, 16 | 24),
-            MessageType::InstallSnapshot => size >= INSTALL_SNAPSHOT_SIZE_MIN,
+            MessageType::InstallSnapshot | MessageType::Difference => size >= INSTALL_SNAPSHOT_SIZE_MIN,
             MessageType::TimeoutNow => size == 24,
         }
     }
@@ -194,7 +199,7 @@ pub fn encode(message: Message) -> Encoded {
         Message::RequestVote(message) => encode_request_vote(&message),
         Message::RequestVoteResult(message) => encode_request_vote_result(&message),
         Message::InstallSnapshot(message) => {
-            let head = encode_install_snapshot(&message);
+            let head = encode_install_snapshot(MessageType::InstallSnapshot, &message, message.data.size());
             snapshot = Some(message.data);
             head
         }
@@ -273,17 +278,22 @@ fn decode_nonce(flags: u64) -> Nonce {
     Nonce((flags >> NONCE_SHIFT & (Nonce::COUNT - 1)) as u16)
 }
 
-fn encode_install_snapshot(message: &InstallSnapshot) -> Bytes {
+/// Encodes the message that offers a snapshot of `size` bytes as a difference.
+pub fn encode_difference(offer: &InstallSnapshot, size: u64) -> Bytes {
+    encode_install_snapshot(MessageType::Difference, offer, size)
+}
+
+fn encode_install_snapshot(kind: MessageType, message: &InstallSnapshot, size: u64) -> Bytes {
     let configuration = message.configuration.encode();
     // Releases of C up to 1.18.6 send an unused word at the end, and no receiver is known to refuse it.
-    let mut out = begin(MessageType::InstallSnapshot, INSTALL_SNAPSHOT_SIZE_MIN + configuration.len() + 8);
+    let mut out = begin(kind, INSTALL_SNAPSHOT_SIZE_MIN + configuration.len() + 8);
     out.put_u64_le(message.term.0);
     out.put_u64_le(message.last_index.0);
     out.put_u64_le(message.last_term.0);
     out.put_u64_le(message.configuration_index.0);
     out.put_u64_le(configuration.len() as u64);
     out.put_slice(&configuration);
-    out.put_u64_le(message.data.size());
+    out.put_u64_le(size);
     out.put_u64_le(0);
     out.freeze()
 }
@@ -320,6 +330,7 @@ pub struct Head {
     /// Sizes of the entries, in bytes. The payloads in `message` are still empty.
     entry_sizes: Vec<u32>,
     payload_size: u64,
+    is_difference: bool,
 }
 
 impl Head {
@@ -332,13 +343,14 @@ impl Head {
         let mut header = Reader::new(header);
         let message = match preamble.kind {
             MessageType::AppendEntries => return decode_append_entries(&mut header),
-            MessageType::InstallSnapshot => return decode_install_snapshot(&mut header),
+            MessageType::InstallSnapshot => return decode_install_snapshot(&mut header, false),
+            MessageType::Difference => return decode_install_snapshot(&mut header, true),
             MessageType::AppendEntriesResult => decode_append_entries_result(&mut header),
             MessageType::RequestVote => decode_request_vote(&mut header),
             MessageType::RequestVoteResult => decode_request_vote_result(&mut header),
             MessageType::TimeoutNow => decode_timeout_now(&mut header),
         }?;
-        Ok(Head { message, entry_sizes: Vec::new(), payload_size: 0 })
+        Ok(Head { message, entry_sizes: Vec::new(), payload_size: 0, is_difference: false })
     }
 
     /// Returns the size of the payload, which follows the header, in bytes.
@@ -359,6 +371,14 @@ impl Head {
     /// Whether the payload is a snapshot. Such a message is completed with [`Head::complete_with_snapshot`].
     pub fn has_snapshot(&self) -> bool {
         matches!(self.message, Message::InstallSnapshot(_))
+    }
+
+    /// Returns the message if its snapshot does not follow, but is offered as a difference.
+    pub fn offer(&self) -> Option<&InstallSnapshot> {
+        match &self.message {
+            Message::InstallSnapshot(offer) if self.is_difference => Some(offer),
+            _ => None,
+        }
     }
 
     /// Returns the message with its entries, which are slices of `payload`.
@@ -404,7 +424,7 @@ fn decode_append_entries(header: &mut Reader) -> Result<Head, MessageError> {
     let sum = entry_sizes.iter().map(|size| u64::from(*size)).sum();
     let payload_size = payload_size(sum, APPEND_PAYLOAD_SIZE_MAX)?;
     let message = AppendEntries { term, prev_index, prev_term, leader_commit, entries, stamp };
-    Ok(Head { message: Message::AppendEntries(message), entry_sizes, payload_size })
+    Ok(Head { message: Message::AppendEntries(message), entry_sizes, payload_size, is_difference: false })
 }
 
 /// Decodes the headers of the entries. Returns the entries without their payloads, and the sizes of the
@@ -479,7 +499,7 @@ fn decode_request_vote_result(header: &mut Reader) -> Result<Message, MessageErr
     }))
 }
 
-fn decode_install_snapshot(header: &mut Reader) -> Result<Head, MessageError> {
+fn decode_install_snapshot(header: &mut Reader, is_difference: bool) -> Result<Head, MessageError> {
     let term = Term(header.u64()?);
     let last_index = Index(header.u64()?);
     let last_term = Term(header.u64()?);
@@ -489,7 +509,12 @@ fn decode_install_snapshot(header: &mut Reader) -> Result<Head, MessageError> {
     let payload_size = payload_size(header.u64()?, SNAPSHOT_PAYLOAD_SIZE_MAX)?;
     let data = SnapshotData::new(Bytes::new());
     let message = InstallSnapshot { term, last_index, last_term, configuration_index, configuration, data };
-    Ok(Head { message: Message::InstallSnapshot(message), entry_sizes: Vec::new(), payload_size })
+    Ok(Head {
+        message: Message::InstallSnapshot(message),
+        entry_sizes: Vec::new(),
+        payload_size,
+        is_difference,
+    })
 }
 
 fn decode_timeout_now(header: &mut Reader) -> Result<Message, MessageError> {

@@ -1,7 +1,6 @@
 //! Several nodes in one process, over real sockets and disks: what a cluster promises its clients.
 
 use crate::support::*;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Commits a statement at least this many times. Ten in a request save connections, and stay cheap to retry.
@@ -19,6 +18,9 @@ fn a_follower_that_was_away_gets_what_has_left_the_leaders_memory() {
     for _ in 0..24 {
         cluster.exec("INSERT INTO t VALUES (randomblob(1 << 20))");
     }
+    // A follower that the quorum needs gets the log, and no difference.
+    let other = 3 - away - cluster.leader_index();
+    cluster[other].stop();
     cluster[away].start();
     cluster.converge();
 }
@@ -44,7 +46,7 @@ fn a_new_node_gets_a_snapshot_and_what_came_after() {
 }
 
 #[test]
-fn a_snapshot_of_many_pieces_arrives_and_a_damaged_one_does_not() {
+fn a_snapshot_of_many_pieces_arrives_although_the_files_of_the_leader_are_damaged() {
     let mut cluster = Cluster::of(1);
     cluster.exec("CREATE TABLE t (n INTEGER, pad BLOB)");
     write(&cluster, "INSERT INTO t VALUES (1, randomblob(20000))", 200);
@@ -70,10 +72,8 @@ fn a_snapshot_of_many_pieces_arrives_and_a_damaged_one_does_not() {
         }
     }
     cluster.join(3, STANDBY);
-    wait_until("it is sent", || !cluster[2].files("tmp-received").is_empty());
-    wait_until("it is given up", || cluster[2].files("tmp-").is_empty());
-    assert_eq!(cluster[2].files("snapshot-"), [] as [PathBuf; 0]);
-    // A sound one takes its place.
+    cluster.converge();
+    cluster[2].restart();
     write(&cluster, "INSERT INTO t VALUES (2, NULL)", 130);
     cluster.converge();
 }

@@ -98,6 +98,7 @@ pub const DATABASES: &[Required] = &[
             "crash",
             "crash of a leader",
             "databases in use when they had to change",
+            "difference with kept and received pages",
             "disk full",
             "disk stuck",
             "entries read back",

@@ -2,6 +2,7 @@
 
 pub mod command;
 pub mod commit_ids;
+pub mod difference;
 pub mod fsm;
 pub mod leadership;
 pub mod page_locks;

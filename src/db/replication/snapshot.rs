@@ -23,6 +23,8 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 const FORMAT: u64 = 1;
+/// Size of the fields before the first database, in bytes.
+pub(super) const HEAD_SIZE: u64 = 16;
 const WAL_HEADER_SIZE: usize = 32;
 const FRAME_HEADER_SIZE: usize = 24;
 /// Largest number of pages for which memory is reserved before they are read, because the size in a damaged
@@ -97,25 +99,33 @@ pub enum SnapshotError {
     TrailingBytes,
 }
 
+/// Encodes the fields before the first of `count` databases.
+pub(super) fn head(count: usize) -> Vec<u8> {
+    [FORMAT, count as u64].map(u64::to_le_bytes).concat()
+}
+
+/// Encodes the fields before the pages of a database.
+pub(super) fn database_head(name: &[u8], pages: usize) -> Vec<u8> {
+    let mut head = Vec::with_capacity(64);
+    head.put_text(name);
+    head.put_u64_le(pages as u64 * PAGE_SIZE as u64);
+    head.put_u64_le(0);
+    head
+}
+
 impl Snapshot {
     /// Returns the size of the encoded content in bytes.
     pub fn size(&self) -> u64 {
         let head = |name: &Bytes| (crate::codec::pad8(name.len() + 1) + 16) as u64;
         let pages = |image: &Image| image.pages.len() as u64 * PAGE_SIZE as u64;
-        16 + self.databases.iter().map(|(name, image)| head(name) + pages(image)).sum::<u64>()
+        HEAD_SIZE + self.databases.iter().map(|(name, image)| head(name) + pages(image)).sum::<u64>()
     }
 
     /// Writes the encoded content page by page. Fails if a page has changed in memory without a transaction.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
-        let mut head = Vec::with_capacity(64);
-        head.put_u64_le(FORMAT);
-        head.put_u64_le(self.databases.len() as u64);
+        out.write_all(&head(self.databases.len()))?;
         for (name, image) in &self.databases {
-            head.put_text(name);
-            head.put_u64_le(image.pages.len() as u64 * PAGE_SIZE as u64);
-            head.put_u64_le(0);
-            out.write_all(&head)?;
-            head.clear();
+            out.write_all(&database_head(name, image.pages.len()))?;
             image.write_to(out).map_err(|error| {
                 if !error.get_ref().is_some_and(|inner| inner.is::<DamagedPage>()) {
                     return error;
@@ -125,7 +135,7 @@ impl Snapshot {
                 io::Error::other(format!("in database {database:?}, {error}. {RESTART}"))
             })?;
         }
-        out.write_all(&head)
+        Ok(())
     }
 
     /// Does the same as [`Snapshot::read_into`] in memory. For tests.

@@ -3,6 +3,7 @@
 //! are applied. All speculative transactions are dropped when the leadership ends. The Raft thread makes all
 //! calls.
 
+use crate::config::PAGE_SIZE;
 use crate::db::{
     self, DiskSpace, Effect, Fsm, Latency, Leadership, Proposal, Refused, Registry, Resources, Snapshot,
     StagingQueue,
@@ -14,6 +15,12 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
+
+/// Part of the data below which a follower gets the log, whatever it contains: 1/128. For a difference, both
+/// servers read all data and the follower writes it.
+const SHORT_LOG_PART: u64 = 128;
+/// Part of the data from which that work is in proportion to the log, and compression alone pays: 1/4.
+const LONG_LOG_PART: u64 = 4;
 
 /// State machine that consists of the databases of a node.
 pub struct Applier {
@@ -149,6 +156,16 @@ impl StateMachine for Applier {
 
     fn capture(&self) -> Snapshot {
         self.fsm.capture()
+    }
+
+    /// Between a short and a long log, a difference must save at least half of the bytes.
+    fn is_difference_cheaper(&self, after: Index, log_bytes: u64) -> bool {
+        let databases = self.registry.all();
+        let log_pages = log_bytes / PAGE_SIZE as u64;
+        let pages: u64 = databases.iter().map(|database| u64::from(database.vfs.committed_pages().0)).sum();
+        let written = databases.iter().map(|database| database.vfs.pages_written_after(after.0));
+        log_pages >= pages / LONG_LOG_PART
+            || (log_pages >= pages / SHORT_LOG_PART && written.sum::<u64>() <= log_pages / 2)
     }
 
     fn restore(&mut self, snapshot: &Snapshot) -> Result<bool, Fault> {

@@ -2,12 +2,13 @@
 //! servers or clients while the node runs, and executes no SQL.
 
 use super::applier::{Applier, ReplyTo};
+use super::differences::{Base, Offer};
 use super::inbound::{Inbound, Received, Receivers};
 use super::last_snapshot::{SETTLING_TIMEOUT, is_unsettled, store_last_snapshot};
 use super::orders::Order;
 use super::ports::{NodeEvent, NodePorts, request};
 use crate::config::APPLY_RETRY_MS;
-use crate::db::{Resources, Snapshot, clock_ms};
+use crate::db::{Registry, Resources, Snapshot, clock_ms};
 use crate::net::peer::PeerEvent;
 use crate::node::fault::Fence;
 use crate::node::follower_reads::Publisher;
@@ -35,6 +36,7 @@ pub struct Driver {
     pub(super) ports: NodePorts,
     pub(super) sources: Sources,
     publisher: Publisher,
+    registry: Arc<Registry>,
     fence: Arc<Fence>,
     /// Mark of the data directory, which a stop removes.
     lease_mark: store::LeaseMark,
@@ -98,6 +100,7 @@ impl Driver {
             ports,
             sources,
             publisher: Publisher::new(resources.copy.clone()),
+            registry: resources.registry.clone(),
             fence,
             lease_mark,
             is_held: false,
@@ -408,6 +411,22 @@ impl Driver {
         if (has_changed || was_held) && !self.is_held { self.handle(Event::Founded) } else { Ok(()) }
     }
 
+    /// Lets the leader compare its databases with those of this server, and nobody else.
+    fn on_offer(&mut self, offer: Offer) -> Result<(), Fault> {
+        let status = self.replica.core().status();
+        if offer.term != status.term || status.leader.is_some_and(|leader| leader != offer.from) {
+            return Ok(());
+        }
+        if let Some((index, term)) = self.replica.core().commit_before_difference(offer.last_index) {
+            self.handle(Event::Committed { index, term })?;
+        }
+        let applied = self.replica.applied();
+        let applying = (applied < self.replica.core().status().commit_index).then_some(applied);
+        // Sending fails if the connection has ended.
+        drop(offer.reply.send(Base { registry: self.registry.clone(), applying }));
+        Ok(())
+    }
+
     fn on_received(&mut self, received: Received) -> Result<(), Fault> {
         match received {
             Received::Admissions => self.on_admissions(),
@@ -424,6 +443,7 @@ impl Driver {
                 }
                 self.handle(Event::Received { from, message })
             }
+            Received::Offer(offer) => self.on_offer(offer),
             Received::Part(id) => {
                 self.ports.peers.note_contact(id);
                 self.handle(Event::Contact { id })

@@ -12,6 +12,7 @@
 //! Those of servers outside of the configuration are dropped first, so they take no memory from the others.
 //! No connection waits for memory, because the heartbeats of a leader would wait as well.
 
+use super::differences::{ConnectionSpools, Offer};
 use crate::cluster_id::record::IdRecord;
 use crate::config::{INBOUND_CONNECTIONS_MAX, INBOUND_MESSAGES_MAX, INBOUND_PER_SERVER_MAX};
 use crate::db::check_command;
@@ -64,6 +65,8 @@ pub enum Received {
     Message(Peer, Message),
     /// Sign that a part of a long message has arrived from the server.
     Part(ServerId),
+    /// Offer of a snapshot as a difference.
+    Offer(Offer),
     /// End of the connection. The text says why its messages cannot be used, if that is the reason.
     Closed(ConnectionNumber, Peer, Option<String>),
     /// Change of the [admissions](crate::node::membership::admissions).
@@ -269,6 +272,8 @@ async fn receive_all(inbound: Inbound, connection: Connection) {
     let Inbound { peer, record, stream, received, spools } = inbound;
     let visitor = Visitor { server: &peer, record: record.as_ref() };
     let Connection { number, membership, large, snapshots, received_by, closing } = connection;
+    let spools: Arc<dyn SpoolSource> =
+        Arc::new(ConnectionSpools { spools, from: peer.id, received_by: received_by.clone() });
     let ending = Arc::new(Notify::new());
     let receiving = async {
         if !membership.await_admission(visitor).await {
@@ -385,6 +390,7 @@ mod tests {
                 Received::Closed(number, peer, _) => {
                     return (peer.id.0, Err(receivers.remove(number, &peer)));
                 }
+                Received::Offer(_) => unreachable!("no difference is sent"),
                 Received::Admissions => unreachable!("the admissions are not followed"),
             }
         }

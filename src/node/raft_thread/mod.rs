@@ -2,6 +2,7 @@
 //! sockets.
 
 pub mod applier;
+mod differences;
 pub(super) mod driver;
 pub(super) mod inbound;
 mod last_snapshot;

@@ -2,7 +2,9 @@
 //! They make no decisions, and no method blocks.
 
 use super::applier::{Applier, ReplyTo};
+use super::differences::Assembled;
 use crate::config::DISK_QUEUE_BYTES_MAX;
+use crate::db::difference::Source;
 use crate::db::{self, Snapshot};
 use crate::net::peer::{Peers, Recipient};
 use crate::node::membership::Membership;
@@ -18,7 +20,7 @@ use crate::raft::{
 };
 use crate::store::{self, Spooled, Store, StoredSnapshot};
 use crate::vfs::PageStore;
-use crate::wire::raft::{Encoded, encode};
+use crate::wire::raft::{Encoded, encode, encode_difference};
 use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -189,9 +191,22 @@ impl Ports<Applier> for NodePorts {
         self.peers.send_snapshot(to, address, message);
     }
 
+    fn send_difference(&mut self, to: ServerId, address: &str, offer: InstallSnapshot, state: Snapshot) {
+        let head = encode_difference(&offer, state.size());
+        self.peers.send_difference(to, address, head, Box::new(Source::new(state)));
+    }
+
     fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), Fault> {
-        let content = data.downcast::<Spooled>();
+        let assembled = data.clone().downcast::<Assembled>();
+        let content =
+            assembled.as_ref().map_or(data, |assembled| assembled.file.clone()).downcast::<Spooled>();
         let content = content.ok_or_else(|| Fault("a snapshot came from nowhere".into()))?;
+        if let Some(assembled) = assembled {
+            self.watcher.info(format!("caught up by difference: {}", assembled.figures));
+            let snapshot = Ok(assembled.snapshot.clone());
+            drop(self.reads.send(Event::SnapshotRead(SnapshotRead { point, content, snapshot })));
+            return Ok(());
+        }
         let reads = self.reads.clone();
         let stopped = self.stopped.clone();
         let pages = self.pages.clone();

@@ -71,6 +71,11 @@ pub trait StateMachine {
     fn set_may_stage(&mut self, _: Option<bool>) {}
     /// Returns the state at [`StateMachine::staging_after`], or else the current one.
     fn capture(&self) -> Self::Snapshot;
+    /// Whether a follower with the entries up to `after` catches up more cheaply by a difference than by so
+    /// many bytes of log.
+    fn is_difference_cheaper(&self, _after: Index, _log_bytes: u64) -> bool {
+        true
+    }
     /// Replaces the state by that of a snapshot. Returns false if a session blocks that; the replica then
     /// tries again.
     fn restore(&mut self, snapshot: &Self::Snapshot) -> Result<bool, Fault>;
@@ -143,6 +148,11 @@ pub trait Ports<M: StateMachine> {
     fn open_snapshot(&mut self, to: ServerId, address: String, term: Term, index: Index);
     /// Sends a snapshot; reported with [`Event::SnapshotSent`].
     fn send_snapshot(&mut self, to: ServerId, address: &str, message: InstallSnapshot);
+    /// Sends a state as a difference; reported with [`Event::SnapshotSent`]. The message has no data. Only a
+    /// core [with differences](crate::raft::Raft::with_differences) needs this.
+    fn send_difference(&mut self, _: ServerId, _address: &str, _: InstallSnapshot, _: M::Snapshot) {
+        unreachable!("the owner of these ports has not turned differences on");
+    }
     /// Reads a snapshot that was received from the leader into memory; reported with [`Event::SnapshotRead`].
     fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), Fault>;
     /// Replaces the log on disk by a snapshot of the leader; reported with [`Event::Disk`].

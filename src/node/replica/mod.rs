@@ -34,7 +34,8 @@ pub use proposals::refused;
 use crate::config::APPEND_BYTES_MAX;
 use crate::raft::message::InstallSnapshot;
 use crate::raft::{
-    EntryKind, Index, Input, Output, Outputs, Raft, Seq, ServerState, SnapshotPoint, Start, Term, Time, Token,
+    EntryKind, Gap, Index, Input, Message, Output, Outputs, Peer, Raft, Seq, ServerState, SnapshotData,
+    SnapshotPoint, Start, Term, Time, Token,
 };
 use crate::store;
 use contract::Tokens;
@@ -207,7 +208,7 @@ impl<M: StateMachine> Replica<M> {
             Event::Deadline => Input::Tick,
             Event::Retry => return self.settle(ports, now),
             Event::Disk(event) => return self.on_disk_event(ports, now, event),
-            Event::Received { from, message } => Input::Receive { from, message },
+            Event::Received { from, message } => return self.on_message(ports, now, from, message),
             Event::Contact { id } => Input::Contact { id },
             Event::ConnectionLost { leader } => Input::ConnectionLost { leader },
             Event::Founded => Input::Founded,
@@ -236,6 +237,24 @@ impl<M: StateMachine> Replica<M> {
             }
         };
         self.step(ports, now, input)
+    }
+
+    /// Passes a message to the core. If it shows that its sender is far behind, chooses how that catches up.
+    fn on_message(
+        &mut self,
+        ports: &mut impl Ports<M>,
+        now: Time,
+        from: Peer,
+        message: Message,
+    ) -> Result<(), Fault> {
+        let id = from.id;
+        self.step(ports, now, Input::Receive { from, message })?;
+        let by_difference = match self.core.gap(id) {
+            None => return Ok(()),
+            Some(Gap::BeyondLog) => true,
+            Some(Gap::InLog { after, log_bytes }) => self.machine.is_difference_cheaper(after, log_bytes),
+        };
+        self.step(ports, now, Input::CloseGap { id, by_difference })
     }
 
     fn on_disk_event<P: Ports<M>>(
@@ -470,7 +489,13 @@ impl<M: StateMachine> Replica<M> {
                 ports.held().keep(after, message, |message| ports.send_held(message));
             }
             Output::Send { to, address, message, .. } => ports.send(to, &address, message),
-            Output::SendSnapshot { to, address, term, index } => {
+            Output::SendSnapshot { to, address, term, index, is_difference: true } => {
+                let point = self.core.settled_point().expect("a leader has a log and a configuration");
+                let no_data = SnapshotData::new(bytes::Bytes::new());
+                let offer = InstallSnapshot::new(term, point, no_data);
+                ports.send_difference(to, &address, offer, self.capture_at(index));
+            }
+            Output::SendSnapshot { to, address, term, index, is_difference: false } => {
                 ports.open_snapshot(to, address, term, index);
             }
             Output::ReadEntries { to, first, last } => ports.read_entries(to, first, last),
@@ -499,10 +524,8 @@ impl<M: StateMachine> Replica<M> {
                 self.machine.grant(reply_to, duration_ms);
             }
             Output::TakeSnapshot { index, term, configuration, configuration_index } => {
-                let settled = self.machine.staging_after().unwrap_or(self.applied);
-                assert_eq!(index, settled, "a snapshot is captured at the settled index");
                 let point = SnapshotPoint { index, term, configuration, configuration_index };
-                ports.store_snapshot(point, self.machine.capture());
+                ports.store_snapshot(point, self.capture_at(index));
             }
             Output::RoleChanged { state: ServerState::Leader, .. } => {}
             Output::RoleChanged { state: ServerState::Follower | ServerState::Candidate, .. } => {
@@ -513,6 +536,13 @@ impl<M: StateMachine> Replica<M> {
             Output::LogLost { .. } | Output::ConfigurationChanged { .. } => {}
         }
         Ok(())
+    }
+
+    /// Captures the state for a snapshot that the core lets end at `index`.
+    fn capture_at(&self, index: Index) -> M::Snapshot {
+        let settled = self.machine.staging_after().unwrap_or(self.applied);
+        assert_eq!(index, settled, "a snapshot is captured at the settled index");
+        self.machine.capture()
     }
 
     /// Applies committed entries in log order, up to the first one that must be read back from the disk.
@@ -568,15 +598,7 @@ impl<M: StateMachine> Replica<M> {
         let SnapshotOpened { to, address, term, index, found } = opened;
         match found {
             Ok((point, data)) => {
-                let message = InstallSnapshot {
-                    term,
-                    last_index: point.index,
-                    last_term: point.term,
-                    configuration_index: point.configuration_index,
-                    configuration: point.configuration,
-                    data,
-                };
-                ports.send_snapshot(to, &address, message);
+                ports.send_snapshot(to, &address, InstallSnapshot::new(term, point, data));
                 Ok(())
             }
             Err(error) => {

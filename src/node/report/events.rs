@@ -25,8 +25,9 @@ pub fn note_output(journal: &Journal, output: &Output) {
              Was its directory replaced? It gets all again"
         )),
         Output::ConfigurationChanged { configuration } => journal.info(members(configuration)),
-        Output::SendSnapshot { to, index, .. } => {
-            journal.info(format!("server {to} is far behind and gets the snapshot of entry {index}"));
+        Output::SendSnapshot { to, index, is_difference, .. } => {
+            let what = if *is_difference { "difference to" } else { "snapshot of" };
+            journal.info(format!("server {to} is far behind and gets the {what} entry {index}"));
         }
         Output::InstallSnapshot { snapshot, .. } => journal.info(format!(
             "this server was far behind and installs the leader's snapshot of entry {}",

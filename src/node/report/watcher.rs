@@ -114,6 +114,11 @@ impl Watcher {
         self.view.elections.received(from, message);
     }
 
+    /// Adds a line to the events and the log.
+    pub fn info(&self, text: String) {
+        self.records.journal.info(text);
+    }
+
     /// Adds a warning to the events and the log.
     pub fn warn(&self, text: String) {
         self.records.journal.warn(text);

@@ -13,6 +13,7 @@
 
 mod campaign;
 mod clients;
+mod differences;
 mod faults;
 mod follower_reads;
 mod link;

@@ -1,5 +1,6 @@
 //! Server with a real replica and real databases, and a model disk. Implements the ports of the replica.
 
+use super::differences::{LOG_BYTES_MIN, Offered};
 use super::reference::{NAMES, hash_of_database, new_vfs};
 use super::{Event, World, trace};
 #[cfg(feature = "planted-bugs")]
@@ -169,8 +170,11 @@ impl World {
         let vfs = new_vfs(self.settings.checkpoint, self.defect);
         let resources = Arc::new(Resources::new(vfs, Arc::default(), Arc::default(), requests));
         resources.timeouts.set_busy_ms(if self.settings.writers_wait { 1_000_000 } else { 0 });
-        #[allow(unused_mut)]
         let mut core = Raft::new(self.settings.options(node), seed);
+        // The other processes stand for releases without differences.
+        if !seed.is_multiple_of(4) {
+            core = core.with_differences(LOG_BYTES_MIN);
+        }
         #[cfg(feature = "planted-bugs")]
         if let Some(Defect::Core(defect)) = self.defect {
             core.plant(defect);
@@ -567,7 +571,10 @@ impl World {
         }
     }
 
-    fn receive(&mut self, from: usize, to: usize, message: Message) {
+    fn receive(&mut self, from: usize, to: usize, mut message: Message) {
+        if !self.take_difference(from, to, &mut message) {
+            return;
+        }
         if self.trace.is_some() {
             trace!(self, "server {} receives from {}: {}", to + 1, from + 1, describe_message(&message));
         }
@@ -744,6 +751,10 @@ impl Ports<Applier> for Hands<'_> {
         let node = self.node;
         let (delay, life) = self.soon((10, 1000));
         self.world.schedule(delay, Event::SnapshotSent { node, life, to, ok: true });
+    }
+
+    fn send_difference(&mut self, to: ServerId, address: &str, offer: InstallSnapshot, state: Snapshot) {
+        self.send_snapshot(to, address, InstallSnapshot { data: SnapshotData::new(Offered(state)), ..offer });
     }
 
     fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), Fault> {

@@ -251,6 +251,12 @@ impl Ports<List> for Hands<'_> {
         }
     }
 
+    fn send_difference(&mut self, to: ServerId, address: &str, offer: InstallSnapshot, list: Vec<u64>) {
+        self.world.count("difference sent");
+        let content: bytes::Bytes = list.into_iter().flat_map(u64::to_le_bytes).collect();
+        self.send_snapshot(to, address, InstallSnapshot { data: SnapshotData::new(content), ..offer });
+    }
+
     fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), Fault> {
         let mut bytes = Vec::new();
         data.open().and_then(|mut data| data.read_to_end(&mut bytes)).expect("it is in memory");

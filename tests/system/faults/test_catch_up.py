@@ -1,0 +1,105 @@
+"""A follower that is behind receives only the pages that differ."""
+
+import re
+import time
+
+import pytest
+from cluster import Client, wait_for
+from harness.served import served_cluster
+from network import Loopback
+
+SHORT_LOG = ["--snapshot-threshold", 4, "--snapshot-trailing", 4]
+LONG_LOG = ["--snapshot-threshold", 100000, "--snapshot-trailing", 100000]
+
+
+@pytest.fixture(autouse=True)
+def events_in_the_logs(monkeypatch):
+    monkeypatch.setenv("LIBDQLITE_TRACE", "2")
+
+
+def fill(cluster, database, pages):
+    """Creates a table with one row in each page, of which a tenth cannot be compressed."""
+    cluster.exec(
+        "CREATE TABLE IF NOT EXISTS t AS "
+        f"WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < {pages}) "
+        "SELECT 2 AS n, CAST(randomblob(400) || zeroblob(3400) AS BLOB) AS v FROM c",
+        database,
+    )
+
+
+def content(cluster, databases):
+    return {name: cluster.query("SELECT n, hex(substr(v, 1, 8)) FROM t", name) for name in databases}
+
+
+def difference(server):
+    """Waits for a catch-up by difference. Returns the received pages, all pages, and the received bytes."""
+    pattern = r"caught up by difference: received (\d+) of (\d+) pages in (\d+) bytes"
+    return map(int, wait_for("a difference", lambda: re.findall(pattern, server.log.read_text()))[-1])
+
+
+def follower_with_all(cluster):
+    """Returns a follower that has applied all, because it was the leader."""
+    old = cluster.leader()
+    cluster.lead(next(member for member in cluster.members if member is not old))
+    old.log.write_text("")
+    return old
+
+
+@pytest.mark.parametrize("mode", ["memory", "disk and TLS"])
+def test_a_restarted_follower_gets_what_differs_and_starts_from_it(work, stage, dqlite, mode):
+    dqlite("certificate", "cluster")
+    certificate = None if mode == "memory" else work / "cluster.crt"
+    options = SHORT_LOG if mode == "memory" else [*SHORT_LOG, "--disk-mode"]
+    with served_cluster(work, stage.program.parents[1], Loopback(), (), options, certificate) as cluster:
+        for name, pages in {"idle": 600, "grows": 5, "shrinks": 50, "vanishes": 5}.items():
+            fill(cluster, name, pages)
+        away = follower_with_all(cluster)
+        away.stop()
+        fill(cluster, "appears", 5)
+        cluster.exec("INSERT INTO t SELECT * FROM t", "grows")
+        cluster.exec("DELETE FROM t WHERE rowid > 5; VACUUM", "shrinks")
+        cluster.exec("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT", "vanishes")
+        for _ in range(8):
+            cluster.exec("UPDATE t SET n = n + 1 WHERE rowid % 20 = 0;" * 10, "idle")
+        expected = content(cluster, ["idle", "grows", "shrinks", "appears"])
+        away.start()
+        received, pages, _ = difference(away)
+        assert received < 60 and pages > 600
+        for _ in range(2):
+            cluster.lead(away)
+            assert content(cluster, expected) == expected
+            assert cluster.query("SELECT count(*) FROM sqlite_master", "vanishes") == [(0,)]
+            follower_with_all(cluster).restart()
+
+
+@pytest.mark.parametrize("absence", ["stopped", "paused"])
+def test_a_long_log_of_the_same_pages_is_replaced_by_a_difference(serve, absence):
+    cluster = serve(3, *LONG_LOG)
+    fill(cluster, "app", 600)
+    away = follower_with_all(cluster)
+    leader = cluster.leader()
+    leave, come_back = (away.stop, away.start) if absence == "stopped" else (away.pause, away.resume)
+    leave()
+    left_at = time.monotonic()
+    with Client(leader.address) as client:
+        client.open("app")
+        client.exec("UPDATE t SET n = n + 1 WHERE rowid <= 50;" * 100)
+    wait_for("three missed heartbeats", lambda: time.monotonic() > left_at + 1.5)
+    come_back()
+    received, _, _ = difference(away)
+    assert received <= 51
+    expected = content(cluster, ["app"])
+    cluster.lead(away)
+    assert content(cluster, expected) == expected
+
+
+def test_a_new_server_gets_the_data_compressed_although_the_log_is_complete(serve, stage):
+    cluster = serve(1, *LONG_LOG)
+    fill(cluster, "app", 2200)
+    cluster.serve(stage.program, LONG_LOG)
+    cluster.serve(stage.program, LONG_LOG)
+    cluster.wait_for_voters(3)
+    for server in cluster.members[1:]:
+        received, pages, size = difference(server)
+        assert received == pages > 2200
+        assert size < pages * 4096 / 8
