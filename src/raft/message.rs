@@ -168,7 +168,8 @@ pub struct AppendEntriesResult {
 }
 
 /// Features word of AppendEntriesResult: bit 63 for lease support, bit 62 for amnesia, bit 61 for quick
-/// failover, the promise in bits 48 to 55, and the stamp in the low 48 bits.
+/// failover, bit 60 for staging, bit 59 for differences, the promise in bits 48 to 55, and the stamp in the
+/// low 48 bits.
 ///
 /// A cowsql leader reads bits 0 to 15 as features and bits 16 to 31 as free disk space, and refuses writes if
 /// that is too little. So these bits may only return a stamp that the leader of the answer's term has sent.
@@ -180,8 +181,8 @@ impl Features {
     const HAS_AMNESIA: u64 = 1 << 62;
     const HAS_QUICK_FAILOVER: u64 = 1 << 61;
     const HAS_STAGING: u64 = 1 << 60;
-    const PROMISE_SHIFT: u32 = 48;
     const TAKES_DIFFERENCES: u64 = 1 << 59;
+    const PROMISE_SHIFT: u32 = 48;
 
     /// Creates the word of a server that supports leases, with the stamp of the message that it answers.
     pub fn lease(stamp: Stamp) -> Features {
@@ -218,7 +219,7 @@ impl Features {
         self.stamp().is_some() && self.0 & Features::HAS_STAGING != 0
     }
 
-    /// Adds that the sender takes a snapshot as a difference, in bit 59.
+    /// Adds that the sender takes a snapshot as a difference.
     pub fn with_differences(self) -> Features {
         Features(self.0 | Features::TAKES_DIFFERENCES)
     }

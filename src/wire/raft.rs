@@ -27,7 +27,7 @@
 //!    40 configuration, see [`crate::raft::configuration`] | 40+c u64 size of the payload | 48+c unused word
 //!    payload: the snapshot, not compressed
 //! 6  0 term | 8 last index | 16 last term
-//! 0xd1ff  Difference, only to servers with bit 59 in their features: the header of 5, with the size of the
+//! 53759  Difference, only to servers with bit 59 in their features: the header of 5, with the size of the
 //!    snapshot. Instead of a payload, the dialogue of `net::difference` follows
 //! ```
 //!
@@ -87,7 +87,7 @@ pub enum MessageType {
     /// Message [`TimeoutNow`].
     TimeoutNow = 6,
     /// Message [`InstallSnapshot`] whose content is sent as a difference. The number is far from those of C.
-    Difference = 0xd1ff,
+    Difference = 53759,
 }
 
 impl MessageType {
@@ -99,7 +99,7 @@ impl MessageType {
             4 => MessageType::RequestVoteResult,
             5 => MessageType::InstallSnapshot,
             6 => MessageType::TimeoutNow,
-            0xd1ff => MessageType::Difference,
+            53759 => MessageType::Difference,
             _ => return None,
         })
     }

@@ -177,7 +177,7 @@ fn variants(path: &str, declaration: &str) -> Vec<String> {
 #[test]
 fn every_raft_message_is_in_the_manual() {
     let types = variants("src/wire/raft.rs", "pub enum MessageType {");
-    assert_eq!(types.len(), 6, "{types:?}");
+    assert_eq!(types.len(), 7, "{types:?}");
     let numbered = types.iter().map(|line| {
         let (name, number) = line.split_once(" = ").unwrap();
         (number.parse().unwrap(), name.to_owned())

@@ -129,7 +129,7 @@ impl Write for SpoolWriter {
 pub struct Assembled {
     /// Durable file with the content.
     pub file: SnapshotData,
-    /// The same content as databases.
+    /// Databases with the content of that file.
     pub snapshot: Snapshot,
     /// Cost of the transfer.
     pub figures: Figures,

@@ -4,10 +4,13 @@ import re
 import time
 
 import pytest
-from cluster import Client, wait_for
+
+from cluster import PATIENCE_S, Client, text, wait_for, word
 from harness.served import served_cluster
 from network import Loopback
 
+CONNECT = 11
+DIFFERENCE = 53759
 SHORT_LOG = ["--snapshot-threshold", 4, "--snapshot-trailing", 4]
 LONG_LOG = ["--snapshot-threshold", 100000, "--snapshot-trailing", 100000]
 
@@ -103,3 +106,35 @@ def test_a_new_server_gets_the_data_compressed_although_the_log_is_complete(serv
         received, pages, size = difference(server)
         assert received == pages > 2200
         assert size < pages * 4096 / 8
+
+
+def requests_after_offer(receiver, sender, term):
+    """Offers a difference as `sender`, and answers with garbage. Returns the sizes of the requests."""
+    servers = b"\1" + word(1) + word(receiver.id) + receiver.address.encode() + b"\0\1"
+    servers += bytes(-len(servers) % 8)
+    header = b"".join(map(word, [term, 1000, term, 1, len(servers)])) + servers + word(1 << 20)
+    sizes = []
+    with Client(receiver.address, PATIENCE_S) as peer, pytest.raises(ConnectionError):
+        peer.send(CONNECT, word(sender.id) + text(sender.address))
+        peer.socket.sendall(word(DIFFERENCE) + word(len(header)) + header)
+        while True:
+            head = peer.receive_exactly(4)
+            request = peer.receive_exactly(int.from_bytes(head, "little"))
+            sizes += [len(request)] if request else []
+            peer.socket.sendall(head + bytes(len(request)))
+    return sizes
+
+
+def test_only_the_leader_can_begin_a_difference_and_a_malformed_one_leaves_nothing(serve):
+    cluster = serve(3)
+    fill(cluster, "app", 5)
+    expected = content(cluster, ["app"])
+    leader = cluster.leader()
+    receiver, other = (member for member in cluster.members if member is not leader)
+    ((term,),) = cluster.query("SELECT term FROM dqlite_status")
+    assert requests_after_offer(receiver, other, term) == []
+    assert requests_after_offer(receiver, leader, term + 1) == []
+    assert requests_after_offer(receiver, leader, term) == [32]
+    wait_for("the removal of the file", lambda: not list(receiver.directory.glob("tmp-received*")))
+    cluster.lead(receiver)
+    assert content(cluster, expected) == expected
