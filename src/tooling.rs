@@ -101,6 +101,11 @@ pub mod role_management {
     pub use crate::node::roles::rules::{Member, Metadata, RoleChange, Targets, next_change, successors};
 }
 
+/// Size limits of databases.
+pub mod size_limits {
+    pub use crate::config::LIMITS_DATABASE;
+}
+
 /// Statements in typed text.
 pub mod sql_text {
     pub use crate::client::sql::{Outline, first_words, outline};

@@ -16,6 +16,7 @@ mod read_leases;
 mod registry;
 mod replication;
 mod resources;
+mod size_limits;
 mod writing;
 
 pub use blockers::{Blocker, WriteTransaction};
@@ -222,6 +223,7 @@ impl From<Limit> for Failure {
             Limit::OldServer => failure::TOO_LARGE_FOR_OLD_SERVER.into(),
             Limit::Budget => failure::TOO_LARGE_FOR_BUDGET.into(),
             Limit::Memory => failure::TOO_LARGE_FOR_MEMORY.into(),
+            Limit::Size => failure::OVER_SIZE_LIMIT.into(),
             Limit::Disk => failure::DISK_FULL.into(),
         }
     }

@@ -14,6 +14,7 @@ use super::lane::Lane;
 use super::pages::Pollers;
 use super::read_leases::ReadLeases;
 use super::replication::commit_ids::CommitIds;
+use super::size_limits::SizeLimits;
 use super::{Failure, Refused};
 use crate::config::{PIPELINE_BYTES_MAX, PIPELINE_TRANSACTIONS_MAX};
 use crate::lock_order::{DATABASE, Ordered, REGISTRY};
@@ -249,6 +250,7 @@ pub struct Registry {
     vfs: Arc<Vfs>,
     databases: Ordered<Mutex<HashMap<Bytes, Entry>>, REGISTRY>,
     ids: CommitIds,
+    pub(super) size_limits: SizeLimits,
     /// Index of the last command or snapshot that was applied. Written by the Raft thread.
     applied: AtomicU64,
 }
@@ -266,7 +268,13 @@ impl Registry {
         for left in vfs.databases() {
             vfs.remove_database(left.name());
         }
-        Registry { vfs, databases: Ordered::default(), ids: CommitIds::default(), applied: AtomicU64::new(0) }
+        Registry {
+            vfs,
+            databases: Ordered::default(),
+            ids: CommitIds::default(),
+            size_limits: SizeLimits::default(),
+            applied: AtomicU64::new(0),
+        }
     }
 
     /// Returns the ids of the newest transactions.

@@ -7,7 +7,8 @@ use crate::config::{
     DISK_FULL_RETRY_MS, PAGE_SIZE, PINNED_PAGES_MAX, RETURN_MEMORY_PERIOD_MS, RETURNED_BYTES_MIN,
     SHORT_ADDRESSES,
 };
-use crate::db::Reserve;
+use crate::db::{Registry, Reserve};
+use crate::memory_budget::Pool;
 use crate::vfs::Vfs;
 use crate::{sqlite, vfs};
 use std::sync::Arc;
@@ -22,6 +23,8 @@ const RETURN_PAUSE_PERIODS_MAX: u32 = 8;
 /// Number of such intervals without a statement after which memory is returned in any case. Extra threads end
 /// after ten idle seconds, and free their memory only then.
 const LAST_RETURN_PERIODS: u32 = 15;
+/// Number of such intervals after which a busy process returns memory whose release nothing has counted.
+const BUSY_RETURN_PERIODS: u32 = 30;
 /// Interval at which the size of all databases is compared with the memory, in milliseconds.
 const DATABASES_CHECK_MS: u64 = 10_000;
 /// Size of the old pages that slow readers may keep on the smallest node, in bytes.
@@ -40,29 +43,74 @@ pub fn old_pages_limit(budget: Option<u64>) -> u64 {
 }
 
 /// Returns memory to the system whenever much of it was freed. Runs until the node stops.
-pub async fn return_freed_memory(reserve: Arc<Reserve>, vfs: Arc<Vfs>, fence: Arc<Fence>) {
+pub async fn return_freed_memory(reserve: Arc<Reserve>, registry: Arc<Registry>, fence: Arc<Fence>) {
+    let vfs = registry.vfs();
     let mut peak_used = 0;
     let mut idle = IdleReturn::default();
+    let mut sweep = Sweep::default();
     loop {
         pause().await;
         vfs.histories().expire(Instant::now());
+        fence.guard("for freed memory", || {
+            registry.refresh_shown_size_limits();
+            sweep.run(vfs);
+        });
         if idle.is_due(reserve.calls(), resident_bytes()) {
-            fence.guard("for freed memory", || {
-                for database in vfs.databases() {
-                    database.checkpoint();
-                }
-            });
             vfs::return_memory();
             idle.returned(resident_bytes());
         }
-        let used = sqlite::memory_used();
+        let for_readers = vfs.histories().memory() as u64 + vfs.histories().old_pages().size();
+        let for_clients = sqlite::memory_used() + vfs.memory_budget().used(Pool::Buffers);
+        let used = sweep.size + for_readers + for_clients;
         peak_used = peak_used.max(used);
-        if vfs::take_many_freed() || peak_used - used >= RETURNED_BYTES_MIN as u64 {
+        if vfs::take_many_freed()
+            || peak_used - used >= RETURNED_BYTES_MIN as u64
+            || sweep.is_return_due(used)
+        {
             // More may be freed at this moment.
             pause().await;
             vfs::return_memory();
-            peak_used = 0;
+            peak_used = used;
         }
+    }
+}
+
+/// Checkpoints the databases whose writes are too few to cause that. A single frame may stand for all pages
+/// of a database that was deleted or has shrunk.
+#[derive(Default)]
+struct Sweep {
+    /// Index of the last entry before the last run, if that has left no frames.
+    clean_at: Option<u64>,
+    /// Size of all databases at the last run, in bytes.
+    size: u64,
+    /// Number of runs after writes, since [`Sweep::is_return_due`] has last looked at the process.
+    busy_runs: u32,
+}
+
+impl Sweep {
+    fn run(&mut self, vfs: &Vfs) {
+        let index = vfs.index();
+        if self.clean_at.replace(index) == Some(index) {
+            return;
+        }
+        self.size = 0;
+        self.busy_runs += 1;
+        for database in vfs.databases() {
+            self.size += u64::from(database.committed_pages().0) * PAGE_SIZE as u64;
+            if !database.checkpoint() {
+                self.clean_at = None;
+            }
+        }
+    }
+
+    /// Whether the node has been busy for long, and occupies much more than the `used` bytes that it counts.
+    fn is_return_due(&mut self, used: u64) -> bool {
+        if self.busy_runs < BUSY_RETURN_PERIODS {
+            return false;
+        }
+        self.busy_runs = 0;
+        // In disk mode the databases are not resident, so the difference says nothing if it is negative.
+        (resident_bytes() as u64).abs_diff(used) >= 4 * RETURNED_BYTES_MIN as u64
     }
 }
 

@@ -13,6 +13,7 @@ pub mod follower_reads;
 mod id;
 pub mod membership;
 mod memory;
+mod memory_pressure;
 pub mod raft_thread;
 pub mod replica;
 mod report;

@@ -322,10 +322,14 @@ fn manage_memory(node: &RawNode, settings: &Settings, clients: &Runtime, shared:
     if let Some(half) = half {
         crate::sqlite::limit_heap(half);
     }
+    // Without a budget, the overdraft must fit into the limit that SQLite has anyway.
+    let heap_limit = half.or_else(|| crate::sqlite::heap_limit().map(|limit| limit / 4 * 3));
+    node.vfs.memory_budget().set_heap_limit(heap_limit.unwrap_or(u64::MAX));
+    clients.spawn(super::memory_pressure::relieve(node.vfs.memory_budget().clone(), shared.records.clone()));
     node.vfs.histories().old_pages().lower_limit(memory::old_pages_limit(settings.memory_budget));
     vfs::limit_free_memory();
     let reserve = resources.turns.reserve.clone();
-    clients.spawn(memory::return_freed_memory(reserve, node.vfs.clone(), fence.clone()));
+    clients.spawn(memory::return_freed_memory(reserve, resources.registry.clone(), fence.clone()));
     if settings.disk_mode {
         clients.spawn(memory::move_pages(node.vfs.clone(), fence.clone()));
     } else {

@@ -1,6 +1,7 @@
 //! mimalloc as the allocator of Rust code and of SQLite, for builds with musl. The allocator of musl has one
 //! lock for all threads, and maps and unmaps memory for every few pages. `malloc` of the host stays as it is.
 
+use super::counting::{UNSET, methods, set_methods};
 use super::ffi;
 use mimalloc::{MiMalloc, sys};
 use std::ffi::{c_int, c_void};
@@ -14,18 +15,6 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 #[used]
 #[unsafe(link_section = ".init_array")]
 static AT_START: extern "C" fn() = offer_to_sqlite;
-
-/// No methods. SQLite puts its default ones in their place.
-const UNSET: ffi::sqlite3_mem_methods = ffi::sqlite3_mem_methods {
-    xMalloc: None,
-    xFree: None,
-    xRealloc: None,
-    xSize: None,
-    xRoundup: None,
-    xInit: None,
-    xShutdown: None,
-    pAppData: null_mut(),
-};
 
 /// Lets SQLite allocate with mimalloc, unless it is initialised or the host has given it an allocator.
 extern "C" fn offer_to_sqlite() {
@@ -45,20 +34,6 @@ extern "C" fn offer_to_sqlite() {
         xShutdown: Some(end),
         pAppData: null_mut(),
     });
-}
-
-/// Returns the allocator of SQLite, or `None` if SQLite is initialised.
-fn methods() -> Option<ffi::sqlite3_mem_methods> {
-    let mut methods = UNSET;
-    // SAFETY: this option takes a pointer to such a structure, and fills it.
-    let code = unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, &raw mut methods) };
-    (code == ffi::SQLITE_OK).then_some(methods)
-}
-
-fn set_methods(methods: &ffi::sqlite3_mem_methods) {
-    // SAFETY: this option takes a pointer to such a structure, and copies it. It is refused once SQLite is
-    // initialised, before which SQLite allocates nothing.
-    unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, std::ptr::from_ref(methods)) };
 }
 
 extern "C" fn allocate(bytes: c_int) -> *mut c_void {

@@ -11,6 +11,7 @@
 mod allocator;
 mod complete;
 mod conn;
+mod counting;
 pub(crate) mod ffi;
 mod guard;
 mod loadable;
@@ -22,7 +23,7 @@ pub use complete::is_complete;
 pub use conn::{Activity, Connection, Interrupter, SchemaEpoch, TransactionState};
 pub(crate) use guard::authorizer::DELETE_MUST_BE_ALONE;
 pub use guard::expansion::Definitions;
-pub use guard::heap::{available_memory, limit_heap};
+pub use guard::heap::{available_memory, heap_limit, limit_heap};
 pub use guard::schema_check::check_definitions;
 pub use guard::schema_load::is_loadable;
 pub use guard::stack::thread_begins;
@@ -146,6 +147,7 @@ fn detect_threading() -> Result<Threading, Error> {
     if !has_allocated() {
         // SAFETY: this option has no further argument.
         unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_SERIALIZED) };
+        counting::install();
     }
     // SAFETY: may be called any number of times.
     let code = unsafe { ffi::sqlite3_initialize() };

@@ -10,6 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr;
 use std::slice;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use crate::config::{MOVED_PAGES_MAX, PAGE_SIZE};
 use crate::sqlite::ffi;
@@ -20,8 +21,8 @@ use super::file_size::fits_in_file;
 use super::handle::MainHandle;
 use super::pages::{PageNumber, PageRef};
 use super::scratch::{Content, FilePage};
-use super::wal::{ReadError, frame_of_page};
-use super::{Fault, Limit};
+use super::wal::{ReadError, frame_of_page, implied_size};
+use super::{Fault, Limit, View};
 
 /// Memory layout of an open file: the `sqlite3_file` for SQLite, followed by a pointer.
 #[repr(C)]
@@ -386,6 +387,11 @@ fn write_frame(handle: &MainHandle, state: &mut DatabaseState, bytes: &[u8], off
         database.fault.record("SQLite writes to the WAL outside of its transaction");
         return ffi::SQLITE_IOERR_WRITE;
     };
+    let size = implied_size(bytes);
+    if size > handle.size_limit.load(Ordering::Relaxed) && size > state.revision_of(View::Speculative).size {
+        *handle.exceeded.lock() = Some(Limit::Size);
+        return ffi::SQLITE_FULL;
+    }
     if !may_grow(state.wal.frame_count() - writer.base) && state.wal.extends(offset) {
         return ffi::SQLITE_FULL;
     }

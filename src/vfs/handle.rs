@@ -17,7 +17,7 @@
 
 use std::ffi::{c_int, c_void};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use parking_lot::Mutex;
 
@@ -59,6 +59,8 @@ pub(super) struct MainHandle {
     lost_view: AtomicBool,
     /// Limit for which a write of SQLite was refused, until the client is told.
     pub(super) exceeded: Mutex<Option<Limit>>,
+    /// Number of pages to which the connection may let the database grow.
+    pub(super) size_limit: AtomicU32,
     state: Ordered<Mutex<HandleState>, OPEN_FILE>,
 }
 
@@ -124,6 +126,7 @@ impl MainHandle {
             _registration: registration,
             lost_view: AtomicBool::new(false),
             exceeded: Mutex::default(),
+            size_limit: AtomicU32::new(u32::MAX),
             state: Ordered::default(),
         }
     }

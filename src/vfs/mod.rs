@@ -342,6 +342,11 @@ impl VfsConnection {
         self.handle.set_permit(true);
     }
 
+    /// Sets the number of pages to which this connection may let the database grow.
+    pub fn set_size_limit(&self, pages: u32) {
+        self.handle.size_limit.store(pages, Ordering::Relaxed);
+    }
+
     /// Withdraws the permission to write, after a statement that could not use it.
     pub fn revoke_permit(&self) {
         let _guard = self.sqlite.enter();

@@ -23,6 +23,8 @@ pub enum Limit {
     Memory,
     /// The free space in the data directory.
     Disk,
+    /// The size that an administrator allows the database.
+    Size,
 }
 
 /// Knowledge of a leader about the servers that get its log.

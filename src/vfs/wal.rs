@@ -84,6 +84,12 @@ pub(super) fn frame_of_page(offset: u64) -> Option<u32> {
     u32::try_from(slot + 1).ok()
 }
 
+/// Returns the number of pages that a database has at least after this write of SQLite to its WAL.
+pub(super) fn implied_size(bytes: &[u8]) -> u32 {
+    let Ok(header) = <&[u8; FRAME_HEADER_SIZE]>::try_from(bytes) else { return 0 };
+    page_number(header).max(u32::from_be_bytes([header[4], header[5], header[6], header[7]]))
+}
+
 fn place(offset: u64) -> Option<Place> {
     let offset = usize::try_from(offset).ok()?;
     match offset.checked_sub(FILE_HEADER_SIZE) {

@@ -36,7 +36,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("sql_tokens", &[]),
     ("system_memory", &[]),
     ("wal_index", &["config"]),
-    ("sqlite", &["config", "lock_order", "sql_tokens"]),
+    ("sqlite", &["config", "lock_order", "memory_budget", "sql_tokens"]),
     ("wire", &["cluster_id", "codec", "config", "raft"]),
     ("store", &["cluster_id", "codec", "config", "histogram", "host", "raft"]),
     ("vfs", &["codec", "config", "lock_order", "memory_budget", "sqlite", "wal_index"]),

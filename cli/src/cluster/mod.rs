@@ -8,6 +8,7 @@ pub mod duties;
 mod ids;
 pub mod json;
 pub mod members;
+mod memory;
 pub mod moves;
 mod readiness;
 pub mod reports;

@@ -10,6 +10,7 @@ use crate::cluster::blockers::{Blocker, blockers_of};
 use crate::cluster::digests::{self, Comparison};
 use crate::cluster::ids::ClusterIds;
 use crate::cluster::json::{MemberJson, ServerJson, list_json, member_json};
+use crate::cluster::memory;
 use crate::cluster::readiness::{lost_majority, unready_voters};
 use crate::cluster::reports::{self, Explanation, Report};
 use crate::cluster::rights;
@@ -22,8 +23,8 @@ use crate::output::{Outcome, failed, print_json, printable};
 /// Every server is asked itself, so this also works while there is no leader. The exit code is 1 if there is
 /// no leader, a server does not answer, a voter lacks data or gives no votes, commits were lost, servers
 /// disagree, a transaction blocks other writers, a server cannot use a changed file of TLS, the rights of
-/// clients differ or are missing, or a revocation has no effect. If the servers belong to two clusters, the
-/// first line says so.
+/// clients differ or are missing, a revocation has no effect, or clients hold more memory than they may.
+/// If the servers belong to two clusters, the first line says so.
 #[derive(clap::Args)]
 pub struct Arguments {
     #[command(flatten)]
@@ -80,8 +81,11 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     details.warnings.extend(reports::different_extensions(&tables));
     let certificate = arguments.cluster.tls.files().map(|(certificate, _)| certificate);
     details.warnings.extend(rights::warnings(&tables, certificate));
+    let memory = memory::findings(client, &tables).await;
+    details.warnings.extend(memory.warnings);
     match &survey.leader {
         Some(leader) => {
+            details.warnings.extend(memory::full_databases(client, &leader.address).await);
             let tables = reports::collect(client, vec![leader.address.clone()], "servers").await;
             details.lags = reports::lags(&tables);
             // C dqlite and 0.1.0 have no such table.
@@ -104,6 +108,7 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     }
     problems.extend(reports::lost_commits(&tables));
     problems.extend(reports::unusable_files(&tables));
+    problems.extend(memory.problems);
     problems.extend(rights::problems(&tables));
     problems.append(&mut details.comparison.problems);
     problems.extend(details.blockers.iter().map(|blocker| blocker.problem(&arguments.cluster)));

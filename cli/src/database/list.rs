@@ -30,7 +30,10 @@ pub struct Arguments {
 pub struct Listed {
     pub name: String,
     /// Size in bytes.
-    size: u64,
+    pub(super) size: u64,
+    /// Size to which it may grow, in bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    size_limit: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -51,8 +54,16 @@ impl Arguments {
             print_json(&List { databases });
             return Ok(());
         }
-        let rows = databases.iter().map(|database| vec![shown(&database.name), size_text(database.size)]);
-        print!("{}", aligned([vec!["NAME".into(), "SIZE".into()]].into_iter().chain(rows)));
+        let has_limits = databases.iter().any(|database| database.size_limit.is_some());
+        let row = |database: &Listed| {
+            [
+                shown(&database.name),
+                size_text(database.size),
+                database.size_limit.map_or("-".into(), size_text),
+            ]
+        };
+        let rows = [["NAME", "SIZE", "LIMIT"].map(String::from)].into_iter().chain(databases.iter().map(row));
+        print!("{}", aligned(rows.map(|row| row[..2 + usize::from(has_limits)].to_vec())));
         Ok(())
     }
 }
@@ -69,7 +80,11 @@ pub async fn databases(client: &Client) -> Result<Vec<Listed>, Error> {
     }
     let mut databases = Vec::new();
     for row in client.status_of(&client.leader().await?.address, "dqlite_databases").await? {
-        databases.push(Listed { name: row.get("name")?, size: row.get("size")? });
+        databases.push(Listed {
+            name: row.get("name")?,
+            size: row.get("size")?,
+            size_limit: row.get("size_limit").ok(),
+        });
     }
     databases.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(databases)
@@ -103,6 +118,7 @@ pub fn shown(name: &str) -> String {
     if is_plain && printable(name) == name { name.into() } else { format!("{name:?}") }
 }
 
-fn size_text(bytes: u64) -> String {
+/// Returns a size for people.
+pub fn size_text(bytes: u64) -> String {
     if bytes < 1_000_000 { format!("{} kB", bytes / 1000) } else { format!("{} MB", megabytes(bytes)) }
 }

@@ -1,6 +1,7 @@
-//! `dqlite database`: lists, copies, empties and deletes the databases of a running cluster.
+//! `dqlite database`: lists, copies, limits, empties and deletes the databases of a running cluster.
 
 mod copy;
+mod limit;
 mod list;
 pub mod naming;
 mod removal;
@@ -9,7 +10,7 @@ use crate::output::{Outcome, failed, printable};
 
 pub use removal::drop_database;
 
-/// Lists, copies, empties or deletes databases
+/// Lists, copies, limits, empties or deletes databases
 ///
 /// Without one of these verbs after it, "database" is the name of a database for the SQL shell.
 #[derive(clap::Args)]
@@ -22,6 +23,7 @@ pub struct Arguments {
 enum Verb {
     List(list::Arguments),
     Copy(copy::Arguments),
+    Limit(limit::Arguments),
     Reset(removal::ResetArguments),
     Drop(removal::DropArguments),
 }
@@ -31,6 +33,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
     let (done, json) = match &arguments.verb {
         Verb::List(list) => (list.run(), list.json),
         Verb::Copy(copy) => (copy.run(), copy.json),
+        Verb::Limit(limit) => (limit.run(), limit.json),
         Verb::Reset(reset) => (reset.run(), reset.common.json),
         Verb::Drop(drop) => (drop.run(), drop.common.json),
     };

@@ -67,9 +67,10 @@ pub fn unknown_verb(shell: &Command, arguments: &[OsString]) -> Option<String> {
         }
         "delete" | "remove" | "rm" | "destroy" => format!("To delete a database: {program} database drop"),
         "clear" | "empty" | "truncate" => format!("To empty a database: {program} database reset"),
+        "quota" | "size" | "max" => format!("To limit its size: {program} database limit"),
         "backup" | "dump" | "export" => format!("Try: {program} backup"),
         "restore" | "import" | "load" => format!("Try: {program} restore, or {program} load"),
-        _ => "There are list, copy, reset (empties a database) and drop (deletes it)".into(),
+        _ => "There are list, copy, limit, reset (empties a database) and drop (deletes it)".into(),
     };
     Some(format!("there is no command {COMMAND} {}. {advice}", shown(&word)))
 }

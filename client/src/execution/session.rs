@@ -8,7 +8,7 @@ use super::user::User;
 use crate::routing::{Database, PooledConnection};
 use crate::values::sql::{Kind, Pragma, outline};
 use crate::values::{CallError, Cause, Error, Row, SqlError, Statement};
-use crate::wire::failure::{ENDED_BY_OPERATOR, TRANSACTION_ENDED};
+use crate::wire::failure::{ENDED_BY_OPERATOR, EVICTED, TRANSACTION_ENDED};
 use crate::wire::response::ExecResult;
 
 /// Transaction of a session.
@@ -91,8 +91,9 @@ impl Session {
 
     /// Closes the socket if it can take no further request.
     pub(super) fn close_if_ended(&mut self, error: Option<&CallError>) {
-        let is_dismissed =
-            error.is_some_and(|error| error.says(TRANSACTION_ENDED) || error.says(ENDED_BY_OPERATOR));
+        let is_dismissed = error.is_some_and(|error| {
+            [TRANSACTION_ENDED, ENDED_BY_OPERATOR, EVICTED].into_iter().any(|reason| error.says(reason))
+        });
         if is_dismissed || self.socket.as_ref().is_some_and(|socket| !socket.is_ready()) {
             self.disconnect();
         }

@@ -12,6 +12,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::access::Access;
+use crate::config::LIMITS_DATABASE;
 
 /// Text of the rights of a client that is refused.
 const NONE: &str = "none";
@@ -130,7 +131,9 @@ impl Rights {
     #[doc(hidden)]
     pub fn on(&self, database: &[u8]) -> Option<Right> {
         let greatest = self.limited.iter().rev().find(|(_, pattern)| pattern.matches(database));
-        greatest.map(|(right, _)| *right).max(self.everywhere)
+        let right = greatest.map(|(right, _)| *right).max(self.everywhere)?;
+        let is_protected = right != Right::Admin && database == LIMITS_DATABASE.as_bytes();
+        Some(if is_protected { right.min(Right::ReadOnly) } else { right })
     }
 
     /// Returns the right to all databases.

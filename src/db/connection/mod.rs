@@ -577,6 +577,7 @@ impl DatabaseConnection {
             // The box keeps the timer out of the future of every statement.
             Box::pin(self.wait_for_commits(&lane, may_write)).await?;
         }
+        self.sqlite()?.set_size_limit(self.resources.registry.size_limit_pages(&database.name)?);
         // With both checks, only the leadership in which the connection was opened accepts its transactions.
         if database.void_count() != self.void_count || self.budget.leadership_ended() {
             return Err(Refused::NotLeader.into());

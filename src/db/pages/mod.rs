@@ -355,6 +355,7 @@ impl PageConnection {
         if head.exists && head.last_change > part.commit.base.index {
             return Err(failure::VERSION_OLD.into());
         }
+        self.check_size_limit(part.commit.size, head)?;
         let mut writing = match held {
             Some(writing) => writing,
             None => self.take_lane(None).await?,
@@ -455,6 +456,7 @@ impl PageConnection {
         writing: &Writing,
     ) -> Result<oneshot::Receiver<Result<(), Refused>>, Failure> {
         let vfs = &self.database.vfs;
+        self.check_size_limit(last.commit.size, head)?;
         commit.add(last, self.resources.registry.vfs())?;
         let checked = checks::check_growth(&commit, head).and_then(|()| self.schema.check(&commit, vfs));
         checked.inspect_err(|_| self.count(|commits| &commits.malformed))?;
@@ -466,6 +468,14 @@ impl PageConnection {
         let (proposal, outcome) = Proposal::new(&self.database, transaction.id, writing.void_count);
         self.resources.propose(proposal, transaction, additions, 0);
         Ok(outcome)
+    }
+
+    /// Fails if the database must not grow to `size` pages.
+    fn check_size_limit(&self, size: u32, head: Head) -> Result<(), Failure> {
+        if size > head.size && size > self.resources.registry.size_limit_pages(&self.database.name)? {
+            return Err(failure::OVER_SIZE_LIMIT.into());
+        }
+        Ok(())
     }
 
     /// Takes the lane out of the connection, unless speculative transactions have become invalid since the

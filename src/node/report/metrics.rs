@@ -97,6 +97,12 @@ const METRICS: [Metrics; 7] = [
             ("dqlite_recall_seconds_total", TotalSeconds("recall_ms"), "Time that they have waited."),
             ("dqlite_history_size_bytes", Number("history_size"), "Earlier pages kept for page clients."),
             ("dqlite_old_pages_size_bytes", Number("old_pages_size"), "Older pages kept for slow readers."),
+            ("dqlite_heap_size_bytes", Number("heap_size"), "Memory of SQLite that clients hold."),
+            ("dqlite_heap_limit_bytes", Number("heap_limit"), "Limit of that memory."),
+            ("dqlite_buffers_size_bytes", Number("buffers_size"), "Large requests, rows and transactions."),
+            ("dqlite_buffers_limit_bytes", Number("buffers_limit"), "Limit of their memory."),
+            ("dqlite_memory_refusals_total", Total("memory_refusals"), "Allocations that were refused."),
+            ("dqlite_memory_evictions_total", Total("memory_evictions"), "Clients ended for their memory."),
             ("dqlite_commit_ids", Number("commit_ids"), "Transactions whose outcome this server can tell."),
             ("dqlite_page_commits_total", Total("page_commits"), "Commits of page clients."),
             ("dqlite_page_commits_repeated_total", Total("page_commits_repeated"), "Repetitions of these."),
@@ -159,6 +165,8 @@ const METRICS: [Metrics; 7] = [
         &[
             ("dqlite_databases", Count, "Databases."),
             ("dqlite_database_size_bytes", Number("size"), "Size of a database."),
+            ("dqlite_database_size_limit_bytes", Number("size_limit"), "Size to which it may grow."),
+            ("dqlite_database_client_memory_bytes", Number("client_memory"), "Memory that its clients hold."),
             ("dqlite_database_wal_size_bytes", Number("wal_size"), "Size of its changes since a checkpoint."),
             (
                 "dqlite_database_pending_transactions",

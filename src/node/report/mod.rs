@@ -28,6 +28,7 @@ pub use view::{Sighting, View};
 pub use watcher::Watcher;
 
 use crate::config::HANDOVER_WAIT_MS;
+use crate::memory_budget::Pool;
 use crate::net::stream::ShownCertificate;
 use crate::net::tls::Tls;
 use backups::Backups;
@@ -61,6 +62,18 @@ impl Records {
             tls.omit_cluster_name(certificate);
         }
         self.sessions.begin(address.into(), certificate)
+    }
+
+    /// Records that a session is ended for its memory, which it must still hold.
+    pub fn note_eviction(&self, activity: &sessions::Activity) {
+        if activity.account.get().is_some_and(|account| account.note_eviction()) {
+            let kibibytes = (activity.memory(Pool::Heap) + activity.memory(Pool::Buffers)) >> 10;
+            let database = slow::printable(&activity.state().database.unwrap_or_default());
+            let client = activity.client();
+            self.journal.warn(format!(
+                "evicted {client} from {database:?}: it held {kibibytes} KiB of memory, which others needed"
+            ));
+        }
     }
 
     /// Returns the latest view of the Raft thread.

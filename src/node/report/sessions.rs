@@ -2,7 +2,8 @@
 //! its own [`Activity`] without a lock, so that this costs a few nanoseconds for each request.
 
 use super::slow::printable;
-use crate::db::{Blocker, Progress, RunningRequest, WriteTransaction};
+use crate::db::{Blocker, Progress, RunningRequest, WatchedClient, WriteTransaction};
+use crate::memory_budget::{Account, Pool};
 use crate::net::stream::ShownCertificate;
 use crate::wire::program::Program;
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 /// Open sessions by their numbers, which grow and are never used again.
@@ -26,6 +27,10 @@ pub struct Activity {
     pub address: String,
     /// Certificate of the client, if the connection is encrypted.
     pub certificate: Option<ShownCertificate>,
+    /// Memory of the session.
+    pub account: OnceLock<Arc<Account>>,
+    /// Means to close its connection.
+    pub socket: OnceLock<Weak<dyn WatchedClient>>,
     /// Program that the client has named last.
     program: Mutex<Option<Program>>,
     /// Write transactions of its SQL connection and of its page connection. It may have both.
@@ -115,6 +120,8 @@ impl Sessions {
         let activity = Arc::new(Activity {
             address,
             certificate,
+            account: OnceLock::new(),
+            socket: OnceLock::new(),
             program: Mutex::default(),
             transactions: Mutex::default(),
             since: Instant::now(),
@@ -189,6 +196,11 @@ impl Activity {
             text += &format!(" (program {:?}, process {})", printable(program.name()), program.pid);
         }
         text
+    }
+
+    /// Returns how many bytes of a pool the session holds.
+    pub fn memory(&self, pool: Pool) -> u64 {
+        self.account.get().map_or(0, |account| account.size(pool))
     }
 
     /// Notes that the client has opened a database for SQL.

@@ -7,6 +7,7 @@ use super::sessions::{Activity, SessionBlocker};
 use crate::config::PAGE_SIZE;
 use crate::db::{DiskSpace, Latency, LeaseFigures, PageCommits, Registry, Stage, clock_ms};
 use crate::histogram::Histogram;
+use crate::memory_budget::Pool;
 use crate::node::fault::Fence;
 use crate::node::membership::Membership;
 use crate::raft::{CatchUp, Peer, Server, ServerId, ServerState, Time};
@@ -16,6 +17,7 @@ use crate::wire::request::STATUS_TABLES;
 use crate::wire::rows::{RowsEnd, RowsFrame};
 use crate::wire::tuple::Value;
 use bytes::BytesMut;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
@@ -92,6 +94,12 @@ const STATUS: &[(&str, &str)] = &[
     ("rights_problem", "TEXT"),
     ("rights_warning", "TEXT"),
     ("old_pages_size", "INTEGER"),
+    ("heap_size", "INTEGER"),
+    ("heap_limit", "INTEGER"),
+    ("buffers_size", "INTEGER"),
+    ("buffers_limit", "INTEGER"),
+    ("memory_refusals", "INTEGER"),
+    ("memory_evictions", "INTEGER"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -123,6 +131,8 @@ const CONNECTIONS: &[(&str, &str)] = &[
     ("program", "TEXT"),
     ("pid", "INTEGER"),
     ("certificate_remaining_ms", "INTEGER"),
+    ("heap_size", "INTEGER"),
+    ("buffers_size", "INTEGER"),
 ];
 
 const BLOCKERS: &[(&str, &str)] = &[
@@ -149,6 +159,8 @@ const DATABASES: &[(&str, &str)] = &[
     ("history_size", "INTEGER"),
     ("backup_age_ms", "INTEGER"),
     ("old_pages_size", "INTEGER"),
+    ("size_limit", "INTEGER"),
+    ("client_memory", "INTEGER"),
 ];
 
 const EVENTS: &[(&str, &str)] =
@@ -208,6 +220,15 @@ fn remaining(until: SystemTime) -> Cell {
     milliseconds(until.duration_since(SystemTime::now()).unwrap_or_default())
 }
 
+fn limit_cell(limit: u64) -> Cell {
+    i64::try_from(limit).map_or(Cell::Null, Cell::Integer)
+}
+
+fn sqlite_version() -> String {
+    let version = sqlite::version_number();
+    format!("{}.{}.{}", version / 1_000_000, version / 1000 % 1000, version % 1000)
+}
+
 fn text_or_null(text: &[u8]) -> Cell {
     if text.is_empty() { Cell::Null } else { Cell::Text(text.into()) }
 }
@@ -247,7 +268,6 @@ fn status(sources: &Sources) -> Rows {
         ServerState::Candidate => "candidate",
         ServerState::Leader => "leader",
     };
-    let version = sqlite::version_number();
     let fault = sources.fence.reason();
     let facts = Facts { view: &view, fault: fault.clone(), now: Time(clock_ms()) };
     let Explanation { belief, asked, answers, heard, waits_for } = match sources.records.sighting() {
@@ -260,6 +280,7 @@ fn status(sources: &Sources) -> Rows {
     let tls = sources.records.tls.get();
     let rights = tls.map(|tls| tls.rights_findings()).unwrap_or_default();
     let sentences = |texts: &[String]| (!texts.is_empty()).then(|| texts.join(". "));
+    let budget = sources.registry.vfs().memory_budget();
     vec![vec![
         id_cell(own.id),
         own.address.as_str().into(),
@@ -277,7 +298,7 @@ fn status(sources: &Sources) -> Rows {
         fault.into(),
         milliseconds(sources.started.elapsed()),
         env!("CARGO_PKG_VERSION").into(),
-        format!("{}.{}.{}", version / 1_000_000, version / 1000 % 1000, version % 1000).into(),
+        sqlite_version().into(),
         belief.into(),
         asked.into(),
         answers.into(),
@@ -309,6 +330,12 @@ fn status(sources: &Sources) -> Rows {
         sentences(&rights.problems).into(),
         sentences(&rights.warnings).into(),
         sources.registry.vfs().histories().old_pages().size().into(),
+        budget.used(Pool::Heap).into(),
+        limit_cell(budget.limit_of(Pool::Heap)),
+        budget.used(Pool::Buffers).into(),
+        limit_cell(budget.limit_of(Pool::Buffers)),
+        budget.refusals.load(Relaxed).into(),
+        budget.evictions.load(Relaxed).into(),
     ]]
 }
 
@@ -365,6 +392,8 @@ fn connections(sources: &Sources) -> Rows {
             program,
             pid,
             activity.certificate.as_ref().map(|certificate| remaining(certificate.expires_at)).into(),
+            activity.memory(Pool::Heap).into(),
+            activity.memory(Pool::Buffers).into(),
         ]
     });
     rows.collect()
@@ -394,6 +423,11 @@ fn blockers(sources: &Sources) -> Rows {
 fn databases(sources: &Sources) -> Rows {
     let bytes = |pages: u32| Cell::from(u64::from(pages) * PAGE_SIZE as u64);
     let databases = sources.registry.vfs().databases();
+    let mut client_memory = HashMap::<_, u64>::new();
+    for (_, activity) in sources.records.sessions.all() {
+        let size = activity.memory(Pool::Heap) + activity.memory(Pool::Buffers);
+        *client_memory.entry(activity.state().database.unwrap_or_default()).or_default() += size;
+    }
     let rows = databases.iter().filter(|database| database.exists()).map(|database| {
         let (pages, frames) = database.committed_pages();
         let pipeline = database.pipeline();
@@ -409,6 +443,8 @@ fn databases(sources: &Sources) -> Rows {
             (history_size as u64).into(),
             sources.records.backups.age(database.name()).map(milliseconds).into(),
             database.old_pages_size().into(),
+            sources.registry.shown_size_limit(database.name()).into(),
+            client_memory.get(database.name()).copied().unwrap_or(0).into(),
         ]
     });
     rows.collect()

@@ -7,6 +7,7 @@
 
 pub use dqlite_protocol::system_memory::available_memory;
 
+use crate::memory_budget::{overdraft_limit, pressure_limit};
 use crate::sqlite::ffi;
 
 /// Limits the heap of SQLite to half of the memory that this process can have, unless the application has set
@@ -23,9 +24,20 @@ pub fn limit() {
     }
 }
 
-/// Replaces the limit of the heap by `size` bytes.
+/// Returns the limit of the heap in bytes, if there is one.
+pub fn heap_limit() -> Option<u64> {
+    let _guard = crate::sqlite::process_guard();
+    // SAFETY: the call above has initialised SQLite; a negative argument changes nothing.
+    let limit = unsafe { ffi::sqlite3_hard_heap_limit64(-1) };
+    u64::try_from(limit).ok().filter(|limit| *limit > 0)
+}
+
+/// Replaces the limit of the heap by that for a pool of `size` bytes. Under pressure, caches reuse their pages
+/// instead of growing.
 pub fn limit_heap(size: u64) {
     let _guard = crate::sqlite::process_guard();
     // SAFETY: the call above has initialised SQLite, and keeps other threads out in single-thread mode.
-    unsafe { ffi::sqlite3_hard_heap_limit64(i64::try_from(size).unwrap_or(i64::MAX)) };
+    unsafe { ffi::sqlite3_hard_heap_limit64(i64::try_from(overdraft_limit(size)).unwrap_or(i64::MAX)) };
+    // SAFETY: see the call before.
+    unsafe { ffi::sqlite3_soft_heap_limit64(i64::try_from(pressure_limit(size)).unwrap_or(i64::MAX)) };
 }

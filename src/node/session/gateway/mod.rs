@@ -10,6 +10,7 @@ mod changes;
 mod databases;
 mod keep;
 mod local;
+mod memory;
 mod options;
 mod outcome;
 mod pages;
@@ -26,7 +27,7 @@ use super::socket::{Client, Closed};
 use crate::cluster_id::record::IdRecord;
 use crate::config::{ANSWER_MEMORY_MAX, HELD_ROWS_GRACE_MS, HELD_ROWS_SIZE_MAX};
 use crate::db::{self, ClientState, DatabaseConnection, Failure, Fill, Query, Resources, WatchedClient};
-use crate::memory_budget::Charge;
+use crate::memory_budget::{Account, Charge};
 use crate::net::grants::Grant;
 use crate::net::listen::Room;
 use crate::net::receive::SpoolSource;
@@ -152,7 +153,9 @@ async fn serve_session(client: Arc<Client>, is_brief: bool, gateway: Gateway) {
         }
         return;
     };
+    let account = Account::open(gateway.resources.registry.vfs().memory_budget());
     let mut session = Session {
+        memory: memory::Memory::new(&account),
         databases: Databases::new(&gateway.resources.leadership),
         polling: BusyPolling::new(gateway.served.clone()),
         activity: gateway.records.begin_session(&client.address, client.certificate.clone()),
@@ -168,10 +171,12 @@ async fn serve_session(client: Arc<Client>, is_brief: bool, gateway: Gateway) {
         options: Options::default(),
         reported: Reported::default(),
     };
+    session.open_account();
+    let serving = std::pin::pin!(session.serve_all());
     tokio::select! {
         biased;
         () = client.dismissed() => {}
-        _ = session.serve_all() => {}
+        _ = account.run(serving) => {}
     }
 }
 
@@ -182,6 +187,7 @@ struct Session {
     /// Whether the client must not open a database.
     is_brief: bool,
     databases: Databases,
+    memory: memory::Memory,
     /// Read lease that the last response has granted.
     lease: Option<db::PageLease>,
     /// Roles of the servers as the client knows them.
@@ -317,6 +323,7 @@ impl Session {
         if let Some(connection) = &self.databases.sql {
             connection.end_request();
         }
+        self.estimate_memory();
         self.end_if_ordered();
         if executes_sql && self.rollback == Some(failure::ENDED_BY_OPERATOR) {
             self.out.clear();
@@ -464,6 +471,7 @@ impl Session {
                 }
                 () = sql_order => self.end_if_ordered(),
                 () = pages_order => self.end_if_ordered(),
+                order = self.memory.account.order() => self.free_memory(order),
             }
             self.note_waiting();
         };
@@ -610,6 +618,7 @@ impl Session {
         if self.databases.sql.is_some() {
             return Err(failure::ALREADY_OPEN.into());
         }
+        self.note_tenant(name);
         let mut connection = self.open_connection(name)?;
         connection.set_access(self.client.rights.on(name).ok_or(failure::NOT_PERMITTED)?.in_sql())?;
         for part in self.gateway.resources.tables().iter().filter_map(|table| self.visible_part(table)) {
@@ -635,6 +644,7 @@ impl Session {
 
     fn cluster(&mut self, format: u64, tells_id: bool) -> Result<(), Failure> {
         if let Some(table) = status_table(format).and_then(|n| self.gateway.resources.tables().get(n)) {
+            self.gateway.resources.registry.refresh_shown_size_limits();
             return Ok(report::answer(self.visible_part(table).as_ref().unwrap_or(table), &mut self.out)?);
         }
         let format = ClusterFormat::from_u64(format).ok_or(failure::UNKNOWN_CLUSTER_FORMAT)?;

@@ -143,6 +143,7 @@ impl Session {
         if self.client.rights.everywhere() != Some(Right::Admin) {
             pages.distrust();
         }
+        self.note_tenant(name);
         self.activity.open_pages(name, pages.progress(), pages.transaction());
         self.databases.pages = Some(pages);
         Ok(())

@@ -1,0 +1,102 @@
+//! Findings of `dqlite status` about the memory of clients, and about databases near their size limits.
+
+use std::collections::BTreeMap;
+
+use dqlite::{Client, Row};
+
+use super::reports::Report;
+use crate::output::program_name;
+
+/// Pools of a server: the beginning of their columns, and what they hold.
+const POOLS: [(&str, &str); 2] = [
+    ("heap", "temporary tables, statements and sorting"),
+    ("buffers", "large requests, rows and transactions"),
+];
+/// Share of a limit from which it is mentioned.
+const NEARLY_FULL_PERCENT: u64 = 80;
+/// Number of databases that a warning names.
+const NAMED_MAX: usize = 5;
+
+/// Sentences about the memory of the servers.
+#[derive(Default)]
+pub struct Findings {
+    /// Pools beyond their limits, in which any client may be refused.
+    pub problems: Vec<String>,
+    /// Pools in which only the largest holder is refused, and evictions.
+    pub warnings: Vec<String>,
+}
+
+fn is_nearly_full(size: u64, limit: u64) -> bool {
+    size >= limit / 100 * NEARLY_FULL_PERCENT
+}
+
+/// Returns the findings in the tables `status`. Servers before 0.1.2 lack the columns.
+pub async fn findings(client: &Client, reports: &[Report]) -> Findings {
+    let mut found = Findings::default();
+    for Report { address, rows } in reports {
+        let Some(status) = rows.iter().flatten().next() else { continue };
+        for (pool, content) in POOLS {
+            let column = format!("{pool}_size");
+            let Ok(size) = status.get::<u64>(&*column) else { continue };
+            let Ok(limit) = status.get::<u64>(&*format!("{pool}_limit")) else { continue };
+            if !is_nearly_full(size, limit) {
+                continue;
+            }
+            let connections = client.status_of(address, "dqlite_connections").await.unwrap_or_default();
+            let list = if size > limit { &mut found.problems } else { &mut found.warnings };
+            list.push(format!(
+                "The clients of {address} hold {} of {} MiB of memory for {content}. {}The largest holder is \
+                 refused more, and is evicted if others need the memory.",
+                size >> 20,
+                limit >> 20,
+                largest_holder(&connections, &column).unwrap_or_default()
+            ));
+        }
+        if let Ok(count @ 1..) = status.get::<u64>("memory_evictions") {
+            found.warnings.push(format!(
+                "{address} has evicted {count} of its clients for their memory since its start. To see which: \
+                 {} status --table events",
+                program_name()
+            ));
+        }
+    }
+    found
+}
+
+/// Describes the database whose connections have the largest sum in a column, and the largest of them.
+/// Quotes what clients have chosen, so that it cannot pass for advice.
+fn largest_holder(connections: &[Row], column: &str) -> Option<String> {
+    let size = |row: &&Row| row.get::<u64>(column).unwrap_or(0);
+    let mut databases = BTreeMap::<String, Vec<&Row>>::new();
+    for row in connections {
+        databases.entry(row.get("database").unwrap_or_default()).or_default().push(row);
+    }
+    let sum = |rows: &[&Row]| rows.iter().map(size).sum::<u64>();
+    let (database, rows) = databases.iter().max_by_key(|(_, rows)| sum(rows))?;
+    let largest = rows.iter().copied().max_by_key(size)?;
+    let address = largest.get::<String>("address").ok().filter(|address| !address.is_empty());
+    let certificate = largest.get::<String>("certificate").map(|name| format!(", certificate {name:?}"));
+    Some(format!(
+        "Those of {database:?} hold {} MiB, most of all the one at {}{}. ",
+        sum(rows) >> 20,
+        address.as_deref().unwrap_or("a Unix socket"),
+        certificate.unwrap_or_default()
+    ))
+}
+
+/// Returns a warning if databases of the leader with this address are near their size limits.
+pub async fn full_databases(client: &Client, leader: &str) -> Option<String> {
+    let describe = |row: &Row| {
+        let name: String = row.get("name").ok()?;
+        let size: u64 = row.get("size").ok()?;
+        let limit: u64 = row.get("size_limit").ok()?;
+        is_nearly_full(size, limit)
+            .then(|| format!("{name:?} ({} %)", size.saturating_mul(100) / limit.max(1)))
+    };
+    let rows = client.status_of(leader, "dqlite_databases").await.ok()?;
+    let full: Vec<_> = rows.iter().filter_map(describe).take(NAMED_MAX).collect();
+    let program = program_name();
+    (!full.is_empty()).then(|| {
+        format!("Databases near their size limits: {}. To see all: {program} database list", full.join(", "))
+    })
+}

@@ -1,0 +1,121 @@
+//! `dqlite database limit`: writes a row of the table in which the leader finds the size limits.
+
+use dqlite::tooling::main_file::codes::{AUTH, READONLY};
+use dqlite::tooling::size_limits::LIMITS_DATABASE;
+use dqlite::{Client, Error, params};
+use serde::Serialize;
+
+use super::list::{databases, shown, size_text};
+use crate::cluster::arguments::{ClusterArguments, explain, explain_read, runtime};
+use crate::output::{print_json, printable};
+use crate::units::size_in;
+
+const SCHEMA: &str =
+    "CREATE TABLE IF NOT EXISTS size_limits (database TEXT PRIMARY KEY, size INTEGER NOT NULL)";
+/// Smallest limit in bytes: that of a database with one table. A smaller number has lost its unit.
+const SIZE_MIN: u64 = 8192;
+
+/// Limits the size of a database
+///
+/// A transaction that would make it larger fails with "database or disk is full", whoever sends it. A
+/// database that is larger already can be changed and can shrink. The limit belongs to the name: it may be set
+/// before the first write, and stays after a drop or a restore. `database list` shows it. Needs the right
+/// admin.
+#[derive(clap::Args)]
+pub struct Arguments {
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    /// Name of the database
+    database: String,
+    /// Largest size, as in 500MB or 2GiB, or none
+    #[arg(value_parser = size_limit)]
+    size: SizeLimit,
+    /// Print one JSON object
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+/// Size in bytes, if there is a limit.
+#[derive(Clone, Copy)]
+struct SizeLimit(Option<u64>);
+
+#[derive(Serialize)]
+struct Limited<'a> {
+    result: &'static str,
+    database: &'a str,
+    size: Option<u64>,
+    size_limit: Option<u64>,
+}
+
+fn size_limit(text: &str) -> Result<SizeLimit, String> {
+    if text.eq_ignore_ascii_case("none") {
+        return Ok(SizeLimit(None));
+    }
+    let size = size_in(text, 1).ok().filter(|size| *size >= SIZE_MIN && i64::try_from(*size).is_ok());
+    Ok(SizeLimit(Some(size.ok_or("expected a size of at least 8KiB, as in 500MB or 2GiB, or none")?)))
+}
+
+impl Arguments {
+    pub(super) fn run(&self) -> Result<(), String> {
+        if self.database == LIMITS_DATABASE {
+            return Err(format!("{LIMITS_DATABASE} holds the limits, and cannot have one itself"));
+        }
+        let client = self.cluster.client()?;
+        let runtime = runtime()?;
+        let size_limit = self.size.0;
+        if size_limit.is_some() {
+            runtime.block_on(self.check_servers(&client))?;
+        }
+        runtime.block_on(self.store(&client)).map_err(|error| match error {
+            Error::Sql(refusal) if matches!(refusal.code, AUTH | READONLY) => {
+                "nothing was changed: a size limit needs the right admin".into()
+            }
+            error => explain(&error),
+        })?;
+        let listed = runtime.block_on(databases(&client)).ok();
+        let size = listed.iter().flatten().find(|found| found.name == self.database).map(|found| found.size);
+        if self.json {
+            print_json(&Limited { result: "done", database: &self.database, size, size_limit });
+            return Ok(());
+        }
+        let limit = size_limit
+            .map_or("has no size limit".into(), |limit| format!("may grow to {}", size_text(limit)));
+        let state = match size {
+            Some(size) => format!(". It has {}", size_text(size)),
+            None if listed.is_some() => ". It does not exist yet".into(),
+            None => String::new(),
+        };
+        println!("{} {limit}{state}", shown(&self.database));
+        Ok(())
+    }
+
+    /// Fails if the leader would ignore the limit, and warns of other such servers.
+    async fn check_servers(&self, client: &Client) -> Result<(), String> {
+        const OLD: &str = "runs C dqlite or a release before 0.1.2, which ignores size limits while it leads";
+        let leader = client.leader().await.map_err(|error| explain_read(&error))?;
+        let hasty = self.cluster.hasty(client);
+        for server in client.servers().await.map_err(|error| explain_read(&error))? {
+            let is_old = match hasty.status_of(&server.address, "dqlite_status").await {
+                Ok(rows) => rows.iter().all(|row| row.columns().all(|column| column != "heap_size")),
+                Err(error) => matches!(error, Error::Sql(_)),
+            };
+            if is_old && server.id == leader.id {
+                return Err(format!("nothing was changed: the leader {} {OLD}. Upgrade it", server.address));
+            } else if is_old {
+                eprintln!("{} {OLD}", printable(&server.address));
+            }
+        }
+        Ok(())
+    }
+
+    async fn store(&self, client: &Client) -> Result<(), Error> {
+        let db = client.database(LIMITS_DATABASE);
+        let name = self.database.as_str();
+        db.execute(SCHEMA, params![]).await?;
+        match self.size.0.map(u64::cast_signed) {
+            Some(size) => db.execute("REPLACE INTO size_limits VALUES (?, ?)", params![name, size]).await?,
+            None => db.execute("DELETE FROM size_limits WHERE database = ?", params![name]).await?,
+        };
+        Ok(())
+    }
+}

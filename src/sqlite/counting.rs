@@ -1,0 +1,160 @@
+//! Counts SQLite's allocations for the session that makes them, by a wrapper around its allocator. Blocks are
+//! passed on as they are, and those of the host are never refused.
+//!
+//! SQLite accepts the wrapper only before its initialisation. In a host that has used it earlier, sessions ask
+//! for its estimate after their requests, which lacks the memory of running statements.
+
+use std::ffi::{c_int, c_void};
+use std::ptr::null_mut;
+use std::sync::OnceLock;
+
+use super::{Connection, ffi};
+use crate::memory_budget::{count_allocation, count_regardless};
+
+/// No methods. SQLite puts its default ones in their place.
+pub(super) const UNSET: ffi::sqlite3_mem_methods = ffi::sqlite3_mem_methods {
+    xMalloc: None,
+    xFree: None,
+    xRealloc: None,
+    xSize: None,
+    xRoundup: None,
+    xInit: None,
+    xShutdown: None,
+    pAppData: null_mut(),
+};
+
+/// Allocator that SQLite had before the wrapper.
+struct Wrapped {
+    allocate: unsafe extern "C" fn(c_int) -> *mut c_void,
+    free: unsafe extern "C" fn(*mut c_void),
+    reallocate: unsafe extern "C" fn(*mut c_void, c_int) -> *mut c_void,
+    size: unsafe extern "C" fn(*mut c_void) -> c_int,
+}
+
+static WRAPPED: OnceLock<Wrapped> = OnceLock::new();
+
+impl Wrapped {
+    fn of(methods: &ffi::sqlite3_mem_methods) -> Option<Wrapped> {
+        Some(Wrapped {
+            allocate: methods.xMalloc?,
+            free: methods.xFree?,
+            reallocate: methods.xRealloc?,
+            size: methods.xSize?,
+        })
+    }
+
+    /// Returns the size of a block in bytes.
+    ///
+    /// # Safety
+    /// `block` must be NULL or a block of this allocator.
+    unsafe fn size_of(&self, block: *mut c_void) -> i64 {
+        if block.is_null() {
+            return 0;
+        }
+        // SAFETY: guaranteed by the caller.
+        unsafe { (self.size)(block) }.into()
+    }
+}
+
+/// Returns the allocator of SQLite, or `None` if SQLite is initialised.
+pub(super) fn methods() -> Option<ffi::sqlite3_mem_methods> {
+    let mut methods = UNSET;
+    // SAFETY: this option takes a pointer to such a structure, and fills it.
+    let code = unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, &raw mut methods) };
+    (code == ffi::SQLITE_OK).then_some(methods)
+}
+
+/// Replaces the allocator of SQLite, unless it is initialised.
+pub(super) fn set_methods(methods: &ffi::sqlite3_mem_methods) {
+    // SAFETY: this option takes a pointer to such a structure, and copies it. It is refused once SQLite is
+    // initialised, before which SQLite allocates nothing.
+    unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, std::ptr::from_ref(methods)) };
+}
+
+/// Puts the wrapper around the allocator, unless SQLite is initialised.
+pub(super) fn install() {
+    let Some(methods) = methods() else { return };
+    if Wrapped::of(&methods).is_some_and(|wrapped| WRAPPED.set(wrapped).is_ok()) {
+        set_methods(&ffi::sqlite3_mem_methods {
+            xMalloc: Some(allocate),
+            xFree: Some(free),
+            xRealloc: Some(reallocate),
+            ..methods
+        });
+    }
+}
+
+unsafe extern "C" fn allocate(bytes: c_int) -> *mut c_void {
+    let Some(wrapped) = WRAPPED.get() else { return null_mut() };
+    // SAFETY: this is the call that SQLite would have made.
+    let block = unsafe { (wrapped.allocate)(bytes) };
+    // SAFETY: the allocator has just returned the block.
+    if block.is_null() || count_allocation(unsafe { wrapped.size_of(block) }) {
+        return block;
+    }
+    // SAFETY: nobody else has the block.
+    unsafe { (wrapped.free)(block) };
+    null_mut()
+}
+
+unsafe extern "C" fn free(block: *mut c_void) {
+    let Some(wrapped) = WRAPPED.get() else { return };
+    // SAFETY: SQLite passes a block of this allocator.
+    count_regardless(-unsafe { wrapped.size_of(block) });
+    // SAFETY: this is the call that SQLite would have made.
+    unsafe { (wrapped.free)(block) };
+}
+
+unsafe extern "C" fn reallocate(block: *mut c_void, bytes: c_int) -> *mut c_void {
+    let Some(wrapped) = WRAPPED.get() else { return null_mut() };
+    // SAFETY: SQLite passes a block of this allocator.
+    let before = unsafe { wrapped.size_of(block) };
+    if !count_allocation(i64::from(bytes) - before) {
+        return null_mut();
+    }
+    // SAFETY: this is the call that SQLite would have made.
+    let moved = unsafe { (wrapped.reallocate)(block, bytes) };
+    // SAFETY: the allocator has just returned the block.
+    let after = if moved.is_null() { before } else { unsafe { wrapped.size_of(moved) } };
+    count_regardless(after - i64::from(bytes));
+    moved
+}
+
+impl Connection {
+    /// Frees the pages in the caches that can be read again.
+    pub fn shrink_caches(&self) {
+        let _guard = self.inner.enter();
+        // SAFETY: the handle is open and locked.
+        unsafe { ffi::sqlite3_db_release_memory(self.inner.handle()) };
+    }
+
+    /// Returns the size of caches, temporary tables, schemas and statements in bytes, if the allocations of
+    /// this connection cannot be counted, and the heap has changed by `step` since it had `heap_size` bytes.
+    /// Then updates that.
+    pub fn estimate_memory(&self, heap_size: &mut u64, step: u64) -> Option<u64> {
+        let _guard = self.inner.enter();
+        // The threads of `PRAGMA threads` allocate and free without an account.
+        if WRAPPED.get().is_some() && self.inner.set_limit(ffi::SQLITE_LIMIT_WORKER_THREADS, -1) == 0 {
+            return None;
+        }
+        // SAFETY: has no arguments. In single-thread mode, the guard keeps other threads out.
+        let current = unsafe { ffi::sqlite3_memory_used() }.unsigned_abs();
+        if WRAPPED.get().is_none() && *heap_size > 0 && current.abs_diff(*heap_size) < step {
+            return None;
+        }
+        *heap_size = current.max(1);
+        let size_of = |kind| {
+            let mut size = 0;
+            let mut highest = 0;
+            // SAFETY: the handle is open and locked. The results are written to local variables.
+            unsafe { ffi::sqlite3_db_status(self.inner.handle(), kind, &mut size, &mut highest, 0) };
+            u64::from(size as u32)
+        };
+        let kinds = [
+            ffi::SQLITE_DBSTATUS_CACHE_USED,
+            ffi::SQLITE_DBSTATUS_SCHEMA_USED,
+            ffi::SQLITE_DBSTATUS_STMT_USED,
+        ];
+        Some(kinds.into_iter().map(size_of).sum())
+    }
+}
