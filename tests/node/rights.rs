@@ -130,6 +130,8 @@ fn requests_about_others(ticket: Ticket) -> Vec<(Request, Answer)> {
     let server = || server_at(2, free_address());
     let record = Box::new(IdRecord::proposed(ClusterId::new(1).unwrap(), 1));
     let options = Default::default();
+    let after = Position { index: 1, term: 1 };
+    let extras = Default::default();
     every_request! {
         Leader => Leader, Given;
         Client { .. } => Client { id: 1 }, Given;
@@ -150,6 +152,7 @@ fn requests_about_others(ticket: Ticket) -> Vec<(Request, Answer)> {
         Digest { .. } => Digest { index: 3, name: name() }, needs("dump");
         Keep(_) => Keep(keep::Keep { name: name(), versions: vec![held] }), needs("read-only");
         BackupStored { .. } => BackupStored { age_ms: 0, name: name() }, needs("dump");
+        ChangesWith { .. } => ChangesWith { after, wait_ms: 0, name: name(), extras }, needs("dump");
         Changes { .. } => Changes { after: Position::NONE, wait_ms: 0, name: name() }, needs("dump");
         Reads(ReadRequest::Local { .. }) =>
             Reads(ReadRequest::Local { freshness, name: name() }), needs("dump");

@@ -3,6 +3,8 @@
 //! All futures may be dropped at any time. A connection with an incomplete response stays busy for good, and
 //! must then be closed.
 
+mod backups;
+
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,7 +24,7 @@ use crate::net::stream::Stream;
 use crate::rules::framing::{Frame, end_of_stream, first_frame, refusal_as_error};
 use crate::rules::retry::answer_margin;
 use crate::values::{CallError, Origin, RowBatch, Statement, Value, Want, refuse_nul, refuse_nul_values};
-use crate::wire::changes::{Changes, Position};
+use crate::wire::changes::Position;
 use crate::wire::files::{FilesDecoder, FilesPart};
 use crate::wire::frame::{HEADER_SIZE, Header};
 use crate::wire::handshake::Protocol;
@@ -415,36 +417,11 @@ impl ServerConnection {
         Ok((Some(position), files))
     }
 
-    /// Returns the changes of a database after a position. If there are none, the server waits for the
-    /// first.
-    pub(crate) async fn changes(
-        &mut self,
-        database: &str,
-        after: Position,
-        wait: Duration,
-    ) -> Result<Changes, CallError> {
-        let name = Bytes::copy_from_slice(database.as_bytes());
-        let wait_ms = wait.as_millis() as u64;
-        match self.call(&Request::Changes { after, wait_ms, name }).await {
-            Ok(Response::Changes(changes)) => Ok(changes),
-            answer => {
-                only_from_c(answer)?;
-                let text = "changes need servers of this library, and the leader runs C dqlite";
-                Err(CallError::Misuse(text.into()))
-            }
-        }
-    }
-
     /// Sends a request whose response has files. Returns `None` if the server does not know it.
     async fn files(&mut self, request: &Request) -> Result<Option<FilesDecoder>, CallError> {
         self.push(request)?;
         self.send(false).await?;
-        let header = loop {
-            match self.received.first_chunk() {
-                Some(header) => break Header::decode(*header),
-                None => self.fill(HEADER_SIZE).await.map_err(|error| lost(&error))?,
-            }
-        };
+        let header = self.next_header().await?;
         match FilesDecoder::new(header) {
             Some(files) => {
                 self.received.advance(HEADER_SIZE);

@@ -12,6 +12,14 @@
 //! change     u64 index, u64 term, u64 time in ms since 1970, u64 p, p x u64 page number, p x page
 //! ```
 //!
+//! A word with [`Extras`] may follow the name, unless the index is 0. Servers before 0.1.2 ignore it.
+//!
+//! ```text
+//! bit 0      the client takes a response of any size
+//! bit 1      it wants the changes of all databases that it may dump. The response then ends with u64 n and
+//!            n x text, the database of each change. A large change comes without pages: ask for it by name
+//! ```
+//!
 //! With index 0, the client has nothing. The response is then FILES with a copy of the database, after a
 //! file of 16 bytes that contains index and term. Any node sends the state that it has. But if the wait is
 //! not 0, only the leader answers, after it has confirmed that its state is the newest one.
@@ -32,7 +40,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::frame::{self, TooLarge};
 use super::response::{ResponseType, decode_count};
-use crate::codec::{Reader, Truncated};
+use crate::codec::{Reader, Truncated, Writer};
 use crate::config::PAGE_SIZE;
 
 /// Place in the history of a cluster: an entry of its log, and the term in which a leader created it. The
@@ -92,6 +100,32 @@ impl Change {
     }
 }
 
+/// Wishes in a request CHANGES.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Extras {
+    /// Whether the response may have any size.
+    pub any_size: bool,
+    /// Whether the changes of all databases are wanted.
+    pub all_databases: bool,
+}
+
+impl Extras {
+    /// Decodes the word. Unknown bits are ignored.
+    pub fn from_bits(bits: u64) -> Extras {
+        Extras { any_size: bits & 1 != 0, all_databases: bits & 2 != 0 }
+    }
+
+    /// Encodes the word.
+    pub fn bits(self) -> u64 {
+        u64::from(self.any_size) | u64::from(self.all_databases) << 1
+    }
+}
+
+/// Size in bytes of a response before its changes. The last word is their number.
+pub const CHANGES_HEAD_SIZE: usize = 24;
+/// Size in bytes of a change before its page numbers. The last word is their number.
+pub const CHANGE_HEAD_SIZE: usize = 32;
+
 /// Response to CHANGES.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changes {
@@ -99,18 +133,21 @@ pub struct Changes {
     pub position: Position,
     /// Changes of the database up to there, oldest first.
     pub changes: Vec<Change>,
+    /// Database of each change, if the response has those of all databases.
+    pub databases: Option<Vec<Bytes>>,
 }
 
 /// Appends the beginning of the response: everything before the first change. Each number in `pages` is that
-/// of the pages of one change.
+/// of the pages of one change. `trailer` will follow the last change.
 pub fn changes_head(
     out: &mut BytesMut,
     position: Position,
     pages: impl ExactSizeIterator<Item = usize>,
+    trailer: &[u8],
 ) -> Result<(), TooLarge> {
     let count = pages.len() as u64;
     let changes: u64 = pages.map(|pages| 32 + pages as u64 * (8 + PAGE_SIZE as u64)).sum();
-    let header = frame::header(ResponseType::Changes as u8, 0, 24 + changes)?;
+    let header = frame::header(ResponseType::Changes as u8, 0, 24 + changes + trailer.len() as u64)?;
     out.put_slice(&header.encode());
     position.encode(out);
     out.put_u64_le(count);
@@ -124,34 +161,56 @@ pub fn change_head(
     time: SystemTime,
     numbers: impl ExactSizeIterator<Item = u32>,
 ) {
+    change_start(out, position, time, numbers.len());
+    numbers.for_each(|number| out.put_u64_le(number.into()));
+}
+
+/// Appends a change up to the numbers of its pages.
+pub fn change_start(out: &mut BytesMut, position: Position, time: SystemTime, pages: usize) {
     position.encode(out);
     let since_1970 = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     out.put_u64_le(u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX));
-    out.put_u64_le(numbers.len() as u64);
-    numbers.for_each(|number| out.put_u64_le(number.into()));
+    out.put_u64_le(pages as u64);
+}
+
+/// Returns the end of a response with the changes of all databases.
+pub fn changes_trailer<'a>(databases: impl ExactSizeIterator<Item = &'a Bytes>) -> BytesMut {
+    let mut out = BytesMut::new();
+    out.put_u64_le(databases.len() as u64);
+    databases.for_each(|name| out.put_text(name));
+    out
 }
 
 /// Decodes the body of the response.
 pub(super) fn decode(body: &mut Reader) -> Result<Changes, Truncated> {
     let position = Position::decode(body)?;
-    let changes = (0..decode_count(32, body)?).map(|_| decode_change(body)).collect::<Result<_, _>>()?;
-    Ok(Changes { position, changes })
+    let changes: Vec<_> =
+        (0..decode_count(32, body)?).map(|_| decode_change(body)).collect::<Result<_, _>>()?;
+    let has_trailer = body.u64().is_ok();
+    let databases = has_trailer.then(|| changes.iter().map(|_| body.text()).collect()).transpose()?;
+    Ok(Changes { position, changes, databases })
 }
 
 fn decode_change(body: &mut Reader) -> Result<Change, Truncated> {
+    let mut change = decode_change_head(body)?;
+    for (_, content) in &mut change.pages {
+        *content = body.take(PAGE_SIZE)?;
+    }
+    Ok(change)
+}
+
+/// Decodes a change up to the contents of its pages, which stay empty.
+pub fn decode_change_head(body: &mut Reader) -> Result<Change, Truncated> {
     let position = Position::decode(body)?;
     let offset = body.offset();
     let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(body.u64()?));
     let time = time.ok_or(Truncated { offset })?;
-    let count = decode_count(8 + PAGE_SIZE, body)?;
+    let count = decode_count(8, body)?;
     let mut pages = Vec::with_capacity(count);
     for _ in 0..count {
         let offset = body.offset();
         let number = u32::try_from(body.u64()?).ok().filter(|number| *number != 0);
         pages.push((number.ok_or(Truncated { offset })?, Bytes::new()));
-    }
-    for (_, content) in &mut pages {
-        *content = body.take(PAGE_SIZE)?;
     }
     Ok(Change { position, time, pages })
 }
@@ -175,13 +234,14 @@ mod tests {
         Changes {
             position: Position { index: 12, term: 4 },
             changes: vec![change(7, pages), change(9, vec![])],
+            databases: None,
         }
     }
 
     fn encode(changes: &Changes) -> BytesMut {
         let mut out = BytesMut::new();
         let counts = changes.changes.iter().map(|change| change.pages.len());
-        changes_head(&mut out, changes.position, counts).unwrap();
+        changes_head(&mut out, changes.position, counts, &[]).unwrap();
         for change in &changes.changes {
             change_head(
                 &mut out,

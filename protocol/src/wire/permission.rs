@@ -37,6 +37,7 @@ fn need(request: &Request) -> Need<'_> {
         Request::Describe { .. } | Request::Reads(ReadRequest::Index { .. }) => Need::Everywhere(Right::Dump),
         Request::Dump { name }
         | Request::Changes { name, .. }
+        | Request::ChangesWith { name, .. }
         | Request::Digest { name, .. }
         | Request::BackupStored { name, .. }
         | Request::Reads(ReadRequest::Local { name, .. }) => Need::On(Right::Dump, name),

@@ -29,7 +29,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::changes::Position;
+use super::changes::{Extras, Position};
 use super::failure::{self, Failure};
 use super::frame::{self, Header, TooLarge};
 use super::keep::{KEEP_FORMAT, Keep};
@@ -287,6 +287,17 @@ pub enum Request {
         /// Name of the database.
         name: Bytes,
     },
+    /// CLUSTER with [`CHANGES_FORMAT`] and a further word.
+    ChangesWith {
+        /// Position up to which the client has everything.
+        after: Position,
+        /// Time to wait for the first change, in milliseconds.
+        wait_ms: u64,
+        /// Name of the database.
+        name: Bytes,
+        /// Further wishes.
+        extras: Extras,
+    },
     /// CLUSTER with [`OPTIONS_FORMAT`].
     Options {
         /// Extensions that the client wants.
@@ -445,6 +456,7 @@ impl Request {
             Request::Cluster { .. }
             | Request::Members
             | Request::Changes { .. }
+            | Request::ChangesWith { .. }
             | Request::Digest { .. }
             | Request::EndTransaction { .. }
             | Request::BackupStored { .. }
@@ -537,11 +549,14 @@ impl Request {
                 out.put_u64_le(*age_ms);
                 out.put_text(name);
             }
-            Request::Changes { after, wait_ms, name } => {
+            Request::Changes { after, wait_ms, name } | Request::ChangesWith { after, wait_ms, name, .. } => {
                 out.put_u64_le(CHANGES_FORMAT);
                 after.encode(out);
                 out.put_u64_le(*wait_ms);
                 out.put_text(name);
+                if let Request::ChangesWith { extras, .. } = self {
+                    out.put_u64_le(extras.bits());
+                }
             }
             Request::Outcome(ticket) => ticket.encode(out),
             Request::Pages(request) => request.encode_body(out),
@@ -620,9 +635,7 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
         RequestType::Dump => Request::Dump { name: body.text()? },
         RequestType::Cluster => match body.u64()? {
             1 if body.u64().is_ok_and(|word| word == MEMBERS_WORD) => Request::Members,
-            CHANGES_FORMAT => {
-                Request::Changes { after: Position::decode(body)?, wait_ms: body.u64()?, name: body.text()? }
-            }
+            CHANGES_FORMAT => decode_changes(body)?,
             DIGEST_FORMAT => Request::Digest { index: body.u64()?, name: body.text()? },
             END_TRANSACTION_FORMAT => Request::EndTransaction { id: body.u64()? },
             KEEP_FORMAT => Request::Keep(Keep::decode(body)?),
@@ -688,6 +701,16 @@ fn encode_server(server: &Server, out: &mut BytesMut) {
 
 fn decode_server(body: &mut Reader) -> Result<Server, Truncated> {
     Ok(Server { id: body.u64()?, address: body.text()? })
+}
+
+fn decode_changes(body: &mut Reader) -> Result<Request, Truncated> {
+    let after = Position::decode(body)?;
+    let wait_ms = body.u64()?;
+    let name = body.text()?;
+    Ok(match body.u64().map(Extras::from_bits) {
+        Ok(extras) if after != Position::NONE => Request::ChangesWith { after, wait_ms, name, extras },
+        _ => Request::Changes { after, wait_ms, name },
+    })
 }
 
 #[cfg(test)]

@@ -1,19 +1,26 @@
 //! Stream of the committed changes of a database, for backups, caches and copies elsewhere.
 
 use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::api::client::Client;
 use crate::routing::{Database, Peer, confirm_leader};
 use crate::rules::retry::Retry;
-use crate::transport::ServerConnection;
+use crate::transport::{ServerConnection, deadline_after};
 use crate::values::{CallError, Error};
-use crate::wire::changes::{self, Change, Position};
+use crate::wire::changes::{self, Change, Extras, Position};
+use crate::wire::request::Request;
 
 /// Time for which the client lets a server wait for changes, in milliseconds. A leader that
 /// vanishes meanwhile is noticed only after it.
 const CHANGES_WAIT_MS: u64 = 1000;
+/// Number of notices that are sent together. Their responses fit into the buffer of a socket.
+const NOTICES_AT_ONCE: usize = 256;
 
 /// Committed changes of a database, in the order of their commit, see [`Database::changes`].
 pub struct Changes {
@@ -27,6 +34,24 @@ pub struct Changes {
     received: VecDeque<Change>,
     /// Position after them.
     end: Position,
+    spool: Option<Spool>,
+}
+
+/// Temporary file with the pages of a large response.
+struct Spool {
+    create: Box<dyn Fn() -> io::Result<File> + Send + Sync>,
+    /// File of the last response, and the number of bytes that were read of it.
+    file: Option<(File, u64)>,
+}
+
+impl Spool {
+    fn write(&mut self, page: &[u8]) -> io::Result<()> {
+        let (file, _) = match &mut self.file {
+            Some(file) => file,
+            none => none.insert(((self.create)()?, 0)),
+        };
+        file.write_all(page)
+    }
 }
 
 impl Database {
@@ -56,7 +81,15 @@ impl Database {
     pub fn changes(&self, after: Position) -> Changes {
         let database = self.clone();
         let received = VecDeque::new();
-        Changes { database, connection: None, connections: 0, position: after, received, end: after }
+        Changes {
+            database,
+            connection: None,
+            connections: 0,
+            position: after,
+            received,
+            end: after,
+            spool: None,
+        }
     }
 }
 
@@ -86,8 +119,8 @@ impl Changes {
     pub async fn next(&mut self) -> Result<Option<Change>, Error> {
         let mut retry = Retry::new(self.database.timeout);
         while self.received.is_empty() {
-            match self.receive(retry.deadline).await {
-                Ok(changes::Changes { position, changes }) => {
+            match self.receive(retry.deadline, Duration::from_millis(CHANGES_WAIT_MS), false).await {
+                Ok(changes::Changes { position, changes, .. }) => {
                     self.end = position;
                     self.database.note_seen(Some(position.index));
                     self.received = changes.into();
@@ -106,7 +139,54 @@ impl Changes {
         Ok(change)
     }
 
-    async fn receive(&mut self, deadline: Instant) -> Result<changes::Changes, CallError> {
+    /// Lets the stream follow transactions of any size. The pages of a large one, except page 1, go into a
+    /// file from `create`, and have no content in the change. For the program.
+    #[doc(hidden)]
+    pub fn spooling(self, create: impl Fn() -> io::Result<File> + Send + Sync + 'static) -> Changes {
+        Changes { spool: Some(Spool { create: Box::new(create), file: None }), ..self }
+    }
+
+    /// Reads the next of those pages.
+    #[doc(hidden)]
+    pub fn read_spooled(&mut self, page: &mut [u8]) -> io::Result<()> {
+        let spooled = self.spool.as_mut().and_then(|spool| spool.file.as_mut());
+        let (file, offset) = spooled.ok_or(io::ErrorKind::NotFound)?;
+        file.read_exact_at(page, *offset)?;
+        *offset += page.len() as u64;
+        Ok(())
+    }
+
+    /// Returns the next changes of all databases, in place of [`Changes::next`]. For the program.
+    #[doc(hidden)]
+    pub async fn next_of_all(&mut self, wait: Duration) -> Result<changes::Changes, Error> {
+        let changes = self.peek_at_all(wait).await?;
+        self.end = changes.position;
+        Ok(changes)
+    }
+
+    /// Whether the leader can send the changes of all databases. Fails if it lacks the position.
+    #[doc(hidden)]
+    pub async fn offers_all(&mut self) -> Result<bool, Error> {
+        Ok(self.peek_at_all(Duration::ZERO).await?.databases.is_some())
+    }
+
+    async fn peek_at_all(&mut self, wait: Duration) -> Result<changes::Changes, Error> {
+        let mut retry = Retry::new(self.database.timeout);
+        loop {
+            match self.receive(retry.deadline, wait, true).await {
+                Ok(changes) => return Ok(changes),
+                Err(error) => retry.after(error.for_read()).await?,
+            }
+        }
+    }
+
+    async fn receive(
+        &mut self,
+        deadline: Instant,
+        wait: Duration,
+        all_databases: bool,
+    ) -> Result<changes::Changes, CallError> {
+        self.spool.iter_mut().for_each(|spool| spool.file = None);
         let Database { pool, name, timeout, .. } = &self.database;
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
@@ -115,19 +195,53 @@ impl Changes {
                 pool.router.connect_to_leader(deadline).await?
             }
         };
-        let wait = (*timeout / 2).min(Duration::from_millis(CHANGES_WAIT_MS));
+        let wait = (*timeout / 2).min(wait);
+        let request = Request::ChangesWith {
+            after: self.end,
+            wait_ms: wait.as_millis() as u64,
+            name: name.as_bytes().to_vec().into(),
+            extras: Extras { any_size: self.spool.is_some(), all_databases },
+        };
         let peer = Peer::of(&connection);
         let receiving = async {
             pool.router.locator.refresh_servers(&mut connection).await?;
-            let changes = connection.changes(name, self.end, wait).await?;
-            if changes.changes.is_empty() {
+            let changes = connection.changes(&request).await?;
+            if changes.as_ref().is_some_and(|changes| changes.changes.is_empty()) {
                 // A former leader that is cut off from the others has no news for ever.
                 confirm_leader(&mut connection).await?;
             }
             Ok(changes)
         };
-        let changes = pool.router.supervise_after(wait, &peer, deadline, receiving).await?;
+        let changes = match pool.router.supervise_after(wait, &peer, deadline, receiving).await? {
+            Some(changes) => changes,
+            None => {
+                let spool = |page: &[u8]| self.spool.iter_mut().try_for_each(|spool| spool.write(page));
+                connection.spool_changes(*timeout, spool).await?
+            }
+        };
         self.connection = Some(connection);
         Ok(changes)
+    }
+}
+
+impl Client {
+    /// Does the same as [`Client::note_backup`] for many databases, on one connection. For the program.
+    #[doc(hidden)]
+    pub async fn note_backups(&self, ages: &[(String, Duration)]) -> Result<(), Error> {
+        let router = &self.pool.router;
+        let request = |(name, age): &(String, Duration)| Request::BackupStored {
+            age_ms: age.as_millis().try_into().unwrap_or(u64::MAX),
+            name: name.clone().into(),
+        };
+        let noting = async {
+            let mut connection = router.connect_to_leader(deadline_after(self.timeout)).await?;
+            let peer = Peer::of(&connection);
+            for ages in ages.chunks(NOTICES_AT_ONCE) {
+                let requests: Vec<Request> = ages.iter().map(request).collect();
+                router.supervise(&peer, deadline_after(self.timeout), connection.call_all(&requests)).await?;
+            }
+            Ok(())
+        };
+        noting.await.map_err(CallError::for_read)
     }
 }

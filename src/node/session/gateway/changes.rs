@@ -10,25 +10,29 @@ use super::{Closed, Session, Unanswered};
 use crate::config::{
     APPEND_BYTES_MAX, CHANGES_WAIT_MAX_MS, LARGE_REQUEST_GRACE_MS, LARGE_REQUEST_RATE_MIN, PAGE_SIZE,
 };
-use crate::db::{Command, Frames, clock_ms, decode_command};
+use crate::db::{Command, clock_ms, decode_command};
 use crate::node::session::log_reader::{CommittedEntries, Found, LogReader};
 use crate::raft::{EntryKind, Time};
-use crate::wire::changes::{Position, change_head, changes_head};
+use crate::wire::changes::{Extras, Position, change_head, changes_head, changes_trailer};
 use crate::wire::failure;
 use crate::wire::response::{self, ExecResult};
-use bytes::Bytes;
+use crate::wire::rights::Right;
+use bytes::{Bytes, BytesMut};
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep_until};
 
 /// Pause before a session looks for changes again, in milliseconds. Without it, every transaction of a busy
 /// database would wake the session, and be a response of its own.
 const CHANGES_PAUSE_MS: u64 = 5;
+/// Largest number of pages that a change has among those of all databases, which it would delay.
+const SHARED_CHANGE_PAGES_MAX: usize = 2048;
 
 /// Transaction that has changed the database.
 struct Transaction {
     position: Position,
     time: SystemTime,
-    frames: Frames,
+    database: Bytes,
+    pages: Vec<(u32, Bytes)>,
 }
 
 /// Transactions of a database in consecutive entries.
@@ -78,6 +82,7 @@ impl Session {
         after: Position,
         wait_ms: u64,
         database: &Bytes,
+        extras: Extras,
     ) -> Result<(), Unanswered> {
         let deadline = Instant::now() + Duration::from_millis(wait_ms.min(CHANGES_WAIT_MAX_MS));
         let log = self.gateway.log.clone();
@@ -89,20 +94,24 @@ impl Session {
             let mut is_behind = false;
             match log.entries(position).await.ok_or(failure::SHUTTING_DOWN)? {
                 Found::Entries(found) => {
+                    let is_wanted = |name: &Bytes| match extras.all_databases {
+                        true => self.client.rights.on(name) >= Some(Right::Dump),
+                        false => name == database,
+                    };
                     let Batch { changes, staged, has_pieces } =
-                        transactions(&found, database, &mut position)?;
+                        transactions(&found, is_wanted, extras, &mut position)?;
                     is_behind = has_pieces;
                     drop(found);
                     if !changes.is_empty() {
-                        let pages: usize = changes.iter().map(|change| change.frames.pages.len()).sum();
+                        let pages: usize = changes.iter().map(|change| change.pages.len()).sum();
                         return tokio::select! {
-                            sent = self.send_changes(position, changes) => sent,
+                            sent = self.send_changes(position, changes, extras) => sent,
                             () = overdue(&log, pages * PAGE_SIZE) => Err(Unanswered::Closed),
                         };
                     }
                     if let Some(staged) = staged {
                         return tokio::select! {
-                            sent = Box::pin(self.send_staged_change(&staged)) => sent,
+                            sent = Box::pin(self.send_staged_change(&staged, extras)) => sent,
                             () = overdue(&log, staged.commit.pages.saturating_mul(PAGE_SIZE)) => {
                                 Err(Unanswered::Closed)
                             }
@@ -123,7 +132,7 @@ impl Session {
                 }
             }
             if Instant::now() >= deadline {
-                return self.send_changes(position, Vec::new()).await;
+                return self.send_changes(position, Vec::new(), extras).await;
             }
             if !is_behind {
                 tokio::time::sleep(Duration::from_millis(CHANGES_PAUSE_MS)).await;
@@ -137,13 +146,17 @@ impl Session {
         &mut self,
         position: Position,
         changes: Vec<Transaction>,
+        extras: Extras,
     ) -> Result<(), Unanswered> {
-        let counts = changes.iter().map(|change| change.frames.pages.len());
-        changes_head(&mut self.out, position, counts).map_err(|_| failure::TOO_BIG)?;
-        for Transaction { position, time, frames } in changes {
-            change_head(&mut self.out, position, time, frames.pages.iter().map(|(number, _)| *number));
-            self.send_images(frames.pages).await?;
+        let counts = changes.iter().map(|change| change.pages.len());
+        let databases = changes.iter().map(|change| &change.database);
+        let trailer = if extras.all_databases { changes_trailer(databases) } else { BytesMut::new() };
+        changes_head(&mut self.out, position, counts, &trailer).map_err(|_| failure::TOO_BIG)?;
+        for Transaction { position, time, pages, .. } in changes {
+            change_head(&mut self.out, position, time, pages.iter().map(|(number, _)| *number));
+            self.send_images(pages).await?;
         }
+        self.out.extend_from_slice(&trailer);
         Ok(())
     }
 
@@ -171,9 +184,14 @@ async fn overdue(log: &LogReader, size: usize) {
     }
 }
 
-/// Returns the transactions of a database up to the first staged one. Moves `end` to the entry before that,
+/// Returns the wanted transactions up to the first staged one. Moves `end` to the entry before that,
 /// or else to the last one.
-fn transactions(entries: &CommittedEntries, database: &Bytes, end: &mut Position) -> Result<Batch, Closed> {
+fn transactions(
+    entries: &CommittedEntries,
+    is_wanted: impl Fn(&Bytes) -> bool,
+    extras: Extras,
+    end: &mut Position,
+) -> Result<Batch, Closed> {
     let now = SystemTime::now();
     let now_ms = clock_ms();
     let mut batch = Batch::default();
@@ -186,10 +204,20 @@ fn transactions(entries: &CommittedEntries, database: &Bytes, end: &mut Position
         let age = Duration::from_millis(now_ms.saturating_sub(applied_ms));
         let time = now.checked_sub(age).unwrap_or(now);
         match command {
-            Some(Command::Frames(frames)) if frames.database == *database => {
-                batch.changes.push(Transaction { position, time, frames });
+            Some(Command::Frames(frames)) if is_wanted(&frames.database) => {
+                let is_left_out = extras.all_databases && frames.pages.len() > SHARED_CHANGE_PAGES_MAX;
+                let pages = if is_left_out { Vec::new() } else { frames.pages };
+                batch.changes.push(Transaction { position, time, database: frames.database, pages });
             }
-            Some(Command::StagedCommit(commit)) if commit.database == *database => {
+            Some(Command::StagedCommit(commit)) if extras.all_databases && is_wanted(&commit.database) => {
+                batch.changes.push(Transaction {
+                    position,
+                    time,
+                    database: commit.database,
+                    pages: Vec::new(),
+                });
+            }
+            Some(Command::StagedCommit(commit)) if is_wanted(&commit.database) => {
                 batch.staged = Some(StagedChange { position, time, commit });
                 break;
             }

@@ -555,7 +555,10 @@ impl Session {
                 Box::pin(self.copy(&name, wait_ms != 0)).await?;
             }
             Request::Changes { after, wait_ms, name } => {
-                Box::pin(self.changes(after, wait_ms, &name)).await?
+                Box::pin(self.changes(after, wait_ms, &name, Default::default())).await?
+            }
+            Request::ChangesWith { after, wait_ms, name, extras } => {
+                Box::pin(self.changes(after, wait_ms, &name, extras)).await?
             }
             Request::Cluster { format } => self.cluster(format, false)?,
             Request::Members => self.cluster(1, true)?,

@@ -7,13 +7,15 @@ use crate::config::{CHANGES_WAIT_MAX_MS, PAGE_SIZE, ROW_SIZE_MAX};
 use crate::db::{Command, StagedCommit, decode_command};
 use crate::node::session::log_reader::{Found, LogReader};
 use crate::raft::EntryKind;
-use crate::wire::changes::{Position, change_head, changes_head};
+use crate::wire::changes::{Extras, Position, change_start, changes_head};
 use crate::wire::failure;
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use std::time::{Duration, SystemTime};
 
 /// Largest number of pages in a change. Clients refuse a larger response.
 const CHANGE_PAGES_MAX: usize = ROW_SIZE_MAX / PAGE_SIZE;
+/// Largest number for a client that takes any size. A frame has less than 32 GiB.
+const FRAME_PAGES_MAX: usize = 8_000_000;
 
 /// Staged transaction that has changed the database.
 pub(super) struct StagedChange {
@@ -62,10 +64,15 @@ impl<'a> Pieces<'a> {
 
 impl Session {
     /// Answers with a staged transaction. If it is too large for a response, the client needs a new copy.
-    pub(super) async fn send_staged_change(&mut self, change: &StagedChange) -> Result<(), Unanswered> {
+    pub(super) async fn send_staged_change(
+        &mut self,
+        change: &StagedChange,
+        extras: Extras,
+    ) -> Result<(), Unanswered> {
         let log = self.gateway.log.clone();
         let StagedChange { position, time, commit } = change;
-        if commit.pages > CHANGE_PAGES_MAX {
+        let pages_max = if extras.any_size { FRAME_PAGES_MAX } else { CHANGE_PAGES_MAX };
+        if commit.pages > pages_max {
             // Backups take an unknown position after the last snapshot for one of another history.
             let limit = Duration::from_millis(CHANGES_WAIT_MAX_MS);
             return match tokio::time::timeout(limit, log.snapshot_with(position.index)).await {
@@ -73,19 +80,28 @@ impl Session {
                 Ok(None) | Err(_) => Err(Unanswered::Closed),
             };
         }
-        let mut numbers = Vec::with_capacity(commit.pages);
         let mut pieces = Pieces::new(&log, change);
-        while let Some(pages) = pieces.next().await? {
-            numbers.extend(pages.iter().map(|(number, _)| *number));
+        let mut next = pieces.next().await?;
+        changes_head(&mut self.out, *position, [commit.pages].into_iter(), &[])
+            .map_err(|_| failure::TOO_BIG)?;
+        change_start(&mut self.out, *position, *time, commit.pages);
+        let mut count = 0;
+        while let Some(pages) = next {
+            count += pages.len();
+            if count > commit.pages {
+                break;
+            }
+            pages.iter().for_each(|(number, _)| self.out.put_u64_le((*number).into()));
+            // The client would not wait in silence until gigabytes are read.
+            self.send_promptly().await?;
+            // No failure can follow the beginning of a response.
+            next = pieces.next().await.map_err(|_| Unanswered::Closed)?;
         }
-        if numbers.len() != commit.pages {
+        if count != commit.pages {
             tracing::error!(index = position.index, "the log has other pieces than a staged commit names");
             return Err(Unanswered::Closed);
         }
-        changes_head(&mut self.out, *position, [commit.pages].into_iter()).map_err(|_| failure::TOO_BIG)?;
-        change_head(&mut self.out, *position, *time, numbers.into_iter());
         let mut pieces = Pieces::new(&log, change);
-        // No failure can follow the beginning of a response.
         while let Some(pages) = pieces.next().await.map_err(|_| Unanswered::Closed)? {
             self.send_images(pages).await?;
         }

@@ -1,0 +1,116 @@
+//! Requests of backups: changes that do not fit into memory, and notices about many databases.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Buf;
+use dqlite_protocol::config::PAGE_SIZE;
+use tokio::time::timeout;
+
+use super::{DUMP_RECEIVE_SIZE, Phase, ServerConnection, invalid, lost, only_from_c};
+use crate::codec::Reader;
+use crate::values::{CallError, Cause};
+use crate::wire::changes::{CHANGE_HEAD_SIZE, CHANGES_HEAD_SIZE, Changes, Position, decode_change_head};
+use crate::wire::frame::{HEADER_SIZE, Header};
+use crate::wire::request::Request;
+use crate::wire::response::{Response, ResponseType};
+
+/// Size in bytes above which a response is spooled.
+const SPOOLED_SIZE: u64 = 4 << 20;
+
+impl ServerConnection {
+    /// Sends a request for changes. Returns `None` if it allows any size, and the response is so large that
+    /// it must be read with [`Self::spool_changes`].
+    pub(crate) async fn changes(&mut self, request: &Request) -> Result<Option<Changes>, CallError> {
+        self.push(request)?;
+        self.send(false).await?;
+        let header = self.next_header().await?;
+        let may_spool = matches!(request, Request::ChangesWith { extras, .. } if extras.any_size);
+        if may_spool && header.kind == ResponseType::Changes as u8 && header.body_size() > SPOOLED_SIZE {
+            return Ok(None);
+        }
+        match self.response().await {
+            Ok(Response::Changes(changes)) => Ok(Some(changes)),
+            answer => {
+                only_from_c(answer)?;
+                let text = "changes need servers of this library, and the leader runs C dqlite";
+                Err(CallError::Misuse(text.into()))
+            }
+        }
+    }
+
+    /// Reads a large response, and gives the contents of all pages but the first of the database to `spool`.
+    /// `silence_max` limits each wait for the server.
+    pub(crate) async fn spool_changes(
+        &mut self,
+        silence_max: Duration,
+        mut spool: impl FnMut(&[u8]) -> io::Result<()>,
+    ) -> Result<Changes, CallError> {
+        let mut remaining = self.next_header().await?.body_size();
+        let mut claim = |size: u64| {
+            remaining = remaining.checked_sub(size).ok_or_else(|| invalid("its changes are too long"))?;
+            Ok::<_, CallError>(remaining)
+        };
+        self.received.advance(HEADER_SIZE);
+        claim(CHANGES_HEAD_SIZE as u64)?;
+        self.await_bytes(CHANGES_HEAD_SIZE, silence_max).await?;
+        let position = Position { index: self.received.get_u64_le(), term: self.received.get_u64_le() };
+        let mut changes = Vec::new();
+        for _ in 0..self.received.get_u64_le() {
+            self.await_bytes(CHANGE_HEAD_SIZE, silence_max).await?;
+            let pages = (&self.received[CHANGE_HEAD_SIZE - 8..]).get_u64_le();
+            claim(pages.saturating_mul(8 + PAGE_SIZE as u64).saturating_add(CHANGE_HEAD_SIZE as u64))?;
+            let head_size = CHANGE_HEAD_SIZE + 8 * pages as usize;
+            self.await_bytes(head_size, silence_max).await?;
+            let head = self.received.split_to(head_size).freeze();
+            let mut change = decode_change_head(&mut Reader::new(head)).map_err(invalid)?;
+            for (number, content) in &mut change.pages {
+                self.await_bytes(PAGE_SIZE, silence_max).await?;
+                let page = &self.received[..PAGE_SIZE];
+                match number {
+                    1 => *content = page.to_vec().into(),
+                    _ => spool(page).map_err(|error| {
+                        CallError::Misuse(format!("cannot spool a large transaction: {error}"))
+                    })?,
+                }
+                self.received.advance(PAGE_SIZE);
+            }
+            changes.push(change);
+        }
+        if claim(0)? > 0 {
+            return Err(invalid("its changes are too short"));
+        }
+        self.phase = Phase::Ready;
+        Ok(Changes { position, changes, databases: None })
+    }
+
+    /// Sends requests together, and fails if one is refused. Their responses must be short.
+    pub(crate) async fn call_all(&mut self, requests: &[Request]) -> Result<(), CallError> {
+        requests.iter().try_for_each(|request| self.push(request))?;
+        self.send(false).await?;
+        for _ in requests {
+            self.response().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the header of the next response, which stays unread.
+    pub(super) async fn next_header(&mut self) -> Result<Header, CallError> {
+        loop {
+            match self.received.first_chunk() {
+                Some(header) => return Ok(Header::decode(*header)),
+                None => self.fill(HEADER_SIZE).await.map_err(|error| lost(&error))?,
+            }
+        }
+    }
+
+    async fn await_bytes(&mut self, size: usize, silence_max: Duration) -> Result<(), CallError> {
+        while self.received.len() < size {
+            self.received.reserve(DUMP_RECEIVE_SIZE);
+            let filled =
+                timeout(silence_max, self.fill(1)).await.map_err(|_| CallError::Lost(Cause::Timeout))?;
+            filled.map_err(|error| lost(&error))?;
+        }
+        Ok(())
+    }
+}
