@@ -49,7 +49,7 @@ const FORMS: &[Form] = &[
     Form {
         command: "backup",
         unused: &["keep", "copy-every", "store-every", "part-size"],
-        is_given: |given| !given.contains_id("continuous"),
+        is_given: |given| !given.contains_id("continuous") && !given.get_flag("all"),
         reason: "it needs --continuous",
     },
     Form {

@@ -17,6 +17,7 @@ use crate::units;
 
 const USAGE: &str = "dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
        dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE|--all> --continuous <PLACE>
+       dqlite backup [OPTIONS] -s <ADDRESS,...> --all <PLACE>
        dqlite backup list [--json] <PLACE>
        dqlite backup verify [--json] [--quick] <PLACE>";
 
@@ -41,31 +42,32 @@ pub struct Arguments {
     database: Option<String>,
     /// Name of the new file. FILE.partial is used meanwhile. A symbolic link is followed; pipes and devices
     /// are refused.
-    #[arg(required_unless_present = "continuous")]
+    #[arg(required_unless_present_any = ["continuous", "all"])]
     file: Option<PathBuf>,
     /// Follow the database until the command is stopped, and store copies and all changes in this directory
-    /// or bucket. `restore --at` then brings back the database of any moment. SIGTERM stores what is
+    /// or bucket. `restore` then brings back the database of any moment. SIGTERM stores what is
     /// committed. The command may also be killed at any time, and continues where it has ended.
     #[arg(long, value_name = "DIR|s3://BUCKET/PREFIX", conflicts_with_all = ["file", "quick", "max_age"])]
     continuous: Option<String>,
-    /// Follow all databases of the cluster, also those that are created later, each in a folder of its own.
-    #[arg(long, requires = "continuous", conflicts_with = "database")]
+    /// Back up all databases of the cluster, each in a folder of PLACE. With --continuous also those that are
+    /// created later. Without it, the command brings such a backup up to date once, and exits.
+    #[arg(long, conflicts_with_all = ["file", "quick", "max_age"])]
     all: bool,
     /// Time for which a continuous backup keeps all states, as in 36h. A number alone is days.
-    #[arg(long, value_name = "DURATION", default_value = "7d", requires = "continuous",
+    #[arg(long, value_name = "DURATION", default_value = "7d",
         value_parser = |text: &str| positive(text, 24 * 3600))]
     keep: Duration,
     /// Time between two copies in a continuous backup. More copies make it larger, and the restore faster. A
     /// number alone is minutes.
-    #[arg(long, value_name = "DURATION", default_value = "1d", requires = "continuous",
+    #[arg(long, value_name = "DURATION", default_value = "1d",
         value_parser = |text: &str| positive(text, 60))]
     copy_every: Duration,
     /// Time after which a continuous backup stores a committed transaction. A number alone is seconds.
-    #[arg(long, value_name = "DURATION", default_value = "10s", requires = "continuous",
+    #[arg(long, value_name = "DURATION", default_value = "10s",
         value_parser = |text: &str| positive(text, 1))]
     store_every: Duration,
     /// Size above which a file is sent to a bucket in parts of this size, from 5MiB to 5GiB.
-    #[arg(long, value_name = "SIZE", default_value = "64MiB", requires = "continuous",
+    #[arg(long, value_name = "SIZE", default_value = "64MiB",
         value_parser = part_size)]
     part_size: u64,
     /// Check the copy with PRAGMA quick_check instead of integrity_check. This is faster, and does not
@@ -144,6 +146,9 @@ pub fn run(arguments: &Arguments) -> Outcome {
         let program = program_name();
         eprintln!("{program}: a backup needs the servers of a cluster: -s <ADDRESS,...>\n\nUsage: {USAGE}");
         Ok(Outcome::Unusable)
+    } else if arguments.all && database.is_some() == arguments.continuous.is_some() {
+        eprintln!("{}: --all takes one PLACE, and no database\n\nUsage: {USAGE}", program_name());
+        Ok(Outcome::Unusable)
     } else if let Some((database, file)) = database.as_ref().zip(file.as_ref()) {
         let copied = cluster
             .client()
@@ -154,11 +159,12 @@ pub fn run(arguments: &Arguments) -> Outcome {
         let answer_timeout = cluster.timeout().min(ANSWER_TIMEOUT);
         let settings =
             Settings { keep, copy_every, store_every, answer_timeout, part_size, json, is_all: all };
-        let location = arguments.continuous.as_deref().unwrap_or_default();
-        let ended = cluster
-            .client()
-            .and_then(|client| continuous::run(&client, database.as_deref(), location, settings));
-        ended.map(|never| match never {})
+        let location = arguments.continuous.as_ref().or(database.as_ref()).map_or("", String::as_str);
+        let database = database.as_deref().filter(|_| !all);
+        let once = arguments.continuous.is_none().then(|| cluster.timeout());
+        let ended =
+            cluster.client().and_then(|client| continuous::run(&client, database, location, settings, once));
+        ended.map(|()| Outcome::Good)
     };
     done.unwrap_or_else(|problem| failed(*json, &problem))
 }

@@ -4,8 +4,9 @@ use std::io;
 use std::path::Path;
 use std::time::Instant;
 
-use dqlite::{Client, Database, Error, Position, ReadMode};
+use dqlite::{Client, Database, Dump, Error, Position, ReadMode};
 use serde::Serialize;
+use tokio::runtime::Handle;
 
 use crate::backup::partial::Partial;
 use crate::backup::{notice, signals};
@@ -46,7 +47,7 @@ pub fn run(
     let begun = Instant::now();
     let partial = Partial::create(file)?;
     signals::remove_at_the_end(partial.path.clone())?;
-    let position = copy(&db.with_read_mode(mode), &partial, !json, |_| ())?;
+    let position = copy(&db.with_read_mode(mode), &partial, !json)?;
     let (size, verdict) = partial.complete(is_quick, !json)?;
     runtime()?.block_on(notice::tell_copy(client, database, mode, begun));
     let unchecked = verdict.unchecked;
@@ -72,21 +73,25 @@ pub fn run(
     Ok(())
 }
 
-/// Receives a database, and returns its position unless a C server has sent it. Each attempt calls `begun`
-/// with its position.
-pub fn copy(
+/// Receives a database, and returns its position unless a C server has sent it.
+pub fn copy(db: &Database, partial: &Partial, shows_progress: bool) -> Result<Option<Position>, String> {
+    copy_on(runtime()?.handle(), db, partial, shows_progress, |_| true)
+}
+
+/// Does the same on a given runtime. Each attempt calls `begun`, which returns whether it should go on.
+pub fn copy_on(
+    runtime: &Handle,
     db: &Database,
     partial: &Partial,
     shows_progress: bool,
-    begun: impl Fn(Option<Position>),
+    mut begun: impl FnMut(&Dump) -> bool,
 ) -> Result<Option<Position>, String> {
     // A node on this machine needs the processor more. If this is not allowed, the copy is still right.
     let _ = rustix::process::nice(NICENESS);
-    let runtime = runtime()?;
     let mut attempt = 1;
     loop {
         let progress = Progress::new(&format!("copying {}", db.name()), shows_progress);
-        match runtime.block_on(receive(db, partial, progress, &begun)) {
+        match runtime.block_on(receive(db, partial, progress, &mut begun)) {
             Ok(position) => return Ok(position),
             Err(Failure::Interrupted(error)) if attempt < ATTEMPTS_MAX => {
                 eprintln!("The copy begins again: {}", explain_read(&error));
@@ -97,6 +102,7 @@ pub fn copy(
                 return Err(format!("{}. `database list` shows the names", explain_read(&error)));
             }
             Err(Failure::Interrupted(error) | Failure::Refused(error)) => return Err(explain_read(&error)),
+            Err(Failure::Unwanted) => return Err("the copy was given up".into()),
             Err(Failure::File(error)) => {
                 return Err(format!("cannot write {}: {error}", partial.path.display()));
             }
@@ -110,6 +116,8 @@ enum Failure {
     Refused(Error),
     /// The connection ended. The next leader can send another copy.
     Interrupted(Error),
+    /// The caller has given the copy up.
+    Unwanted,
     /// The file cannot be written.
     File(io::Error),
 }
@@ -124,11 +132,13 @@ async fn receive(
     db: &Database,
     partial: &Partial,
     mut progress: Progress,
-    begun: impl Fn(Option<Position>),
+    mut begun: impl FnMut(&Dump) -> bool,
 ) -> Result<Option<Position>, Failure> {
     partial.clear()?;
     let mut dump = db.dump().await.map_err(Failure::Refused)?;
-    begun(dump.position());
+    if !begun(&dump) {
+        return Err(Failure::Unwanted);
+    }
     let mut received = 0;
     let mut unsynced = 0;
     while let Some(piece) = dump.next().await.map_err(Failure::Interrupted)? {

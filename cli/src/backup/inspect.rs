@@ -2,10 +2,11 @@
 //! files are sound. Both only read, and may run beside the backup.
 
 use std::collections::HashMap;
+use std::thread;
 
 use serde::Serialize;
 
-use crate::backup::archive::{self, Archive, Contents, Gap, Point, Stretch, Target, Untimed};
+use crate::backup::archive::{self, Archive, Contents, Gap, Opener, Point, Stretch, Target, Untimed};
 use crate::backup::partial::{JournalMode, Partial};
 use crate::backup::signals;
 use crate::backup::time::utc;
@@ -13,6 +14,9 @@ use crate::output::progress::{Progress, counted, megabytes};
 use crate::output::table::aligned;
 use crate::output::{Outcome, print_json, printable};
 use crate::sqlite_file::{CheckedFile, unchecked_note};
+
+/// Number of folders of a bucket that are listed at the same time.
+const LISTED_AT_ONCE: usize = 16;
 
 /// Depth to which a backup is examined.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -112,19 +116,18 @@ impl From<Untimed> for Span {
 /// Runs one of the commands. The outcome is bad if a backup is not readable, and for `verify` also if it has
 /// damage, a gap or no state at all.
 pub fn run(location: &str, depth: Depth, json: bool) -> Result<Outcome, String> {
-    let examine = |(database, archive): (String, Result<Archive, String>)| {
-        let report = archive.and_then(|archive| examine(&archive, depth, !json));
-        let report = report.unwrap_or_else(|problem| Report {
-            database,
-            problems: vec![problem],
-            ..Report::default()
-        });
-        if !json {
-            report.print();
+    // A list of a bucket mostly waits. `verify` needs space in `TMPDIR` for each database.
+    let at_once = if depth == Depth::List && location.starts_with("s3://") { LISTED_AT_ONCE } else { 1 };
+    let mut archives = archive::archives(location)?.into_iter();
+    let mut databases = Vec::new();
+    while archives.len() > 0 {
+        for report in examine_together(archives.by_ref().take(at_once), depth, !json) {
+            if !json {
+                report.print();
+            }
+            databases.push(report);
         }
-        report
-    };
-    let databases: Vec<Report> = archive::archives(location)?.into_iter().map(examine).collect();
+    }
     let is_verified = depth != Depth::List;
     let is_sound = |report: &Report| report.problems.is_empty() && (report.gaps.is_empty() || !is_verified);
     let is_sound = databases.iter().all(is_sound) && !(is_verified && databases.is_empty());
@@ -140,6 +143,21 @@ pub fn run(location: &str, depth: Depth, json: bool) -> Result<Outcome, String> 
         println!("{verdict} ({} read)", counted(files, "file"));
     }
     Ok(if is_sound { Outcome::Good } else { Outcome::Bad })
+}
+
+fn examine_together(
+    archives: impl Iterator<Item = (String, Opener)>,
+    depth: Depth,
+    shows_progress: bool,
+) -> Vec<Report> {
+    let begin = |open: Opener| thread::Builder::new().spawn(move || examine(&open()?, depth, shows_progress));
+    let threads: Vec<_> = archives.map(|(database, open)| (database, begin(open))).collect();
+    let reports = threads.into_iter().map(|(database, thread)| {
+        let thread = thread.map_err(|error| format!("cannot start a thread: {error}"));
+        let report = thread.and_then(|thread| thread.join().map_err(|_| "its thread has ended")?);
+        report.unwrap_or_else(|problem| Report { database, problems: vec![problem], ..Report::default() })
+    });
+    reports.collect()
 }
 
 fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Report, String> {

@@ -1,6 +1,7 @@
 //! Tells the leader what a backup has stored, for its metric of the age of backups. A failure is ignored: the
 //! backup is sound all the same, and only looks older than it is.
 
+use std::pin::Pin;
 use std::time::{Duration, Instant, SystemTime};
 
 use dqlite::{Client, ReadMode};
@@ -29,15 +30,33 @@ pub struct Notices {
 }
 
 impl Notices {
-    /// Tells that everything is stored which was committed until `time_ms`, if a notice is due. Never waits.
-    pub fn send_if_due(&mut self, client: &Client, runtime: &Handle, database: &str, time_ms: u64) {
+    /// Returns notices of which the first is not due yet.
+    pub fn deferred() -> Notices {
+        Notices { sent_at: Some(Instant::now()) }
+    }
+
+    /// Does the same as [`tell_stored`] if a notice is due. Never waits.
+    pub fn send_if_due<'a>(
+        &mut self,
+        client: &Client,
+        runtime: &Handle,
+        stored: impl IntoIterator<Item = (&'a str, u64)>,
+    ) {
         if self.sent_at.is_some_and(|at| at.elapsed() < NOTICE_PERIOD) {
             return;
         }
         self.sent_at = Some(Instant::now());
-        let age = (SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms)).elapsed().unwrap_or_default();
-        let client = client.with_timeout(NOTICE_TIMEOUT);
-        let database = database.to_owned();
-        runtime.spawn(async move { client.note_backup(&database, age).await });
+        runtime.spawn(tell_stored(client, stored));
     }
+}
+
+/// Tells until which time, in milliseconds since 1970, everything of each database is stored.
+pub fn tell_stored<'a>(
+    client: &Client,
+    stored: impl IntoIterator<Item = (&'a str, u64)>,
+) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    let age = |ms| (SystemTime::UNIX_EPOCH + Duration::from_millis(ms)).elapsed().unwrap_or_default();
+    let ages: Vec<_> = stored.into_iter().map(|(name, time_ms)| (name.to_owned(), age(time_ms))).collect();
+    let client = client.with_timeout(NOTICE_TIMEOUT);
+    Box::pin(async move { drop(client.note_backups(&ages).await) })
 }

@@ -63,7 +63,7 @@ impl Arguments {
             return Err(format!("{origin} has no tables, so there is nothing to copy"));
         }
         let file = temporary_file()?;
-        let position = copy(&client.database(source), &file, !json, |_| ())?;
+        let position = copy(&client.database(source), &file, !json)?;
         let consent = Consent { yes: *yes, json: *json };
         let delivery = Delivery { cluster, database: target, origin: &origin, way, consent, refusal: None };
         let delivered = delivery.run(&file.path)?;

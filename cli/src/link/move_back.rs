@@ -109,7 +109,7 @@ impl MoveBack<'_> {
         if header.is_empty() {
             (&partial.file).write_all(&header.with_free_pages(1, 0, 0).0).map_err(unwritable)?;
         } else {
-            copy(&db, &partial, !self.json, |_| ()).map_err(stays)?;
+            copy(&db, &partial, !self.json).map_err(stays)?;
         }
         let verdict = partial.check(JournalMode::Wal, false);
         result.unchecked = verdict.map_err(|problem| stays(format!("the copy {problem}")))?.unchecked;

@@ -18,11 +18,13 @@ def fill(disk):
 
 
 class Commands:
-    def __init__(self, directory, program, address):
+    def __init__(self, directory, program, address, what="app"):
+        self.what = what
         self.directory = directory
         self.program = program
         self.address = address
-        self.place = directory / "disk/backup"
+        self.root = directory / "disk/backup"
+        self.place = self.root / "app" if what == "--all" else self.root
         self.log = directory / "backup.log"
 
     def run(self, *arguments):
@@ -33,7 +35,7 @@ class Commands:
 
     @contextlib.contextmanager
     def backup(self, *options):
-        command = [self.program, "backup", "--json", "-s", self.address, "app", "--continuous", self.place]
+        command = [self.program, "backup", "--json", "-s", self.address, self.what, "--continuous", self.root]
         with open(self.log, "w") as log:
             process = subprocess.Popen([*command, "--store-every", "100ms", *options], stdout=log)
         try:
@@ -93,3 +95,27 @@ def test_continuous_backup_on_a_full_disk(work, stage, serve):
         wait_for("the change", lambda: commands.copies() == copies[-1:] and commands.newest() == 2)
     assert "copied" not in commands.events()
     commands.run("backup", "verify", commands.place)
+
+
+@pytest.mark.takes(10)
+@pytest.mark.inside("small_disks")
+@pytest.mark.parametrize("what", ["app", "--all"], ids=["one", "all"])
+def test_a_shorter_keep_frees_the_changes_after_the_only_copy(work, stage, serve, what):
+    disk = work / "disk"
+    disk.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", disk], check=True)
+    commands = Commands(work, stage.program, serve(1).servers, what)
+    commands.sql("CREATE TABLE t AS SELECT 0 AS n, randomblob(100000) AS b")
+    change = "UPDATE t SET n = n + 1, b = randomblob(100000);"
+    with commands.backup() as process:
+        wait_for("the copy", commands.copies)
+        commands.sql(5 * change)
+        wait_for("the changes", lambda: commands.newest() == 5)
+        fill(disk)
+        commands.sql(change)
+        assert process.wait(PATIENCE_S) == 1
+    assert "shorter --keep" in commands.log.read_text()
+    with commands.backup("--keep", "1s"):
+        wait_for("the pruning", lambda: "pruned" in commands.events())
+        wait_for("the last change", lambda: commands.newest() == 6)
+    commands.run("backup", "verify", commands.root)

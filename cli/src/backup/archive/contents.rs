@@ -77,7 +77,7 @@ pub struct Contents {
     /// Points at which the database was found deleted.
     deletions: Vec<Point>,
     /// Piece without changes that has no file.
-    pub(super) progress: Option<Piece>,
+    pub progress: Option<Progress>,
     /// All copies and pieces, with their sizes.
     pub files: Vec<Entry>,
 }
@@ -184,13 +184,16 @@ impl Progress {
         format!("{}-{}-{}", self.piece.after, self.piece.end.in_name(), self.digest)
     }
 
-    /// Parses a note, if it continues one of these files and knows more than they do.
-    pub fn of(note: &str, contents: &Contents) -> Option<Progress> {
+    /// Parses a note.
+    pub fn parse(note: &str) -> Option<Progress> {
         let [after, index, term, time_ms, digest] = numbers_of(note, "", "")?;
-        let end = Point::new(index, term, time_ms);
-        let is_useful =
-            contents.points().any(|point| point.index() == after) && contents.newest()?.order() < end.order();
-        is_useful.then_some(Progress { piece: Piece { after, end }, digest })
+        Some(Progress { piece: Piece { after, end: Point::new(index, term, time_ms) }, digest })
+    }
+
+    /// Whether it continues one of these files, and knows more than they do.
+    pub fn extends(self, contents: &Contents) -> bool {
+        contents.points().any(|point| point.index() == self.piece.after)
+            && contents.newest().is_some_and(|newest| newest.order() < self.piece.end.order())
     }
 }
 
@@ -288,7 +291,7 @@ impl Contents {
                 end = Point { time_ms: end.time_ms.max(piece.end.time_ms), ..piece.end };
             }
         }
-        if let Some(quiet) = self.progress
+        if let Some(Progress { piece: quiet, .. }) = self.progress
             && (quiet.after..=quiet.end.index()).contains(&end.index())
         {
             end = Point { time_ms: end.time_ms.max(quiet.end.time_ms), ..quiet.end };

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use dqlite::Change;
 use dqlite::tooling::digests::digest_part;
 
 pub const PAGE_SIZE: usize = 4096;
@@ -26,15 +25,6 @@ impl DigestChange {
     /// Returns the effect of the transaction with this index before it has written a page.
     pub fn new(index: u64) -> DigestChange {
         DigestChange { index, ..DigestChange::default() }
-    }
-
-    /// Returns the effect of a transaction.
-    pub fn of(change: &Change) -> DigestChange {
-        let mut step = DigestChange::new(change.position.index);
-        for (number, content) in &change.pages {
-            step.write(*number, content.first_chunk().expect("the client returns whole pages"));
-        }
-        step
     }
 
     /// Notes a page that the transaction has written.

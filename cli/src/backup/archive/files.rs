@@ -11,6 +11,7 @@ use super::contents::{Contents, Piece, Point, Progress, Untimed};
 use super::digest::{Digest, PAGE_SIZE};
 use super::piece::{CopyReader, PieceReader, PieceWriter, encoder};
 use super::place::{Access, DATABASE, DATABASES, Place, at};
+use super::progress::SetProgress;
 use crate::backup::storage::LOCK;
 use crate::files::{create, remove};
 
@@ -35,23 +36,28 @@ pub struct Archive {
     pub database: String,
     /// Whether it is of version 1 and must not be continued.
     is_closed: bool,
-    /// Note about the database in the lease of its writer, when it was opened for reading.
-    note: Option<String>,
+    /// Progress that the last writer had noted when the backup was opened.
+    note: Option<Progress>,
 }
 
 impl Archive {
     /// Opens the backup at this location to read it.
     pub fn open(location: &str) -> Result<Archive, String> {
-        Archive::read(Place::open(location)?)
+        Archive::read(Place::open(location)?, None)
     }
 
-    pub(super) fn read(place: Place) -> Result<Archive, String> {
+    /// Reads the small files of an open place. `set` has the progress of a set around it, if that is read.
+    pub(super) fn read(place: Place, set: Option<&SetProgress>) -> Result<Archive, String> {
         let location = &place.location;
         match place.text(DATABASE)? {
             Some(database) => {
                 // The file of a set may have gone meanwhile.
                 let is_closed = place.text(CLOSED).is_ok_and(|text| text.is_some_and(|text| text != IN_SET));
-                let note = if place.has(LOCK) { place.storage.note(&database) } else { None };
+                let note = match set {
+                    Some(set) => set.of(&database),
+                    None if place.has(LOCK) => SetProgress::read(&place).of(&database),
+                    None => None,
+                };
                 Ok(Archive { place, database, is_closed, note })
             }
             None if place.has(DATABASES) => Err(format!(
@@ -64,7 +70,12 @@ impl Archive {
 
     /// Opens the backup of this database to continue it, or begins a new one.
     pub fn write(location: &str, database: &str, access: Access) -> Result<Archive, String> {
-        let place = Place::write(location, DATABASE, access, |place| {
+        Archive::write_to(Place::at(location, access.part_size)?, database, access.waiting)
+    }
+
+    pub(super) fn write_to(place: Place, database: &str, waiting: &dyn Fn(&str)) -> Result<Archive, String> {
+        let place = place.write(DATABASE, waiting, |place| {
+            let location = &place.location;
             if let Some(reason) = place.text(CLOSED)?.filter(|reason| reason != IN_SET) {
                 return Err(reason);
             }
@@ -79,18 +90,30 @@ impl Archive {
         if place.text(DATABASE)?.as_deref() != Some(database) {
             place.add_text(DATABASE, database)?;
         }
-        let archive = Archive { place, database: database.into(), is_closed: false, note: None };
+        let mut archive = Archive { place, database: database.into(), is_closed: false, note: None };
         archive.remove_incomplete();
-        archive.take_over(access.set_notes.is_some()).inspect_err(|_| archive.release())?;
+        archive.take_over().inspect_err(|_| archive.release())?;
         Ok(archive)
     }
 
     /// Turns the note of the last writer into a file, and says in [`CLOSED`] whether this one is in a set.
-    fn take_over(&self, is_in_set: bool) -> Result<(), String> {
-        let Some(notes) = self.place.notes() else { return Ok(()) };
-        let note = notes.lock().get(&self.database).cloned();
-        if let Some(note) = note
-            && let Some(Progress { piece, digest }) = Progress::of(&note, &self.contents()?)
+    fn take_over(&mut self) -> Result<(), String> {
+        let is_in_set = self.place.is_in_set;
+        let Some(notes) = self.place.notes() else {
+            // A directory may be full, so the note only tells where to continue.
+            if !is_in_set {
+                self.note = SetProgress::read(&self.place).of(&self.database);
+            }
+            return Ok(());
+        };
+        let note = if is_in_set {
+            notes.lock().get(&self.database).and_then(|note| Progress::parse(note))
+        } else {
+            let notes = notes.lock().clone();
+            SetProgress::with_notes(&self.place, notes).of(&self.database)
+        };
+        if let Some(note @ Progress { piece, digest }) = note
+            && note.extends(&self.contents()?)
         {
             self.add_piece(self.begin_piece(piece.after)?, piece.end, digest)?;
         }
@@ -127,7 +150,14 @@ impl Archive {
     }
 
     fn remove_incomplete(&self) {
-        for name in ["changes.partial", "cluster.partial", "copy.partial", "copy.db.partial", "copy.db"] {
+        for name in [
+            "base.partial",
+            "changes.partial",
+            "cluster.partial",
+            "copy.partial",
+            "copy.db.partial",
+            "copy.db",
+        ] {
             remove(&self.path(name));
         }
     }
@@ -137,6 +167,16 @@ impl Archive {
         self.remove_incomplete();
         self.admit_old_writers();
         self.place.release();
+    }
+
+    /// Gives up the descriptor of a folder of a set, until [`Archive::resume`].
+    pub fn rest(&self) {
+        self.place.rest();
+    }
+
+    /// Prepares a folder of a set for writing again.
+    pub fn resume(&self) -> Result<(), String> {
+        self.place.resume()
     }
 
     /// Returns the directory or the URL.
@@ -182,24 +222,25 @@ impl Archive {
     /// Lists the copies and pieces.
     pub fn contents(&self) -> Result<Contents, String> {
         let mut contents = Contents::of(self.place.list()?);
-        let progress = self.note.as_deref().and_then(|note| Progress::of(note, &contents));
-        contents.progress = progress.map(|progress| progress.piece);
+        let progress = self.note.filter(|note| note.extends(&contents));
+        contents.progress = progress;
         Ok(contents)
     }
 
     /// Compresses a complete SQLite file, and adds it as a copy. Returns its digest.
-    pub fn add_copy(&self, mut from: &File, point: Point) -> Result<Digest, String> {
-        let partial = self.path("copy.partial");
+    pub fn add_copy(&self, from: &File, point: Point) -> Result<Digest, String> {
+        self.add_copy_by("copy.partial", point, |to| compress(from, to))
+    }
+
+    /// Adds the copy that `write` puts into a new file, which has this name meanwhile. Returns its digest.
+    pub(super) fn add_copy_by(
+        &self,
+        name: &str,
+        point: Point,
+        write: impl FnOnce(&File) -> io::Result<()>,
+    ) -> Result<Digest, String> {
+        let partial = self.path(name);
         remove(&partial);
-        let mut written = || -> io::Result<()> {
-            from.rewind()?;
-            let to = create(&partial)?;
-            let mut encoder = encoder(&to, BlockMode::Independent);
-            while io::copy(&mut from.take(SYNC_SIZE), &mut encoder)? > 0 {
-                to.sync_data()?;
-            }
-            encoder.finish()?.flush()
-        };
         let read_back = |file| {
             let mut reader = CopyReader::new(file);
             let mut digest = Digest::default();
@@ -209,7 +250,7 @@ impl Archive {
             }
             Ok(digest)
         };
-        let written = written().map_err(at(partial.display()));
+        let written = create(&partial).and_then(|to| write(&to)).map_err(at(partial.display()));
         let added = written.and_then(|()| self.place.add(&partial, &point.copy_name(), read_back));
         added.inspect_err(|_| remove(&partial))
     }
@@ -249,4 +290,14 @@ impl Archive {
     pub fn remove_piece(&self, piece: Piece) -> Result<(), String> {
         self.place.remove(&piece.name())
     }
+}
+
+/// Writes a complete SQLite file in the form of a copy.
+pub(super) fn compress(mut from: &File, to: &File) -> io::Result<()> {
+    from.rewind()?;
+    let mut encoder = encoder(to, BlockMode::Independent);
+    while io::copy(&mut from.take(SYNC_SIZE), &mut encoder)? == SYNC_SIZE {
+        to.sync_data()?;
+    }
+    encoder.finish()?.flush()
 }

@@ -24,13 +24,15 @@
 //! lease takes the place of such pieces while the backup runs: see [`Progress`].
 //!
 //! A backup of all databases has `format`, `writer`, the list `databases`, and a folder with the files above
-//! for each database.
+//! for each database. In place of pieces without changes it has `.progress` and `.idle`: see [`progress`].
 
 mod contents;
 mod digest;
 mod files;
 mod piece;
 mod place;
+mod progress;
+mod rebase;
 mod replay;
 mod retention;
 mod set;
@@ -41,5 +43,6 @@ pub use digest::{Digest, DigestChange};
 pub use files::Archive;
 pub use piece::PieceWriter;
 pub use place::Access;
+pub use rebase::is_full_disk;
 pub use replay::{Restored, Unreadable};
-pub use set::{DatabaseSet, archives};
+pub use set::{DatabaseSet, Opener, archives};

@@ -19,11 +19,11 @@ use dqlite::Change;
 use lz4_flex::frame::{BlockMode, FrameDecoder, FrameEncoder, FrameInfo};
 
 use super::contents::{Piece, Point};
-use super::digest::{PAGE_SIZE, Page};
+use super::digest::{DigestChange, PAGE_SIZE, Page};
 use crate::files::{create, remove};
 
-/// Largest number of pages in a change. Servers accept fewer.
-const PAGES_MAX: u64 = 1 << 20;
+/// Largest number of pages in a change. A response of a server has fewer.
+const PAGES_MAX: u64 = 1 << 23;
 /// Bytes of the trailer before the digest.
 const TRAILER: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 8, 0, 0, 0];
 /// Offset of the flags in an LZ4 frame, and the flag for independent blocks.
@@ -176,17 +176,33 @@ impl PieceWriter {
         self.size
     }
 
-    /// Adds a change, which was committed by this time.
-    pub fn add(&mut self, change: &Change, time_ms: u64) -> Result<(), String> {
+    /// Adds a change, which was committed by this time. Returns its effect on the digest. `next_spooled`
+    /// reads the pages that have no content in the change. After an error the piece is of no use.
+    pub fn add(
+        &mut self,
+        change: &Change,
+        time_ms: u64,
+        mut next_spooled: impl FnMut(&mut Page) -> io::Result<()>,
+    ) -> io::Result<DigestChange> {
         let numbers = change.pages.iter().map(|(number, _)| u64::from(*number));
-        let head = [change.position.index, time_ms, change.pages.len() as u64].into_iter().chain(numbers);
-        let head: Vec<u8> = head.flat_map(u64::to_le_bytes).collect();
-        let mut write = |bytes: &[u8]| {
-            self.size += bytes.len();
-            self.out.write_all(bytes).map_err(|error| format!("{}: {error}", self.path.display()))
-        };
-        write(&head)?;
-        change.pages.iter().try_for_each(|(_, content)| write(content))
+        let mut head = [change.position.index, time_ms, change.pages.len() as u64].into_iter().chain(numbers);
+        head.try_for_each(|word| self.write(&word.to_le_bytes()))?;
+        let mut step = DigestChange::new(change.position.index);
+        let mut spooled = [0; PAGE_SIZE];
+        for (number, content) in &change.pages {
+            if content.is_empty() {
+                next_spooled(&mut spooled)?;
+            }
+            let page = content.first_chunk().unwrap_or(&spooled);
+            step.write(*number, page);
+            self.write(page)?;
+        }
+        Ok(step)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.size = self.size.saturating_add(bytes.len());
+        self.out.write_all(bytes)
     }
 
     /// Completes the file, which has everything up to this point. `digest` is that of the database there.

@@ -32,8 +32,6 @@ pub struct Access<'a> {
     pub part_size: u64,
     /// Receiver of a sentence if it takes time to find out whether another writer is alive.
     pub waiting: &'a dyn Fn(&str),
-    /// Notes of the lease around the place, if it is a folder of a backup of all databases in a bucket.
-    pub set_notes: Option<&'a Notes>,
 }
 
 /// Place that is open.
@@ -43,6 +41,10 @@ pub struct Place {
     pub storage: Box<dyn Storage>,
     /// Version of the format when the place was opened.
     pub version: u32,
+    /// Whether it was reached as a folder of a backup of all databases.
+    pub is_in_set: bool,
+    /// Notes of the lease of that set, if it is written in a bucket.
+    set_notes: Option<Notes>,
     /// Names of the small files: those of that moment, with the changes of this writer.
     names: Mutex<BTreeSet<String>>,
     writer: Option<Writer>,
@@ -51,9 +53,10 @@ pub struct Place {
 struct Writer {
     /// Directory for incomplete files.
     work: PathBuf,
-    lock: Box<dyn Lock>,
-    /// The open work directory, which is locked.
-    _work_lock: File,
+    /// Right to write. In a directory, that of a set covers its folders.
+    lock: Option<Box<dyn Lock>>,
+    /// The open work directory, which is locked, unless the writer rests.
+    work_lock: Mutex<Option<File>>,
 }
 
 /// Returns a problem with the name of the file that has it.
@@ -70,40 +73,84 @@ fn is_harmless(name: &str) -> bool {
 }
 
 impl Place {
-    /// Opens a place to read it.
+    /// Returns a place that is not open yet.
+    pub fn at(location: &str, part_size: u64) -> Result<Place, String> {
+        Ok(Place::in_storage(location.into(), storage::at(location, part_size).map_err(at(location))?))
+    }
+
+    fn in_storage(location: String, storage: Box<dyn Storage>) -> Place {
+        let names = Mutex::default();
+        Place { location, storage, version: 1, is_in_set: false, set_notes: None, names, writer: None }
+    }
+
+    /// Returns a folder of this set, which is not open yet.
+    pub fn folder(&self, name: &str) -> Place {
+        let set_notes = self.writer.as_ref().and_then(|_| self.notes().cloned());
+        Place { is_in_set: true, set_notes, ..Place::in_storage(self.shown(name), self.storage.folder(name)) }
+    }
+
+    /// Opens the place at a location to read it.
     pub fn open(location: &str) -> Result<Place, String> {
-        let mut place = Place::at(location, storage::PART_SIZE)?;
-        place.look()?;
-        Ok(place)
+        Place::at(location, storage::PART_SIZE)?.read()
     }
 
-    fn at(location: &str, part_size: u64) -> Result<Place, String> {
-        let storage = storage::at(location, part_size).map_err(at(location))?;
-        Ok(Place { location: location.into(), storage, version: 1, names: Mutex::default(), writer: None })
+    /// Opens the place to read it.
+    pub fn read(mut self) -> Result<Place, String> {
+        self.look()?;
+        Ok(self)
     }
 
-    /// Opens a place as its only writer. Unless it is new it must have the file `kind`, which is [`DATABASE`]
-    /// or [`DATABASES`]. `check` may refuse it before anything is written, and again under the lock.
+    /// Opens the place as its only writer. Unless it is new it must have the file `kind`: [`DATABASE`] or
+    /// [`DATABASES`]. `check` may refuse it before anything is written, and again under the lock.
     pub fn write(
-        location: &str,
+        self,
         kind: &str,
-        access: Access,
+        waiting: &dyn Fn(&str),
         check: impl Fn(&Place) -> Result<(), String>,
     ) -> Result<Place, String> {
-        let mut place = Place::at(location, access.part_size)?;
+        let mut place = self;
+        let location = &place.location.clone();
         let work = place.storage.work_directory().map_err(at(location))?;
-        let work_lock = File::open(&work).map_err(at(work.display()))?;
-        if flock(&work_lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-            return Err(format!("another backup is writing to {location}"));
+        let work_lock = place.lock(&work)?;
+        // A set keeps only its own lock all the time.
+        let above = work.join("..");
+        if !place.is_in_set && [DATABASES, LOCK].iter().all(|name| above.join(name).is_file()) {
+            place.lock(&above.join(LOCK))?;
         }
         place.check_kind(kind)?;
         check(&place)?;
-        let lock = place.storage.lock(&work_lock, access.waiting, access.set_notes).map_err(at(location))?;
-        place.writer = Some(Writer { work, lock, _work_lock: work_lock });
+        let lock = place.storage.lock(&work_lock, waiting, place.set_notes.as_ref()).map_err(at(location))?;
+        let lock = (!place.is_in_set || lock.notes().is_some()).then_some(lock);
+        place.writer = Some(Writer { work, lock, work_lock: Mutex::new(Some(work_lock)) });
         let begun = place.check_kind(kind).and_then(|()| check(&place));
         let begun = begun.and_then(|()| if place.has(kind) { Ok(()) } else { place.upgrade() });
         begun.inspect_err(|_| place.release())?;
         Ok(place)
+    }
+
+    /// Locks a file or a directory until the result is dropped.
+    fn lock(&self, path: &Path) -> Result<File, String> {
+        // NFS locks a file only if it is open for writing.
+        let file = File::options().read(true).write(path.is_file()).open(path).map_err(at(path.display()))?;
+        let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
+        locked.map(|()| file).map_err(|_| format!("another backup is writing to {}", self.location))
+    }
+
+    /// Gives up the descriptor of a folder, and its directory in `TMPDIR`, until [`Place::resume`].
+    pub fn rest(&self) {
+        if self.notes().is_some() {
+            let _ = fs::remove_dir(&self.writer().work);
+        }
+        *self.writer().work_lock.lock() = None;
+    }
+
+    /// Prepares a folder for writing again.
+    pub fn resume(&self) -> Result<(), String> {
+        if self.notes().is_some() {
+            self.storage.work_directory().map_err(at(&self.location))?;
+        }
+        *self.writer().work_lock.lock() = Some(self.lock(&self.writer().work)?);
+        Ok(())
     }
 
     /// Records the version that this program writes. An existing place is opened without that, so that it can
@@ -228,21 +275,21 @@ impl Place {
 
     /// Returns the notes of the writer's lease, if the storage has leases.
     pub fn notes(&self) -> Option<&Notes> {
-        self.writer().lock.notes()
+        self.writer().lock.as_ref()?.notes()
     }
 
     /// Fails if another writer has taken over. Costs no request while all is well.
     pub fn check_writer(&self) -> Result<(), String> {
-        self.writer().lock.check().map_err(at(&self.location))
+        self.writer().lock.iter().try_for_each(|lock| lock.check()).map_err(at(&self.location))
     }
 
     /// Makes sure that no other writer can take over during the next write.
     fn confirm(&self) -> Result<(), String> {
-        self.writer().lock.confirm().map_err(at(&self.location))
+        self.writer().lock.iter().try_for_each(|lock| lock.confirm()).map_err(at(&self.location))
     }
 
     /// Lets the next writer begin without a wait.
     pub fn release(&self) {
-        self.writer().lock.release();
+        self.writer().lock.iter().for_each(|lock| lock.release());
     }
 }

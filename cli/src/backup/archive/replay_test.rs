@@ -30,7 +30,7 @@ fn at_index(index: u64) -> Point {
 }
 
 fn write(location: &str, database: &str) -> Result<Archive, String> {
-    Archive::write(location, database, Access { part_size: 0, waiting: &|_| (), set_notes: None })
+    Archive::write(location, database, Access { part_size: 0, waiting: &|_| () })
 }
 
 fn add_copy(archive: &Archive, index: u64, pages: &[[u8; PAGE_SIZE]]) {
@@ -49,7 +49,9 @@ fn add_piece(
 ) -> Piece {
     let mut piece = archive.begin_piece(after).unwrap();
     let mut digest = Digest::default();
-    changes.iter().for_each(|change| piece.add(change, at_index(change.position.index).time_ms).unwrap());
+    for change in changes {
+        piece.add(change, at_index(change.position.index).time_ms, |_| unreachable!()).unwrap();
+    }
     pages.iter().for_each(|page| digest.push(page));
     archive.add_piece(piece, at_index(end), digest.sum()).unwrap()
 }

@@ -1,13 +1,15 @@
 //! Continuous backup of all databases of a cluster: a list of their names, and a folder for each.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use dqlite::tooling::census::ClusterId;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
+use super::contents::{Point, Progress};
 use super::files::Archive;
 use super::place::{Access, DATABASES, OWN_FILES, Place};
-use crate::backup::storage::Notes;
+use super::progress::SetProgress;
 
 /// Characters of a database's name that are escaped in that of its folder.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
@@ -29,37 +31,62 @@ fn names(place: &Place) -> Result<Option<BTreeSet<String>>, String> {
     names.map_err(|error| format!("{} is damaged: {error}", place.shown(DATABASES)))
 }
 
-/// Backup of a database at a location, or the reason why it cannot be opened.
-type Opened = (String, Result<Archive, String>);
+/// Function that opens the backup of a database to read it.
+pub type Opener = Box<dyn FnOnce() -> Result<Archive, String> + Send>;
 
-/// Opens the backups at a location to read them: the only one, or that of each database.
-pub fn archives(location: &str) -> Result<Vec<Opened>, String> {
+/// Returns the backups at a location by the names of their databases: the only one, or that of each.
+pub fn archives(location: &str) -> Result<Vec<(String, Opener)>, String> {
     let place = Place::open(location)?;
     let Some(names) = names(&place)? else {
-        let archive = Archive::read(place)?;
-        return Ok(vec![(archive.database.clone(), Ok(archive))]);
+        let archive = Archive::read(place, None)?;
+        return Ok(vec![(archive.database.clone(), Box::new(|| Ok(archive)))]);
     };
-    let open = |name: String| {
-        let archive = Archive::open(&place.shown(&folder(&name)));
-        (name, archive)
+    let progress = Arc::new(SetProgress::read(&place));
+    let place = Arc::new(place);
+    let opener = |name: String| -> Opener {
+        let place = Arc::clone(&place);
+        let progress = Arc::clone(&progress);
+        Box::new(move || open_folder(&place, &name, &progress))
     };
-    Ok(names.into_iter().map(open).collect())
+    Ok(names.into_iter().map(|name| (name.clone(), opener(name))).collect())
+}
+
+fn open_folder(set: &Place, database: &str, progress: &SetProgress) -> Result<Archive, String> {
+    Archive::read(set.folder(&folder(database)).read()?, Some(progress))
+}
+
+/// Folder of a database, which any thread can open.
+pub struct Folder {
+    place: Place,
+    database: String,
+}
+
+impl Folder {
+    /// Opens the backup to continue it, or begins a new one.
+    pub fn write(self, waiting: &dyn Fn(&str)) -> Result<Archive, String> {
+        Archive::write_to(self.place, &self.database, waiting)
+    }
 }
 
 /// Place of a backup of all databases, which is open for writing.
 pub struct DatabaseSet {
     place: Place,
     names: BTreeSet<String>,
+    progress: SetProgress,
 }
 
 impl DatabaseSet {
     /// Opens the backup to continue it, or begins a new one.
     pub fn write(location: &str, access: Access) -> Result<DatabaseSet, String> {
-        let place = Place::write(location, DATABASES, access, |_| Ok(()))?;
+        let place = Place::at(location, access.part_size)?.write(DATABASES, access.waiting, |_| Ok(()))?;
         if !place.has(DATABASES) {
             place.add_text(DATABASES, "[]\n")?;
         }
-        Ok(DatabaseSet { names: names(&place)?.unwrap_or_default(), place })
+        Ok(DatabaseSet {
+            names: names(&place)?.unwrap_or_default(),
+            progress: SetProgress::read(&place),
+            place,
+        })
     }
 
     /// Whether the list has a database.
@@ -72,38 +99,39 @@ impl DatabaseSet {
         &self.names
     }
 
-    /// Returns the notes of the lease, which the folders share, if the storage has leases.
-    pub fn notes(&self) -> Option<&Notes> {
-        self.place.notes()
+    /// Returns the progress that is stored for a database.
+    pub fn progress_of(&self, database: &str) -> Option<Progress> {
+        self.progress.of(database)
+    }
+
+    /// Stores the progress of all databases, most of which have reached `end`.
+    pub fn store_progress(&mut self, end: Point, all: &BTreeMap<&str, Progress>) -> Result<(), String> {
+        self.progress.store(&self.place, end, all)
     }
 
     /// Returns the id of the cluster, as the first backup has it that can tell.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.names
             .iter()
-            .find_map(|name| Archive::open(&self.place.shown(&folder(name))).ok()?.cluster().ok()?)
+            .find_map(|name| open_folder(&self.place, name, &self.progress).ok()?.cluster().ok()?)
     }
 
-    /// Adds a database to the list unless it is there. Returns the location of its backup.
-    pub fn add(&mut self, database: &str) -> Result<String, String> {
-        if self.names.insert(database.into())
-            && let Err(problem) = self.store_names()
-        {
-            self.names.remove(database);
-            return Err(problem);
+    /// Returns the folder of a database of the list.
+    pub fn folder(&self, database: &str) -> Folder {
+        Folder { place: self.place.folder(&folder(database)), database: database.into() }
+    }
+
+    /// Changes the list. A database is added before its folder, and removed after it.
+    pub fn change_list(&mut self, added: &[String], removed: &[String]) -> Result<(), String> {
+        let mut names = self.names.clone();
+        names.extend(added.iter().cloned());
+        for name in removed {
+            names.remove(name);
         }
-        Ok(self.place.shown(&folder(database)))
-    }
-
-    /// Removes a database from the list, after its folder.
-    pub fn remove(&mut self, database: &str) -> Result<(), String> {
-        self.names.remove(database);
-        self.store_names()
-    }
-
-    fn store_names(&self) -> Result<(), String> {
-        let list = serde_json::to_string(&self.names).map_err(|error| error.to_string())?;
-        self.place.add_text(DATABASES, &format!("{list}\n"))
+        let list = serde_json::to_string(&names).map_err(|error| error.to_string())?;
+        self.place.add_text(DATABASES, &format!("{list}\n"))?;
+        self.names = names;
+        Ok(())
     }
 
     /// Fails if another writer has taken over.

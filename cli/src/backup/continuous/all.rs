@@ -1,40 +1,51 @@
-//! Continuous backup of all databases of a cluster, also of those that are created later. Each has a thread
-//! and a backup of its own, so one that fails does not stop the others.
+//! Backup of all databases of a cluster, also of those that are created later.
+//!
+//! One [`feed`] brings the changes of all. A database gets a thread only for a *turn*, in which it stores its
+//! changes, makes a copy or prunes. In between it has no thread, socket or descriptor, and one note records
+//! the progress of all that are idle. Half of the threads are kept for changes, so a database that is large
+//! or fails does not stop the others.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::thread::JoinHandle;
+use std::collections::{BTreeMap, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant, SystemTime};
 
-use dqlite::{Cause, Client, Error};
+use dqlite::Client;
 use tokio::runtime::Handle;
 
-use super::context::{Settings, has_tables};
-use super::lifecycle::{self, Ended};
-use super::pruning;
-use crate::backup::archive::{Access, DatabaseSet};
+use super::context::{Context, Settings, has_tables};
+use super::follower::{Turn, stopped};
+use super::history::Leader;
+use super::lifecycle::{Backup, Ended};
+use super::mailboxes::{Feed, Idle};
+use super::stream::PIECE_ENTRIES;
+use super::task::{Need, Outlook, State, Task};
+use super::{copier, feed, pruning};
+use crate::backup::archive::{Access, DatabaseSet, Point};
+use crate::backup::notice::{self, Notices};
 use crate::backup::signals;
-use crate::backup::time::milliseconds;
 use crate::cluster::arguments::explain_read;
 use crate::output::printable;
 
-/// Time between two looks for new databases.
-const PERIOD: Duration = Duration::from_secs(2);
-/// Pause between two looks for a signal.
+/// Number of turns at a time. Each may have two further threads.
+const TURNS_MAX: usize = 16;
+/// Number of slow turns among them.
+const SLOW_TURNS_MAX: usize = 8;
+/// Longest time between two plans, each of which looks at all databases.
+const PLAN_PERIOD: Duration = Duration::from_secs(1);
+/// Shortest time between two plans, and pause between two looks for a signal.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Time after which the backup of a database that has failed is begun again.
-const RETRY: Duration = Duration::from_secs(60);
-/// Largest number of databases. Each has a connection, by which the leader reads its whole log.
-const DATABASES_MAX: usize = 256;
+/// Time between two notes of the progress, unless the log moves fast.
+const PROGRESS_PERIOD: Duration = Duration::from_secs(5);
+/// Time at the end in which folders get their own progress as a file. The others rely on the note.
+const CLOSING_TIME: Duration = Duration::from_secs(3);
 
-type Thread = JoinHandle<Result<Ended, String>>;
-
-/// State of the backup of one database.
-enum Task {
-    Running(Thread),
-    /// The database is deleted. Its backup is pruned at this time, in milliseconds since 1970.
-    Deleted(Option<u64>),
-    /// Failure with this text, at this time.
-    Failed(String, Instant),
+/// Message of a thread that has ended.
+enum Message {
+    /// The turn of a database has led to this state.
+    Turn(String, State),
+    /// The feed has failed.
+    Feed(String),
 }
 
 struct All<'a> {
@@ -42,17 +53,65 @@ struct All<'a> {
     runtime: &'a Handle,
     settings: Settings,
     set: DatabaseSet,
+    feed: Feed,
     tasks: BTreeMap<String, Task>,
+    /// Turns of the last plan that have not begun: the quick ones, and the slow ones.
+    queues: [VecDeque<(Need, String)>; 2],
+    running: BTreeMap<String, Need>,
+    sender: Sender<Message>,
+    messages: Receiver<Message>,
+    planned_at: Instant,
+    /// Whether something has happened for which the next plan should not wait.
+    is_plan_outdated: bool,
+    /// Point that the idle databases have reached.
+    point: Option<Point>,
+    /// Time and index of the last note of the progress.
+    noted: (Instant, u64),
+    notices: Notices,
+    /// Error that has ended the feed. What it has brought is still stored.
+    fault: Option<String>,
     is_waiting: bool,
+    is_ending: bool,
+    /// Whether all databases are known that must be stored before the end.
+    has_all_names: bool,
 }
 
-/// Follows all databases until a signal ends this, or until the backups of all have failed.
-pub fn run(client: &Client, runtime: &Handle, location: &str, settings: Settings) -> Result<(), String> {
+/// Follows all databases until a signal ends this, or until the backups of all have failed. With `once`, ends
+/// when all are up to date, and waits that long for the cluster.
+pub fn run(
+    client: &Client,
+    runtime: &Handle,
+    location: &str,
+    settings: Settings,
+    once: Option<Duration>,
+) -> Result<(), String> {
     let waiting = |text: &str| settings.tell(None, 0, "waiting", text);
-    let access = Access { part_size: settings.part_size, waiting: &waiting, set_notes: None };
-    let set = DatabaseSet::write(location, access)?;
-    let mut all = All { client, runtime, settings, set, tasks: BTreeMap::new(), is_waiting: false };
-    let ended = all.follow();
+    let set = DatabaseSet::write(location, Access { part_size: settings.part_size, waiting: &waiting })?;
+    let idle = |name| set.progress_of(name).map(|progress| Idle { progress, epoch: 0 });
+    let tasks = set.names().iter().map(|name| (name.clone(), Task::new(State::Closed, idle(name)))).collect();
+    let (sender, messages) = channel();
+    let mut all = All {
+        client,
+        runtime,
+        settings,
+        set,
+        feed: Feed::default(),
+        tasks,
+        queues: Default::default(),
+        running: BTreeMap::new(),
+        sender,
+        messages,
+        planned_at: Instant::now(),
+        is_plan_outdated: true,
+        point: None,
+        noted: (Instant::now(), 0),
+        notices: Notices::default(),
+        fault: None,
+        is_waiting: false,
+        is_ending: false,
+        has_all_names: false,
+    };
+    let ended = all.follow(once);
     all.set.release();
     ended
 }
@@ -62,172 +121,407 @@ fn is_exact(name: &str) -> bool {
     !name.contains(char::REPLACEMENT_CHARACTER)
 }
 
+fn spawn(work: impl FnOnce() + Send + 'static) -> Result<(), String> {
+    std::thread::Builder::new()
+        .spawn(work)
+        .map(drop)
+        .map_err(|error| format!("cannot start a thread: {error}"))
+}
+
+fn failed(problem: String) -> State {
+    State::Failed(problem, Instant::now())
+}
+
+fn state_after(ended: Result<Ended, String>) -> State {
+    match ended {
+        Ok(Ended::Resting(backup)) => State::Resting(backup),
+        Ok(Ended::Stopped) => State::Closed,
+        Ok(Ended::Deleted(prune_at_ms)) => State::Absent(prune_at_ms),
+        Ok(Ended::Removed) => State::Removed,
+        Err(problem) => failed(problem),
+    }
+}
+
 impl All<'_> {
-    fn follow(&mut self) -> Result<(), String> {
+    fn follow(&mut self, once: Option<Duration>) -> Result<(), String> {
+        self.start_feed()?;
+        let begun = Instant::now();
+        while !signals::is_stopping()
+            && self.fault.is_none()
+            && once.is_none_or(|limit| self.point.is_none() && begun.elapsed() < limit)
+        {
+            self.step()?;
+        }
+        let goal = self.await_feed()?;
+        self.is_ending = true;
+        self.feed.lock().is_ending = true;
+        self.plan()?;
+        loop {
+            // Only a plan that has seen the end of all turns can tell that nothing is left.
+            if self.running.is_empty() {
+                self.plan()?;
+                if self.queues.iter().all(VecDeque::is_empty) {
+                    break;
+                }
+            }
+            self.step()?;
+        }
+        self.note_progress()?;
+        let lagging = self.close(goal)?;
+        self.fault.take().map_or_else(|| self.first_failure(), Err)?;
+        match (self.feed.lock().silence.take(), lagging) {
+            _ if signals::is_stopping() => Ok(()),
+            (Some(silence), _) => Err(silence),
+            (None, Some(name)) => Err(format!("the backup of {} is not up to date", printable(&name))),
+            (None, None) => Ok(()),
+        }
+    }
+
+    /// Starts the feed where the last writer has ended. Databases that were far behind fetch their changes.
+    fn start_feed(&self) -> Result<(), String> {
         if let Some(cluster) = self.set.cluster() {
             self.client.keep_to(cluster).map_err(|error| explain_read(&error))?;
         }
-        let mut next_look_at = Instant::now();
-        while !signals::is_stopping() {
-            if Instant::now() >= next_look_at {
-                self.set.check_writer()?;
-                self.begin_new()?;
-                next_look_at = Instant::now() + PERIOD;
-            }
-            self.collect(JoinHandle::is_finished);
-            if self.count(|task| matches!(task, Task::Running(_))) == 0 {
-                self.first_failure()?;
-            }
-            std::thread::sleep(PAUSE);
-        }
-        // A database that was created a moment ago has committed transactions, too.
-        let begun = if self.is_waiting { Ok(()) } else { self.begin_new() };
-        self.collect(|_| true);
-        begun.and(self.first_failure())
-    }
-
-    fn count(&self, is_counted: impl Fn(&Task) -> bool) -> usize {
-        self.tasks.values().filter(|task| is_counted(task)).count()
-    }
-
-    fn first_failure(&self) -> Result<(), String> {
-        self.tasks.iter().try_for_each(|(name, task)| match task {
-            Task::Failed(problem, _) => Err(format!("{}: {problem}", printable(name))),
-            Task::Running(_) | Task::Deleted(_) => Ok(()),
+        let ends = self.tasks.values().filter_map(|task| Some(task.idle?.progress.piece.end));
+        let earliest = ends.clone().map(Point::index).max().unwrap_or(0).saturating_sub(2 * PIECE_ENTRIES);
+        self.feed.lock().point = ends.filter(|end| end.index() >= earliest).min_by_key(Point::order);
+        let client = self.hasty_client();
+        let feed = self.feed.clone();
+        let runtime = self.runtime.clone();
+        let sender = self.sender.clone();
+        spawn(move || {
+            let problem = catch_unwind(AssertUnwindSafe(|| runtime.block_on(feed::run(client, feed))));
+            let _ = sender.send(Message::Feed(problem.unwrap_or_else(|_| "a thread has ended".into())));
         })
     }
 
-    /// Waits for the end of the selected threads, and reports their failures.
-    fn collect(&mut self, is_selected: impl Fn(&Thread) -> bool) {
-        let is_ending =
-            |_: &String, task: &mut Task| matches!(task, Task::Running(thread) if is_selected(thread));
-        for (name, task) in self.tasks.extract_if(.., is_ending).collect::<Vec<_>>() {
-            let Task::Running(thread) = task else { continue };
-            let next = match thread.join().unwrap_or_else(|_| Err("its thread has ended".into())) {
-                Ok(Ended::Stopped) => None,
-                Ok(Ended::Deleted(prune_at_ms)) => Some(Task::Deleted(prune_at_ms)),
-                Ok(Ended::Removed) => {
-                    if let Err(problem) = self.set.remove(&name) {
-                        let text = format!("It stays in the list of databases: {problem}");
-                        self.settings.tell(Some(&name), 0, "prune_failed", &text);
-                    }
-                    None
-                }
-                Err(problem) => {
-                    let text = format!("The backup has failed: {problem}");
-                    self.settings.tell(Some(&name), 0, "failed", &text);
-                    Some(Task::Failed(problem, Instant::now()))
-                }
-            };
-            self.tasks.extend(next.map(|task| (name, task)));
+    fn hasty_client(&self) -> Client {
+        self.client.with_timeout(self.settings.answer_timeout)
+    }
+
+    /// Waits until the feed has everything that is committed, or the cluster is silent. Returns its index.
+    fn await_feed(&mut self) -> Result<u64, String> {
+        let pauses = self.feed.lock().pauses;
+        let mut goal = None;
+        loop {
+            let feed = self.feed.lock();
+            let is_reached = feed.epoch > 0 && goal.is_some_and(|goal| feed.index() >= goal);
+            if is_reached || feed.pauses >= pauses + 2 || feed.silence.is_some() {
+                return Ok(feed.index());
+            }
+            drop(feed);
+            if goal.is_none() {
+                let leader = self.runtime.block_on(Leader::ask(&self.hasty_client()));
+                goal = leader.ok().map(|leader| leader.last_index);
+            }
+            self.step()?;
         }
     }
 
-    /// Begins the backups of new databases, of those that have failed a while ago, and of deleted ones
-    /// that have something to do.
-    fn begin_new(&mut self) -> Result<(), String> {
-        let names = match self.runtime.block_on(self.due()) {
-            Ok(names) => names,
-            Err(Error::NotCommitted(Cause::OtherCluster(sign))) => {
-                return Err(format!(
-                    "the cluster has another history than this backup: {sign}. Check the addresses; or use a \
-                     new directory, and keep this one as long as you need it"
-                ));
+    /// Closes as many folders as time allows. Returns a database whose backup has not reached `goal`.
+    fn close(&mut self, goal: u64) -> Result<Option<String>, String> {
+        let end = |task: &Task| task.idle.map_or(0, |idle| idle.progress.piece.end.index());
+        let present = self.tasks.iter().filter(|(_, task)| !matches!(task.state, State::Absent(_)));
+        let last = present.map(|(name, task)| (end(task), name.clone())).min().filter(|(end, _)| *end < goal);
+        let resting = self.tasks.iter().filter(|(_, task)| matches!(task.state, State::Resting(_)));
+        self.queues[0] = resting.map(|(name, _)| (Need::Close, name.clone())).collect();
+        let deadline = Instant::now() + CLOSING_TIME;
+        self.begin_turns()?;
+        while !self.running.is_empty() {
+            self.collect()?;
+            if Instant::now() < deadline {
+                self.begin_turns()?;
             }
-            Err(error @ Error::NotCommitted(_)) => {
-                if !std::mem::replace(&mut self.is_waiting, true) {
-                    self.settings.tell(
-                        None,
-                        0,
-                        "waiting",
-                        &format!("Waiting for the cluster: {}", explain_read(&error)),
-                    );
+        }
+        let index = last.as_ref().map_or(goal, |(end, _)| *end);
+        self.settings.tell(None, index, "stopped", &stopped(index, !self.is_waiting));
+        Ok(last.map(|(_, name)| name))
+    }
+
+    fn first_failure(&self) -> Result<(), String> {
+        self.tasks.iter().try_for_each(|(name, task)| match &task.state {
+            State::Failed(problem, _) => Err(format!("{}: {problem}", printable(name))),
+            _ => Ok(()),
+        })
+    }
+
+    fn plan_period(&self) -> Duration {
+        (self.settings.store_every / 4).clamp(PAUSE, PLAN_PERIOD)
+    }
+
+    /// Begins the turns that are due, and waits for a moment or for the end of one.
+    fn step(&mut self) -> Result<(), String> {
+        let feed = self.feed.lock();
+        let is_pressed = feed.is_crowded() || !feed.urgent.is_empty();
+        drop(feed);
+        let is_starved = self.is_plan_outdated && self.queues.iter().all(VecDeque::is_empty);
+        if self.planned_at.elapsed() >= if is_pressed || is_starved { PAUSE } else { self.plan_period() } {
+            self.plan()?;
+        }
+        self.begin_turns()?;
+        self.collect()
+    }
+
+    /// Finds out which databases need a turn.
+    fn plan(&mut self) -> Result<(), String> {
+        self.set.check_writer()?;
+        self.update_list()?;
+        self.tell_silence();
+        let outlook = self.read_feed();
+        self.planned_at = Instant::now();
+        let Some(outlook) = outlook else { return Ok(()) };
+        self.is_plan_outdated = false;
+        self.queue_turns(&outlook);
+        let (noted_at, noted_index) = self.noted;
+        if noted_at.elapsed() >= PROGRESS_PERIOD || outlook.index >= noted_index + PIECE_ENTRIES {
+            self.note_progress()?;
+        }
+        let is_over = |task: &Task| matches!(task.state, State::Failed(..) | State::Absent(_));
+        let has_turns = self.queues.iter().any(|queue| !queue.is_empty());
+        if !has_turns && self.tasks.values().all(is_over) { self.first_failure() } else { Ok(()) }
+    }
+
+    fn tell_silence(&mut self) {
+        let silence = self.feed.lock().silence.clone();
+        match (std::mem::replace(&mut self.is_waiting, silence.is_some()), silence) {
+            (false, Some(reason)) => {
+                self.settings.tell(None, 0, "waiting", &format!("Waiting for the cluster: {reason}"));
+            }
+            (true, None) => self.settings.tell(None, 0, "answering", "The cluster answers again"),
+            _ => {}
+        }
+    }
+
+    /// Notes new and changed databases, and moves the idle ones on. Returns `None` before the first answer.
+    fn read_feed(&mut self) -> Option<Outlook> {
+        let mut feed = self.feed.lock();
+        self.point = Some(feed.point.filter(|_| feed.epoch > 0)?);
+        for (name, last_change) in feed.last_changes() {
+            match self.tasks.get_mut(name) {
+                Some(task) => task.last_change = last_change,
+                // New ones could keep the command from ending.
+                None if self.has_all_names => {}
+                None => {
+                    let task = Task { last_change, ..Task::new(State::Absent(None), None) };
+                    self.tasks.insert(name.into(), task);
                 }
-                return Ok(());
             }
-            Err(error) => {
-                let problem = explain_read(&error);
-                return Err(format!(
-                    "cannot list the databases, which needs servers of this library: {problem}"
-                ));
-            }
-        };
-        self.is_waiting = false;
-        for name in names {
-            let begun = match self.obstacle(&name) {
-                Some(problem) => Err(problem),
-                None => match self.begin(&name) {
-                    // The backups of the others must go on, because they may free space.
-                    Err(problem) if pruning::note_if_disk_is_full(&problem) => Err(problem),
-                    begun => Ok(begun?),
-                },
-            };
-            let task = match begun {
-                Ok(task) => task,
-                Err(problem) => {
-                    self.settings.tell(Some(&name), 0, "failed", &format!("It has no backup: {problem}"));
-                    Task::Failed(problem, Instant::now())
+        }
+        self.has_all_names = self.is_ending;
+        for name in feed.urgent.drain(..) {
+            self.tasks.entry(name).and_modify(|task| task.is_urgent = true);
+        }
+        for (name, task) in &mut self.tasks {
+            match (&task.state, &mut task.idle) {
+                (State::Closed | State::Resting(_), Some(idle)) => {
+                    let is_idle = feed.advance(name, idle);
+                    task.changed_at = if is_idle { None } else { task.changed_at.or(Some(self.planned_at)) };
                 }
+                // The next copy has these changes.
+                (State::Resting(_), None) => feed.discard(name, task.last_change),
+                _ => {}
+            }
+        }
+        let usual_delay = self.settings.store_every.saturating_sub(self.plan_period());
+        let delay = if self.is_ending || feed.is_crowded() { Duration::ZERO } else { usual_delay };
+        Some(Outlook { now: SystemTime::now(), index: feed.index(), delay })
+    }
+
+    fn queue_turns(&mut self, outlook: &Outlook) {
+        let mut turns = Vec::new();
+        for (name, task) in &self.tasks {
+            let is_wanted = |need: &Need| match need {
+                // Such turns would only occupy the threads.
+                _ if self.is_waiting => *need == Need::Store && !task.is_finished,
+                Need::LargeCopy if task.idle.is_none() => true,
+                Need::Upkeep | Need::LargeCopy if signals::is_stopping() => false,
+                Need::LargeCopy => true,
+                _ => !task.is_finished,
             };
-            self.tasks.insert(name, task);
+            // A database that always has changes must get its copy, too. The first of both turns takes place.
+            let need = task.need(outlook);
+            let slow_need = task.slow_need(outlook).filter(|_| need == Some(Need::Store));
+            let needs = need.into_iter().chain(slow_need).filter(is_wanted);
+            turns.extend(needs.map(|need| (need, task.changed_at.unwrap_or(task.rested_at), name)));
+        }
+        turns.sort();
+        let turns = turns.into_iter().map(|(need, _, name)| (need, name.clone()));
+        let (slow, quick) = turns.partition(|(need, _)| need.is_slow());
+        self.queues = [quick, slow];
+    }
+
+    fn begin_turns(&mut self) -> Result<(), String> {
+        while self.running.len() < TURNS_MAX {
+            let slow_turns = self.running.values().filter(|need| need.is_slow()).count();
+            let [quick, slow] = &mut self.queues;
+            // Slow turns keep some threads however many changes there are.
+            let slow_max = if quick.is_empty() { SLOW_TURNS_MAX } else { SLOW_TURNS_MAX / 2 };
+            let next = if slow_turns < slow_max { slow.pop_front() } else { None };
+            let Some((need, name)) = next.or_else(|| quick.pop_front()) else { break };
+            let is_blocked = need == Need::LargeCopy
+                && (copier::is_large_one_running() || self.running.values().any(|other| *other == need));
+            if !is_blocked {
+                self.begin_turn(need, name)?;
+            }
         }
         Ok(())
     }
 
-    /// Returns the reason why a database cannot be followed, if there is one.
-    fn obstacle(&self, name: &str) -> Option<String> {
-        if !is_exact(name) {
-            return Some("its name is not UTF-8".into());
-        }
-        let count = self.count(|task| !matches!(task, Task::Deleted(_)));
-        let is_too_many = count >= DATABASES_MAX && !self.set.has(name);
-        is_too_many.then(|| format!("one command follows at most {DATABASES_MAX} databases"))
+    fn begin_turn(&mut self, need: Need, name: String) -> Result<(), String> {
+        let is_planned =
+            |task: &&mut Task| task.rested_at <= self.planned_at && !self.running.contains_key(&name);
+        let Some(task) = self.tasks.get_mut(&name).filter(is_planned) else { return Ok(()) };
+        let is_probe = need == Need::Probe || !self.set.has(&name);
+        let state = std::mem::replace(&mut task.state, State::Running);
+        task.seen = task.last_change;
+        task.changed_at = None;
+        task.is_urgent = false;
+        task.is_finished = self.is_ending;
+        let may_copy = need.is_slow() || self.is_ending && !signals::is_stopping();
+        let turn = Turn { goal: self.feed.lock().index(), idle: task.idle, may_copy };
+        let is_complete = !self.is_waiting;
+        let work: Box<dyn FnOnce() -> State + Send> = match state {
+            State::Resting(backup) if need == Need::Close => {
+                Box::new(move || backup.close(turn.idle, is_complete).map_or_else(failed, |()| State::Closed))
+            }
+            State::Resting(backup) => Box::new(move || state_after(backup.run(Some(turn)))),
+            State::Absent(prune_at_ms) if is_probe => Box::new(self.probe(name.clone(), prune_at_ms)),
+            _ if is_probe => Box::new(self.probe(name.clone(), None)),
+            _ => Box::new(self.open(name.clone(), turn)),
+        };
+        self.running.insert(name.clone(), need);
+        let sender = self.sender.clone();
+        spawn(move || {
+            let state = catch_unwind(AssertUnwindSafe(work));
+            let _ = sender
+                .send(Message::Turn(name, state.unwrap_or_else(|_| failed("its thread has ended".into()))));
+        })
     }
 
-    fn begin(&mut self, name: &str) -> Result<Task, String> {
-        let location = self.set.add(name)?;
-        let name = name.to_owned();
+    /// Returns the work of finding out whether a database has a table, without which it has no first copy.
+    fn probe(&self, name: String, prune_at_ms: Option<u64>) -> impl FnOnce() -> State + Send + use<> {
+        let client = self.hasty_client();
+        let runtime = self.runtime.clone();
+        let present = if self.set.has(&name) { State::Closed } else { State::Unlisted };
+        move || {
+            if !is_exact(&name) {
+                return failed("its name is not UTF-8".into());
+            }
+            // Other errors are those of its backup.
+            let has_tables = runtime.block_on(has_tables(&client, &name)).unwrap_or(true);
+            if has_tables { present } else { State::Absent(prune_at_ms) }
+        }
+    }
+
+    /// Returns the work of a turn that begins by opening the folder.
+    fn open(&self, name: String, turn: Turn) -> impl FnOnce() -> State + Send + use<> {
+        let folder = self.set.folder(&name);
         let client = self.client.clone();
         let runtime = self.runtime.clone();
         let settings = self.settings;
-        let notes = self.set.notes().cloned();
-        let follow = move || lifecycle::run(&client, &runtime, &name, &location, settings, notes.as_ref());
-        let thread = std::thread::Builder::new().spawn(follow);
-        thread.map(Task::Running).map_err(|error| format!("cannot start a thread: {error}"))
+        let feed = Some(self.feed.clone());
+        move || {
+            let opened = folder.write(&|text| settings.tell(Some(&name), 0, "waiting", text));
+            let opened = opened.inspect_err(|problem| _ = pruning::note_if_disk_is_full(problem));
+            state_after(opened.and_then(|archive| {
+                Backup::new(Context { feed, ..Context::new(&client, &runtime, settings, archive) })
+                    .run(Some(turn))
+            }))
+        }
     }
 
-    /// Returns the databases whose backups should begin.
-    async fn due(&self) -> Result<Vec<String>, Error> {
-        let client = self.client.with_timeout(self.settings.answer_timeout);
-        let rows = client.status_of(&client.leader().await?.address, "dqlite_databases").await?;
-        let present = rows.iter().map(|row| row.get("name")).collect::<Result<BTreeSet<String>, _>>()?;
-        let mut names = Vec::new();
-        for name in &present {
-            let is_due = match self.tasks.get(name) {
-                None if !is_exact(name) => true,
-                _ if self.is_due(name) => true,
-                // Without tables there is no copy to begin with. Other errors are those of its backup.
-                None | Some(Task::Deleted(_)) => has_tables(&client, name).await.unwrap_or(true),
-                Some(_) => false,
-            };
-            if is_due {
-                names.push(name.clone());
+    /// Waits for a moment, or for the end of a turn.
+    fn collect(&mut self) -> Result<(), String> {
+        match self.messages.recv_timeout(PAUSE) {
+            Ok(Message::Feed(problem)) if self.point.is_none() => return Err(problem),
+            Ok(Message::Feed(problem)) => {
+                self.feed.lock().silence = Some(problem.clone());
+                self.is_waiting = true;
+                self.fault = Some(problem);
             }
+            Ok(Message::Turn(name, state)) => {
+                let need = self.running.remove(&name);
+                self.is_plan_outdated |= matches!(need, Some(Need::Probe | Need::LargeCopy));
+                self.set_state(&name, state, need);
+            }
+            Err(_) => {}
         }
-        // The list may have any number of deleted databases, and each needs a thread for a moment.
-        let running = self.count(|task| matches!(task, Task::Running(_))) + names.len();
-        let absent = self.set.names().difference(&present).filter(|name| self.is_due(name));
-        names.extend(absent.take(DATABASES_MAX.saturating_sub(running).max(1)).cloned());
-        Ok(names)
+        Ok(())
     }
 
-    /// Whether a backup has something to do, whether or not its database exists.
-    fn is_due(&self, name: &str) -> bool {
-        match self.tasks.get(name) {
-            None => self.set.has(name),
-            Some(Task::Running(_) | Task::Deleted(None)) => false,
-            Some(Task::Deleted(Some(prune_at_ms))) => *prune_at_ms <= milliseconds(SystemTime::now()),
-            Some(Task::Failed(_, failed_at)) => failed_at.elapsed() >= RETRY,
+    /// Records the state of a database, which may be the result of a turn for this need.
+    fn set_state(&mut self, name: &str, state: State, need: Option<Need>) {
+        let Some(task) = self.tasks.get_mut(name) else { return };
+        task.state = state;
+        task.rested_at = Instant::now();
+        match &task.state {
+            State::Resting(backup) => {
+                task.idle = backup.follower.as_ref().and_then(|follower| follower.idle());
+                // A gap needs a copy, also at the end.
+                task.is_finished &= task.idle.is_some() || need != Some(Need::Store);
+            }
+            State::Failed(problem, _) => {
+                let beginning = if self.set.has(name) { "The backup has failed" } else { "It has no backup" };
+                self.settings.tell(Some(name), 0, "failed", &format!("{beginning}: {problem}"));
+            }
+            State::Absent(_) | State::Removed => {
+                task.idle = None;
+                let mut feed = self.feed.lock();
+                feed.discard(name, task.seen);
+                if !self.set.has(name) && feed.forget(name, task.seen) {
+                    self.tasks.remove(name);
+                }
+            }
+            State::Unlisted | State::Closed | State::Running => task.is_finished &= need != Some(Need::Probe),
         }
+    }
+
+    /// Writes the list of databases once for all that have come or gone.
+    fn update_list(&mut self) -> Result<(), String> {
+        let with = |is_wanted: fn(&State) -> bool| -> Vec<String> {
+            self.tasks
+                .iter()
+                .filter(|(_, task)| is_wanted(&task.state))
+                .map(|(name, _)| name.clone())
+                .collect()
+        };
+        let added = with(|state| matches!(state, State::Unlisted));
+        let removed = with(|state| matches!(state, State::Removed));
+        if added.is_empty() && removed.is_empty() {
+            return Ok(());
+        }
+        let problem = unless_disk_is_full(self.set.change_list(&added, &removed))?;
+        for name in added {
+            self.set_state(&name, problem.clone().map_or(State::Closed, failed), None);
+        }
+        for name in removed {
+            self.set_state(&name, problem.clone().map_or(State::Absent(None), failed), None);
+        }
+        Ok(())
+    }
+
+    /// Stores the progress of the idle databases, and tells the leader of it.
+    fn note_progress(&mut self) -> Result<(), String> {
+        let Some(point) = self.point else { return Ok(()) };
+        self.noted = (Instant::now(), point.index());
+        let all = self.tasks.iter().filter_map(|(name, task)| Some((name.as_str(), task.idle?.progress)));
+        unless_disk_is_full(self.set.store_progress(point, &all.collect()))?;
+        let time =
+            |task: &Task| task.idle.filter(|idle| idle.epoch > 0).map(|idle| idle.progress.piece.end.time_ms);
+        let times = self.tasks.iter().filter_map(|(name, task)| Some((name.as_str(), time(task)?)));
+        if self.is_ending && self.running.is_empty() && !self.is_waiting {
+            self.runtime.block_on(notice::tell_stored(self.client, times));
+        } else {
+            self.notices.send_if_due(self.client, self.runtime, times);
+        }
+        Ok(())
+    }
+}
+
+/// Fails with any problem but a full disk, which it returns. The backups go on then: they may free space.
+fn unless_disk_is_full(result: Result<(), String>) -> Result<Option<String>, String> {
+    match result {
+        Err(problem) if !pruning::note_if_disk_is_full(&problem) => Err(problem),
+        result => Ok(result.err()),
     }
 }

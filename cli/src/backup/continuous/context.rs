@@ -4,10 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use dqlite::{Client, Database, Error};
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::runtime::Handle;
 
+use super::mailboxes::Feed;
 use crate::backup::archive::Archive;
+use crate::backup::signals;
 use crate::backup::time::milliseconds;
 use crate::output::{announce, printable};
 
@@ -69,9 +72,31 @@ pub struct Context {
     /// Database with the time limit of the command.
     pub db: Database,
     pub runtime: Handle,
+    /// Changes of all databases, if this is one of them.
+    pub feed: Option<Feed>,
+    /// Lock that is held while a copy is made.
+    pub copying: Arc<Mutex<()>>,
 }
 
 impl Context {
+    /// Returns the context of an open backup. `client` has the time limit of the command.
+    pub fn new(client: &Client, runtime: &Handle, settings: Settings, archive: Archive) -> Context {
+        Context {
+            settings,
+            client: client.with_timeout(settings.answer_timeout),
+            db: client.database(&archive.database),
+            archive: Arc::new(archive),
+            runtime: runtime.clone(),
+            feed: None,
+            copying: Arc::default(),
+        }
+    }
+
+    /// Whether the command is about to end, and so waits for no silent cluster.
+    pub fn is_ending(&self) -> bool {
+        signals::is_stopping() || self.feed.as_ref().is_some_and(|feed| feed.lock().is_ending)
+    }
+
     /// Prints an event about the database.
     pub fn tell(&self, stored_index: u64, event: &str, text: &str) {
         self.settings.tell(Some(self.db.name()), stored_index, event, text);

@@ -1,21 +1,22 @@
 //! Thread that adds a copy to a continuous backup. The log would not wait for the end of a large one.
 
-use std::cell::Cell;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::SystemTime;
 
-use dqlite::{Database, Position};
+use dqlite::Dump;
 use parking_lot::Mutex;
 
 use super::context::{Context, Settings};
 use crate::backup::archive::{Archive, Digest, Point};
-use crate::backup::copy::copy;
+use crate::backup::copy::copy_on;
 use crate::backup::partial::{JournalMode, Partial};
 use crate::backup::time::milliseconds;
 
-/// Turn to copy. With all databases, copies at the same time would need space and bandwidth for all.
-static TURN: Mutex<()> = Mutex::new(());
+/// Size in bytes above which a copy needs the [`LARGE_TURN`].
+const LARGE_SIZE: u64 = 32 << 20;
+
+/// Turn for a large copy. With all databases, several of them would need space and bandwidth for all.
+static LARGE_TURN: Mutex<()> = Mutex::new(());
 
 /// Report of the thread.
 pub enum Report {
@@ -25,6 +26,8 @@ pub enum Report {
     Received(Point, Sender<()>),
     /// The copy is stored.
     Stored(Stored),
+    /// The copy is large, and must wait for that of another database.
+    Postponed,
     /// The copy was not received.
     NotReceived(String),
     /// The storage has not taken the copy.
@@ -56,17 +59,10 @@ pub fn begin(
     is_approved: impl Fn(Point) -> bool + Send + 'static,
 ) -> Result<Receiver<Report>, String> {
     let (sender, reports) = channel();
-    let db = context.db.clone();
-    let archive = Arc::clone(&context.archive);
-    let settings = context.settings;
+    let context = context.clone();
     let work = move || {
-        let _turn = TURN.lock();
-        let report = match receive(&db, &archive, &sender, is_approved) {
-            Ok(received) => {
-                store(&archive, received, settings).map_or_else(Report::NotStored, Report::Stored)
-            }
-            Err(problem) => Report::NotReceived(problem),
-        };
+        let _copying = context.copying.lock();
+        let report = make(&context, &sender, is_approved);
         let _ = sender.send(report);
     };
     std::thread::Builder::new().spawn(work).map_err(|error| format!("cannot start a thread: {error}"))?;
@@ -74,24 +70,49 @@ pub fn begin(
 }
 
 /// Waits for the end of a running copy, which frees the space of its incomplete files.
-pub fn await_running() {
-    drop(TURN.lock());
+pub fn await_running(context: &Context) {
+    drop(context.copying.lock());
+}
+
+/// Whether a large copy would be postponed now.
+pub fn is_large_one_running() -> bool {
+    LARGE_TURN.is_locked()
+}
+
+/// Makes a copy, and returns the last report.
+fn make(context: &Context, reports: &Sender<Report>, is_approved: impl Fn(Point) -> bool) -> Report {
+    let mut turn = None;
+    let mut is_postponed = false;
+    let may_begin = |size| {
+        if size > LARGE_SIZE && turn.is_none() {
+            turn = LARGE_TURN.try_lock();
+            is_postponed = turn.is_none();
+        }
+        !is_postponed
+    };
+    match receive(context, reports, may_begin, is_approved) {
+        Ok(received) => {
+            store(&context.archive, received, context.settings).map_or_else(Report::NotStored, Report::Stored)
+        }
+        Err(_) if is_postponed => Report::Postponed,
+        Err(problem) => Report::NotReceived(problem),
+    }
 }
 
 fn receive(
-    db: &Database,
-    archive: &Archive,
+    context: &Context,
     reports: &Sender<Report>,
+    mut may_begin: impl FnMut(u64) -> bool,
     is_approved: impl Fn(Point) -> bool,
 ) -> Result<Received, String> {
-    let partial = Partial::create(&archive.path("copy.db"))?;
-    let latest = Cell::new(None);
-    let begun = |position: Option<Position>| {
-        latest.set(position.map(|position| Point { position, time_ms: milliseconds(SystemTime::now()) }));
-        latest.get().into_iter().for_each(|point| drop(reports.send(Report::Begun(point))));
+    let partial = Partial::create(&context.archive.path("copy.db"))?;
+    let mut latest = None;
+    let begun = |dump: &Dump| {
+        latest = dump.position().map(|position| Point { position, time_ms: milliseconds(SystemTime::now()) });
+        may_begin(dump.size()) && latest.is_none_or(|point| reports.send(Report::Begun(point)).is_ok())
     };
-    copy(db, &partial, false, begun)?;
-    let point = latest.get().ok_or("this needs servers of this library, and the leader runs C dqlite")?;
+    copy_on(&context.runtime, &context.db, &partial, false, begun)?;
+    let point = latest.ok_or("this needs servers of this library, and the leader runs C dqlite")?;
     let verdict = partial.check(JournalMode::Wal, false).map_err(|problem| format!("the copy {problem}"))?;
     if !is_approved(point) {
         let (approval, approved) = channel();

@@ -6,16 +6,17 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use dqlite::tooling::census::ClusterId;
 
 use super::context::Context;
 use super::copier::{self, Report, Stored};
 use super::history::Leader;
+use super::mailboxes::Idle;
 use super::pruning::{self, Pruner};
 use super::stream::{Fault, News, Stream, exists, silence};
-use crate::backup::archive::{Digest, Point, Target, Unreadable};
+use crate::backup::archive::{Digest, Point, Target, Unreadable, is_full_disk};
 use crate::backup::notice::Notices;
 use crate::backup::signals;
 use crate::backup::time::milliseconds;
@@ -28,7 +29,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Time after which a failed copy is tried again.
 pub const COPY_RETRY: Duration = Duration::from_secs(60);
 
-struct Follower {
+/// State of the backup of a database that exists.
+pub struct Follower {
     context: Context,
     stream: Option<Stream>,
     /// Newest point of the backup, apart from what the stream has stored.
@@ -47,17 +49,22 @@ struct Follower {
     /// Index that must be stored before the end, once a signal has asked for that. Is `Some(None)` if the
     /// cluster does not tell.
     goal: Option<Option<u64>>,
-    pruner: Pruner,
+    pub pruner: Pruner,
     /// Whether the database is known to have existed. Otherwise its absence means a mistyped name.
     has_existed: bool,
     /// Whether the database was found deleted, and everything before that is stored.
     is_deleted: bool,
+    may_copy: bool,
+    /// Whether the last copy had to wait for a large one of another database.
+    pub is_postponed: bool,
 }
 
 /// Reason why a database is not followed any longer.
 pub enum End {
     Signal,
     Deletion,
+    /// The turn of one of all databases is over.
+    Turn,
 }
 
 /// Copy that is being made.
@@ -65,22 +72,34 @@ struct Copy {
     reports: Receiver<Report>,
     /// Point that it must not be before.
     earliest: Option<Point>,
+    /// Epoch of the feed before it began, or 0.
+    epoch: u64,
     /// Its point once it is received, and the means to have it stored.
     received: Option<(Point, Sender<()>)>,
 }
 
-/// Follows a database until it is deleted, or until a signal or an error ends this. If space is short, a copy
-/// that is merely due waits for a while.
-pub fn follow(context: Context, is_short_of_space: bool) -> Result<End, Fault> {
-    context.archive.upgrade()?;
-    let mut follower = Follower::new(context)?;
-    if is_short_of_space && follower.stream.is_some() {
-        follower.next_copy_at = follower.next_copy_at.max(SystemTime::now() + COPY_RETRY);
-    }
-    follower.run()
+/// Orders for a turn of one of all databases.
+#[derive(Clone, Copy, Default)]
+pub struct Turn {
+    /// Index up to which changes must be stored.
+    pub goal: u64,
+    /// Time without changes since the last turn.
+    pub idle: Option<Idle>,
+    /// Whether a copy may begin.
+    pub may_copy: bool,
 }
 
 impl Follower {
+    /// Begins with what the backup has. If space is short, a copy that is merely due waits for a while.
+    pub fn open(context: Context, is_short_of_space: bool) -> Result<Follower, Fault> {
+        context.archive.upgrade()?;
+        let mut follower = Follower::new(context)?;
+        if is_short_of_space && follower.stream.is_some() {
+            follower.next_copy_at = follower.next_copy_at.max(SystemTime::now() + COPY_RETRY);
+        }
+        Ok(follower)
+    }
+
     fn new(context: Context) -> Result<Follower, Fault> {
         let contents = context.archive.contents()?;
         let mut follower = Follower {
@@ -97,6 +116,8 @@ impl Follower {
             pruner: Pruner::new(),
             has_existed: context.settings.is_all || contents.newest().or(contents.deletion()).is_some(),
             is_deleted: false,
+            may_copy: true,
+            is_postponed: false,
             context,
         };
         let Some(newest) = follower.newest else { return Ok(follower) };
@@ -112,7 +133,10 @@ impl Follower {
                 let archive = Arc::clone(&follower.context.archive);
                 let reader = std::thread::Builder::new().spawn(move || sender.send(archive.digest(&plan)));
                 reader.map_err(|error| format!("cannot start a thread: {error}"))?;
-                follower.stream = Some(Stream::new(&follower.context, newest));
+                let stream = follower.stream.insert(Stream::new(newest));
+                if let Some(progress) = contents.progress {
+                    stream.skip(Idle { progress, epoch: 0 })?;
+                }
                 follower.reading = Some(digest);
                 follower.is_continuing = true;
             }
@@ -121,7 +145,8 @@ impl Follower {
         Ok(follower)
     }
 
-    fn run(mut self) -> Result<End, Fault> {
+    /// Follows a single database until it is deleted, or until a signal or an error ends this.
+    pub fn run(&mut self) -> Result<End, Fault> {
         let mut notices = Notices::default();
         loop {
             if signals::is_stopping() && self.goal.is_none() {
@@ -131,10 +156,7 @@ impl Follower {
             self.attend_reading()?;
             self.attend_copy()?;
             let news = if self.is_at_goal() { None } else { self.attend_stream()? };
-            if let Some(time_ms) = self.stream.as_ref().and_then(Stream::complete_until_ms) {
-                let Context { client, runtime, db, .. } = &self.context;
-                notices.send_if_due(client, runtime, db.name(), time_ms);
-            }
+            self.notify(&mut notices);
             if self.goal.is_some() && self.stop(news)? {
                 return Ok(End::Signal);
             }
@@ -142,6 +164,76 @@ impl Follower {
                 return Ok(End::Deletion);
             }
         }
+    }
+
+    /// Follows one of all databases until nothing is left to do.
+    pub fn take_turn(&mut self, turn: Turn) -> Result<End, Fault> {
+        self.may_copy = turn.may_copy;
+        self.skip(turn.idle)?;
+        let begun = Instant::now();
+        // The set tells of all databases together, unless a turn is long.
+        let mut notices = Notices::deferred();
+        loop {
+            self.attend_reading()?;
+            self.attend_copy()?;
+            let news = self.attend_stream()?;
+            self.notify(&mut notices);
+            if self.is_deleted {
+                return Ok(End::Deletion);
+            }
+            let is_silent = matches!(news, Some(News::Silence(_)));
+            let is_stored = |stream: &Stream| {
+                stream.is_proven() && !stream.is_deleted() && (is_silent || stream.end.index() >= turn.goal)
+            };
+            let has_thread = self.copy.is_some() || self.reading.is_some() || !self.pruner.is_idle();
+            if !has_thread && !self.wants_copy() && self.stream.as_ref().is_none_or(is_stored) {
+                self.stream.iter_mut().try_for_each(|stream| stream.rest(&self.context))?;
+                return Ok(End::Turn);
+            }
+            if is_silent && self.context.is_ending() && !self.lacks_beginning() {
+                self.close(None, false)?;
+                return Ok(End::Signal);
+            }
+            if is_silent || matches!(news, Some(News::Nothing)) {
+                // Most turns take milliseconds.
+                std::thread::sleep((begun.elapsed() / 8).clamp(Duration::from_millis(1), PAUSE));
+            }
+        }
+    }
+
+    fn notify(&self, notices: &mut Notices) {
+        if let Some(time_ms) = self.stream.as_ref().and_then(Stream::complete_until_ms) {
+            let Context { client, runtime, db, .. } = &self.context;
+            notices.send_if_due(client, runtime, [(db.name(), time_ms)]);
+        }
+    }
+
+    fn skip(&mut self, idle: Option<Idle>) -> Result<(), Fault> {
+        self.stream.as_mut().zip(idle).map_or(Ok(()), |(stream, idle)| stream.skip(idle))
+    }
+
+    /// Returns the progress since the last file, or `None` if the backup needs a copy to go on.
+    pub fn idle(&self) -> Option<Idle> {
+        self.stream.as_ref()?.idle()
+    }
+
+    /// Whether it is time for a copy.
+    pub fn is_copy_due(&self, now: SystemTime) -> bool {
+        now >= self.next_copy_at
+    }
+
+    fn wants_copy(&self) -> bool {
+        let is_ready = self.stream.as_ref().is_none_or(|stream| stream.is_proven() && self.goal.is_none());
+        self.may_copy && is_ready && !self.has_deletion() && self.is_copy_due(SystemTime::now())
+    }
+
+    /// Stores what is left, and says that the backup has stopped.
+    pub fn close(&mut self, idle: Option<Idle>, is_complete: bool) -> Result<(), Fault> {
+        self.skip(idle)?;
+        self.stream.iter_mut().try_for_each(|stream| stream.store(&self.context))?;
+        let index = self.stored().map_or(0, Point::index);
+        self.tell("stopped", &stopped(index, is_complete));
+        Ok(())
     }
 
     /// Returns the point up to which the backup is stored.
@@ -192,10 +284,7 @@ impl Follower {
         if !is_complete && !is_stuck {
             return Ok(false);
         }
-        self.stream.iter_mut().try_for_each(|stream| stream.store(&self.context))?;
-        let index = self.stored().map_or(0, Point::index);
-        let rest = if is_complete { "" } else { ". The cluster does not answer, and may have more" };
-        self.tell("stopped", &format!("Stopped. Everything up to index {index} is stored{rest}"));
+        self.close(None, is_complete)?;
         Ok(true)
     }
 
@@ -239,7 +328,7 @@ impl Follower {
         let news = stream.receive(&self.context)?;
         match &news {
             News::Change | News::Nothing => self.note_answer()?,
-            News::Silence(reason) if !self.is_waiting => {
+            News::Silence(reason) if !self.is_waiting && self.context.feed.is_none() => {
                 self.is_waiting = true;
                 self.tell("waiting", &format!("Waiting for the cluster: {reason}"));
             }
@@ -354,12 +443,12 @@ impl Follower {
         let max_wait = if self.stream.is_none() { PAUSE } else { Duration::ZERO };
         let needs_copy = self.stream.is_none() || self.lacks_beginning();
         let Some(copy) = &mut self.copy else {
-            let may_copy =
-                self.stream.as_ref().is_none_or(|stream| stream.is_proven() && self.goal.is_none());
-            if may_copy && !self.has_deletion() && SystemTime::now() >= self.next_copy_at {
+            if self.wants_copy() {
+                self.is_postponed = false;
                 let earliest = self.stream.as_ref().map(|stream| stream.end).or(self.newest);
                 let is_approved = move |point| needs_copy && check_order(earliest, point).is_ok();
                 self.copy = Some(Copy {
+                    epoch: self.context.feed.as_ref().map_or(0, |feed| feed.lock().epoch),
                     reports: copier::begin(&self.context, is_approved)?,
                     earliest,
                     received: None,
@@ -381,6 +470,12 @@ impl Follower {
             }
             Ok(Report::Received(point, approval)) => copy.received = Some((point, approval)),
             Ok(Report::Stored(stored)) => self.note_copy(stored)?,
+            Ok(Report::Postponed) => {
+                self.copy = None;
+                self.may_copy = false;
+                self.is_postponed = true;
+                self.stream.take_if(|_| needs_copy);
+            }
             // Without a copy nothing is stored.
             Ok(Report::NotStored(problem)) if needs_copy => return Err(problem.into()),
             Ok(Report::NotStored(problem) | Report::NotReceived(problem)) => {
@@ -402,8 +497,8 @@ impl Follower {
             if self.has_existed && exists(&self.context)? == Some(false) {
                 return Ok(self.note_absence()?);
             }
-            // Only a cluster that has answered before is waited for.
-            if self.newest.is_none() {
+            // Only a cluster that has answered before is waited for. Space is made at once.
+            if self.newest.is_none() || is_full_disk(&problem) {
                 return Err(problem.into());
             }
         }
@@ -417,7 +512,7 @@ impl Follower {
 
     /// Follows the database from the position of a copy.
     fn begin_at(&mut self, point: Point) {
-        self.stream = Some(Stream::new(&self.context, point));
+        self.stream.insert(Stream::new(point)).epoch = self.copy.as_ref().map_or(0, |copy| copy.epoch);
         self.tell(
             "following",
             &format!("following {} from index {}", printable(self.context.db.name()), point.index()),
@@ -444,6 +539,12 @@ impl Follower {
         }
         Ok(())
     }
+}
+
+/// Returns the text of the event `stopped`.
+pub fn stopped(index: u64, is_complete: bool) -> String {
+    let rest = if is_complete { "" } else { ". The cluster does not answer, and may have more" };
+    format!("Stopped. Everything up to index {index} is stored{rest}")
 }
 
 /// Fails if a copy cannot be a later state of the history that has led to the point `earliest`.

@@ -30,6 +30,21 @@ pub struct LeaderDigest {
     pub digest: Option<u64>,
 }
 
+/// Digest that a database had from one index to another.
+#[derive(Debug, Clone, Copy)]
+pub struct Period {
+    pub first: u64,
+    pub last: u64,
+    pub digest: u64,
+}
+
+impl Period {
+    /// Returns the claim for a stream at this index, which must not be after the period.
+    pub fn claim(self, index: u64) -> LeaderDigest {
+        LeaderDigest { index: self.first.max(index), digest: Some(self.digest) }
+    }
+}
+
 /// Finding that the cluster had another digest after the entry with this index.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Mismatch(pub u64);
@@ -97,12 +112,13 @@ impl History {
 }
 
 /// Status of the leader. It may be older than the state of its databases.
+#[derive(Clone, Default)]
 pub struct Leader {
-    address: String,
-    term: u64,
+    pub address: String,
+    pub term: u64,
     /// Times of its start and of this status, in milliseconds since 1970.
     started_ms: u64,
-    asked_ms: u64,
+    pub asked_ms: u64,
     pub applied_index: u64,
     pub last_index: u64,
     /// Index after which its log is complete.
@@ -181,23 +197,29 @@ impl Leader {
         if self.applied_index < index {
             return Ok(None);
         }
-        let period = |row: &Row| {
-            let (first, last): (u64, u64) = (row.get("first_index").ok()?, row.get("last_index").ok()?);
-            let digest = u64::from_str_radix(&row.get::<String>("digest").ok()?, 16).ok()?;
-            let is_wanted = row.get::<String>("database").ok()? == database && last >= index;
-            is_wanted.then_some(LeaderDigest { index: first.max(index), digest: Some(digest) })
-        };
-        let rows = client.status_of(&self.address, "dqlite_digests").await?;
-        let Some(first) = rows.iter().filter_map(period).min_by_key(|claim| claim.index) else {
+        // This spares the table, which has all databases.
+        if let Some(digest) = client.past_digest(&self.address, database, index).await? {
+            return Ok(Some(LeaderDigest { index, digest: Some(digest) }));
+        }
+        let periods = self.periods(client).await?.into_iter();
+        let periods = periods.filter(|(name, period)| name == database && period.last >= index);
+        let claims = periods.map(|(_, period)| period.claim(index));
+        let Some(first) = claims.min_by_key(|claim| claim.index) else {
             // The database is deleted, or was never there.
             return Ok(Some(LeaderDigest { index: self.applied_index, digest: None }));
         };
-        if first.index > index
-            && let Some(digest) = client.past_digest(&self.address, database, index).await?
-        {
-            return Ok(Some(LeaderDigest { index, digest: Some(digest) }));
-        }
         Ok(Some(first))
+    }
+
+    /// Returns the digests that the leader tells of all databases.
+    pub async fn periods(&self, client: &Client) -> Result<Vec<(String, Period)>, Error> {
+        let period = |row: &Row| {
+            let first = row.get("first_index").ok()?;
+            let last = row.get("last_index").ok()?;
+            let digest = u64::from_str_radix(&row.get::<String>("digest").ok()?, 16).ok()?;
+            Some((row.get("database").ok()?, Period { first, last, digest }))
+        };
+        Ok(client.status_of(&self.address, "dqlite_digests").await?.iter().filter_map(period).collect())
     }
 }
 

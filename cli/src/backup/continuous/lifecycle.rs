@@ -4,16 +4,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use dqlite::Client;
-use tokio::runtime::Handle;
-
-use super::context::{Context, Settings};
-use super::follower::{self, COPY_RETRY, End};
+use super::context::Context;
+use super::follower::{COPY_RETRY, End, Follower, Turn, stopped};
+use super::mailboxes::Idle;
 use super::stream::{Fault, exists, silence};
 use super::{copier, pruning};
-use crate::backup::archive::{Access, Archive, Point};
+use crate::backup::archive::Point;
 use crate::backup::signals;
-use crate::backup::storage::Notes;
 use crate::backup::time::{milliseconds, utc};
 
 /// Time between two looks for a deleted database.
@@ -26,82 +23,126 @@ const PRUNE_RETRY_MS: u64 = 3_600_000;
 /// Reason why a backup has ended without an error. A backup of a single database ends only by a signal.
 pub enum Ended {
     Stopped,
+    /// The turn is over.
+    Resting(Box<Backup>),
     /// The database is deleted. Further files can be removed at this time, in milliseconds since 1970.
     Deleted(Option<u64>),
     /// The database is deleted, and its folder is removed, because no state is kept any more.
     Removed,
 }
 
-/// Backs a database up. `set_notes` are those of the lease around the place, if it is one of many.
-pub fn run(
-    client: &Client,
-    runtime: &Handle,
-    database: &str,
-    location: &str,
-    settings: Settings,
-    set_notes: Option<&Notes>,
-) -> Result<Ended, String> {
-    let waiting = |text: &str| settings.tell(Some(database), 0, "waiting", text);
-    let access = Access { part_size: settings.part_size, waiting: &waiting, set_notes };
-    let archive = Arc::new(Archive::write(location, database, access)?);
-    let db = client.database(database);
-    let client = client.with_timeout(settings.answer_timeout);
-    let context = Context { settings, archive: Arc::clone(&archive), client, db, runtime: runtime.clone() };
-    let ended = back_up(&context).map_err(|fault| match fault {
-        Fault::Failed(problem) => problem,
-        Fault::OtherHistory(sign) => {
-            let text = format!(
-                "the cluster has another history than {location}: {sign}. It is another cluster, or was \
-                 recovered from an older state. Check the addresses; or use a new directory, and keep this \
-                 one as long as you need it"
-            );
-            // Later its log may not reach back here any more, which would look like a mere gap.
-            archive
-                .set_diverged(Some(&text))
-                .err()
-                .map_or(text.clone(), |problem| format!("{text} ({problem})"))
-        }
-    });
-    if let Ok(Ended::Removed) = ended {
-        let Err(problem) = archive.remove_place() else { return ended };
-        pruning::tell(&context, 0, Err(problem));
-        archive.release();
-        return Ok(Ended::Deleted(Some(milliseconds(SystemTime::now()) + PRUNE_RETRY_MS)));
-    }
-    archive.release();
-    ended
+/// Open backup of one database.
+pub struct Backup {
+    context: Context,
+    /// State between two turns.
+    pub follower: Option<Follower>,
+    /// Time at which the disk was last found full.
+    full_at: Option<Instant>,
 }
 
-fn back_up(context: &Context) -> Result<Ended, Fault> {
-    let contents = context.archive.contents()?;
-    // If the changes lead up to a deletion, the log may tell of a database that has come and gone since.
-    let mut is_deleted = contents.deletion().is_some_and(|deletion| Some(deletion) != contents.newest());
-    let mut full_at: Option<Instant> = None;
-    loop {
-        if is_deleted && let Some(ended) = await_creation(context)? {
-            return Ok(ended);
+impl Backup {
+    pub fn new(context: Context) -> Box<Backup> {
+        Box::new(Backup { context, follower: None, full_at: None })
+    }
+
+    /// Backs the database up: for a turn if it is one of all, and otherwise until a signal.
+    pub fn run(mut self: Box<Self>, turn: Option<Turn>) -> Result<Ended, String> {
+        let archive = Arc::clone(&self.context.archive);
+        if self.follower.is_some() {
+            archive.resume()?;
         }
-        // A copy may have filled the disk, so the changes get the space first.
-        let is_short_of_space = full_at.is_some_and(|full_at| full_at.elapsed() < COPY_RETRY);
-        is_deleted = match follower::follow(context.clone(), is_short_of_space) {
-            Ok(End::Signal) => return Ok(Ended::Stopped),
-            Ok(End::Deletion) => true,
-            Err(Fault::Failed(problem)) if pruning::note_if_disk_is_full(&problem) => {
-                let is_repeated = full_at.is_some_and(|full_at| full_at.elapsed() < COPY_RETRY);
-                make_room(context, &problem, is_repeated)?;
-                full_at = Some(Instant::now());
-                false
-            }
-            Err(fault) => return Err(fault),
+        let Some(mut ended) = self.back_up(turn).map_err(|fault| self.explain(fault)).transpose() else {
+            archive.rest();
+            return Ok(Ended::Resting(self));
         };
+        // The next turn must not meet the copy of this one.
+        if turn.is_some() && !self.context.is_ending() {
+            copier::await_running(&self.context);
+        }
+        if let Ok(Ended::Removed) = ended {
+            let Err(problem) = archive.remove_place() else { return ended };
+            pruning::tell(&self.context, 0, Err(problem));
+            ended = Ok(Ended::Deleted(Some(milliseconds(SystemTime::now()) + PRUNE_RETRY_MS)));
+        }
+        archive.release();
+        ended
+    }
+
+    /// Ends a backup that rests, and leaves its folder as a backup of one database would.
+    pub fn close(mut self: Box<Self>, idle: Option<Idle>, is_complete: bool) -> Result<(), String> {
+        self.context.archive.resume()?;
+        let closed = self.follower.iter_mut().try_for_each(|follower| follower.close(idle, is_complete));
+        let closed = closed.map_err(|fault| self.explain(fault));
+        self.context.archive.release();
+        self.context.archive.rest();
+        closed
+    }
+
+    /// Returns the text of a fault, and records another history.
+    fn explain(&self, fault: Fault) -> String {
+        let sign = match fault {
+            Fault::Failed(problem) => return problem,
+            Fault::OtherHistory(sign) => sign,
+        };
+        let archive = &self.context.archive;
+        let text = format!(
+            "the cluster has another history than {}: {sign}. It is another cluster, or was recovered from \
+             an older state. Check the addresses; or use a new directory, and keep this one as long as you \
+             need it",
+            archive.location()
+        );
+        // Later its log may not reach back here any more, which would look like a mere gap.
+        archive.set_diverged(Some(&text)).err().map_or(text.clone(), |problem| format!("{text} ({problem})"))
+    }
+
+    /// Returns `None` at the end of a turn.
+    fn back_up(&mut self, turn: Option<Turn>) -> Result<Option<Ended>, Fault> {
+        let mut is_deleted = false;
+        if self.follower.is_none() {
+            let contents = self.context.archive.contents()?;
+            // If the changes lead up to a deletion, the log may tell of a database that has come and gone.
+            is_deleted = contents.deletion().is_some_and(|deletion| Some(deletion) != contents.newest());
+        }
+        loop {
+            if is_deleted && let Some(ended) = await_creation(&self.context)? {
+                return Ok(Some(ended));
+            }
+            is_deleted = match self.follow(turn) {
+                Ok(End::Turn) => return Ok(None),
+                Ok(End::Signal) => return Ok(Some(Ended::Stopped)),
+                Ok(End::Deletion) => true,
+                Err(Fault::Failed(problem)) if pruning::note_if_disk_is_full(&problem) => {
+                    make_room(&self.context, &problem, self.is_short_of_space())?;
+                    self.full_at = Some(Instant::now());
+                    false
+                }
+                Err(fault) => return Err(fault),
+            };
+        }
+    }
+
+    fn is_short_of_space(&self) -> bool {
+        self.full_at.is_some_and(|full_at| full_at.elapsed() < COPY_RETRY)
+    }
+
+    fn follow(&mut self, turn: Option<Turn>) -> Result<End, Fault> {
+        let mut follower = match self.follower.take() {
+            Some(follower) => follower,
+            // A copy may have filled the disk, so the changes get the space first.
+            None => Follower::open(self.context.clone(), self.is_short_of_space())?,
+        };
+        let Some(turn) = turn else { return follower.run() };
+        let end = follower.take_turn(turn)?;
+        self.follower = matches!(end, End::Turn).then_some(follower);
+        Ok(end)
     }
 }
 
 /// Prunes after a full disk. Fails if that frees nothing and the last attempt has not helped either.
 fn make_room(context: &Context, problem: &str, is_repeated: bool) -> Result<(), String> {
-    copier::await_running();
+    copier::await_running(context);
     let index = context.archive.contents()?.newest().map_or(0, Point::index);
-    if pruning::prune(context, index) == 0 && is_repeated {
+    if pruning::prune(context, index, true) == 0 && is_repeated {
         return Err(format!(
             "{problem}. The kept states need all files of the backup: make room, or start it with a shorter \
              --keep"
@@ -127,10 +168,10 @@ fn await_creation(context: &Context) -> Result<Option<Ended>, Fault> {
     let mut prune_at_ms = Some(0);
     let mut is_told = false;
     loop {
-        let is_last_look = signals::is_stopping();
+        let is_last_look = context.is_ending();
         match exists(context)? {
             Some(true) => return Ok(None),
-            Some(false) if !is_last_look => {
+            Some(false) if !signals::is_stopping() => {
                 if !std::mem::replace(&mut is_told, true) {
                     context.tell(index, "deleted", &describe(context, contents.deletion()));
                 }
@@ -145,7 +186,7 @@ fn await_creation(context: &Context) -> Result<Option<Ended>, Fault> {
             _ => {}
         }
         if is_last_look {
-            context.tell(index, "stopped", &format!("Stopped. Everything up to index {index} is stored"));
+            context.tell(index, "stopped", &stopped(index, true));
             return Ok(Some(Ended::Stopped));
         }
         context.archive.check_writer()?;

@@ -4,34 +4,47 @@
 mod all;
 mod context;
 mod copier;
+mod feed;
 mod follower;
 mod history;
 mod lifecycle;
+mod mailboxes;
 mod pruning;
 mod stream;
+mod task;
 
-use std::convert::Infallible;
+use std::time::Duration;
 
 use dqlite::Client;
 
 pub use context::{ANSWER_TIMEOUT, Settings};
 
+use crate::backup::archive::{Access, Archive};
 use crate::backup::signals;
+use context::Context;
+use lifecycle::Backup;
 
-/// Follows a database, or without a name all of them, until a signal or an error ends the program.
+/// Follows a database, or without a name all of them, until a signal or an error ends the program. With
+/// `once`, returns when all are up to date, and waits that long for the cluster.
 pub fn run(
     client: &Client,
     database: Option<&str>,
     location: &str,
     settings: Settings,
-) -> Result<Infallible, String> {
+    once: Option<Duration>,
+) -> Result<(), String> {
     signals::stop_in_order()?;
-    let runtime = crate::cluster::arguments::runtime()?;
-    match database {
+    let runtime = crate::cluster::arguments::runtime()?.handle();
+    let ended = match database {
         Some(database) => {
-            lifecycle::run(client, runtime.handle(), database, location, settings, None)?;
+            let waiting = |text: &str| settings.tell(Some(database), 0, "waiting", text);
+            let access = Access { part_size: settings.part_size, waiting: &waiting };
+            let archive = Archive::write(location, database, access)?;
+            Backup::new(Context::new(client, runtime, settings, archive)).run(None).map(drop)
         }
-        None => all::run(client, runtime.handle(), location, settings)?,
-    }
-    signals::end()
+        None => all::run(client, runtime, location, settings, once),
+    };
+    let _pruning = pruning::hold();
+    ended?;
+    if signals::is_stopping() { signals::end() } else { Ok(()) }
 }

@@ -1,22 +1,33 @@
 //! Removal of old files without a new copy, for which a full disk has no space.
 
-use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
-use rustix::io::Errno;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::context::Context;
+use crate::backup::archive::is_full_disk;
 use crate::backup::signals;
 use crate::output::progress::counted;
+
+/// Shortest time between two turns that an idle database gets for a full disk.
+const ROOM_PERIOD: Duration = Duration::from_secs(60);
 
 /// Number of times that this process has met a full disk. The backups of all databases share that disk.
 static FULL_DISKS: AtomicU64 = AtomicU64::new(0);
 
+/// Turn to replace the oldest copy. One at a time needs space in `TMPDIR`.
+static REBASING: Mutex<()> = Mutex::new(());
+
+/// Waits until no oldest copy is being replaced. The end of the program would leave a gap then.
+pub fn hold() -> MutexGuard<'static, ()> {
+    REBASING.lock()
+}
+
 /// Returns whether a problem is a full disk. If it is, the backups of all databases prune their files.
 pub fn note_if_disk_is_full(problem: &str) -> bool {
-    let is_named = |errno| problem.contains(&io::Error::from(errno).to_string());
-    let is_full = is_named(Errno::NOSPC) || is_named(Errno::DQUOT);
+    let is_full = is_full_disk(problem);
     FULL_DISKS.fetch_add(is_full.into(), Ordering::Relaxed);
     is_full
 }
@@ -38,8 +49,14 @@ pub fn tell(context: &Context, stored_index: u64, removed: Result<usize, String>
 }
 
 /// Removes the files that no kept state needs. Returns their number.
-pub fn prune(context: &Context, stored_index: u64) -> usize {
-    tell(context, stored_index, context.archive.prune_checked(context.settings.kept_since_ms()))
+pub fn prune(context: &Context, stored_index: u64, is_disk_full: bool) -> usize {
+    let since_ms = context.settings.kept_since_ms();
+    let count = tell(context, stored_index, context.archive.prune_checked(since_ms));
+    if !is_disk_full {
+        return count;
+    }
+    let _turn = hold();
+    count + tell(context, stored_index, context.archive.rebase(since_ms))
 }
 
 /// Thread that prunes. It reads a copy, for which the log would not wait.
@@ -49,22 +66,44 @@ pub struct Pruner {
     pub is_wanted: bool,
     /// Value of [`FULL_DISKS`] at the last run.
     full_disks: u64,
+    /// Time of the last run for a full disk.
+    made_room_at: Option<Instant>,
 }
 
 impl Pruner {
     pub fn new() -> Pruner {
-        Pruner { thread: None, is_wanted: false, full_disks: FULL_DISKS.load(Ordering::Relaxed) }
+        Pruner {
+            thread: None,
+            is_wanted: false,
+            full_disks: FULL_DISKS.load(Ordering::Relaxed),
+            made_room_at: None,
+        }
+    }
+
+    /// Whether a disk was full since the last run. One that stays full counts once in a while.
+    pub fn has_missed_full_disk(&self) -> bool {
+        FULL_DISKS.load(Ordering::Relaxed) != self.full_disks
+            && self.made_room_at.is_none_or(|at| at.elapsed() >= ROOM_PERIOD)
+    }
+
+    /// Whether no run is wanted or under way.
+    pub fn is_idle(&self) -> bool {
+        !self.is_wanted && self.thread.is_none()
     }
 
     /// Begins a run if one is wanted or a disk was full, unless the last one still runs.
     pub fn attend(&mut self, context: &Context, stored_index: u64) -> Result<(), String> {
         let full_disks = FULL_DISKS.load(Ordering::Relaxed);
-        let is_due = self.is_wanted || full_disks != self.full_disks;
-        if is_due && self.thread.as_ref().is_none_or(JoinHandle::is_finished) {
+        let is_disk_full = full_disks != self.full_disks;
+        // The handle of a thread that has ended would keep its stack.
+        self.thread.take_if(|thread| thread.is_finished());
+        if (self.is_wanted || is_disk_full) && self.thread.is_none() {
             self.is_wanted = false;
             self.full_disks = full_disks;
+            self.made_room_at = is_disk_full.then(Instant::now).or(self.made_room_at);
             let context = context.clone();
-            let thread = std::thread::Builder::new().spawn(move || prune(&context, stored_index));
+            let thread =
+                std::thread::Builder::new().spawn(move || prune(&context, stored_index, is_disk_full));
             self.thread = Some(thread.map_err(|error| format!("cannot start a thread: {error}"))?);
         }
         Ok(())

@@ -1,12 +1,14 @@
 //! Changes of a database from one position on, which are collected in pieces and stored.
 
+use std::io::ErrorKind;
 use std::time::{Duration, Instant, SystemTime};
 
-use dqlite::{Cause, Change, Changes, Error};
+use dqlite::{Cause, Change, Changes, Error, Position};
 
 use super::context::{Context, has_tables};
-use super::history::{History, Leader, Mismatch};
-use crate::backup::archive::{DigestChange, Piece, PieceWriter, Point, Progress, Untimed};
+use super::history::{History, Leader, LeaderDigest, Mismatch, Period};
+use super::mailboxes::{Idle, Next, later};
+use crate::backup::archive::{Piece, PieceWriter, Point, Progress, Untimed};
 use crate::backup::time::milliseconds;
 use crate::cluster::arguments::explain_read;
 
@@ -14,7 +16,7 @@ use crate::cluster::arguments::explain_read;
 const PIECE_SIZE: usize = 64 << 20;
 /// Number of log entries above which a piece ends earlier: a quarter of those that servers keep. After a
 /// crash, the backup needs these entries again.
-const PIECE_ENTRIES: u64 = 2048;
+pub const PIECE_ENTRIES: u64 = 2048;
 /// Shortest time between two files that only say that nothing was committed.
 const QUIET_TIME: Duration = Duration::from_secs(10);
 /// Pause before the next attempt to get a digest.
@@ -54,7 +56,10 @@ pub enum News {
 
 /// Stream of changes, with those that are not stored yet.
 pub struct Stream {
-    changes: Changes,
+    /// Own connection. One of all databases needs it only for what its mailbox lacks.
+    changes: Option<Box<Changes>>,
+    /// Epoch of the feed for which the history has a claim, or 0.
+    pub epoch: u64,
     /// Number of the connection for which the history has a claim.
     connection: u64,
     /// Leader of that connection.
@@ -78,14 +83,26 @@ pub struct Stream {
 }
 
 fn changes_after(context: &Context, point: Point) -> Changes {
-    context.db.with_timeout(context.settings.answer_timeout).changes(point.position)
+    let directory = context.archive.path("");
+    let changes = context.db.with_timeout(context.settings.answer_timeout).changes(point.position);
+    changes.spooling(move || tempfile::tempfile_in(&directory))
+}
+
+/// Returns the digest of the leader at this index if it tells that, and otherwise the one of the period.
+fn earliest_claim(context: &Context, leader: &Leader, period: Period, index: u64) -> LeaderDigest {
+    let asking = context.client.past_digest(&leader.address, context.db.name(), index);
+    match (period.first > index).then(|| context.runtime.block_on(asking)) {
+        Some(Ok(digest @ Some(_))) => LeaderDigest { index, digest },
+        _ => period.claim(index),
+    }
 }
 
 impl Stream {
     /// Follows the database from a point. Nothing is stored until the history gets the digest at that point.
-    pub fn new(context: &Context, point: Point) -> Stream {
+    pub fn new(point: Point) -> Stream {
         Stream {
-            changes: changes_after(context, point),
+            changes: None,
+            epoch: 0,
             connection: 0,
             leader: None,
             untimed: None,
@@ -102,7 +119,7 @@ impl Stream {
 
     /// Whether a leader has answered, and is known to have the history of the backup.
     pub fn is_proven(&self) -> bool {
-        self.connection > 0 && self.history.proven().is_some()
+        (self.connection > 0 || self.epoch > 0) && self.history.proven().is_some()
     }
 
     /// Returns the time until which everything that was committed is known to be stored.
@@ -111,35 +128,126 @@ impl Stream {
         (self.is_proven() && self.history.digest().is_some()).then_some(point.time_ms)
     }
 
-    /// Waits for the next change, at most for some seconds.
+    /// Returns the progress since the last file, if everything is stored and proven.
+    pub fn idle(&self) -> Option<Idle> {
+        let digest = self.history.proven().filter(|_| self.piece.is_none())?.reported()?;
+        let piece = Piece { after: self.stored.index(), end: self.end };
+        Some(Idle { progress: Progress { piece, digest }, epoch: self.epoch })
+    }
+
+    /// Moves on to the end of a time without changes, if the stream is inside it.
+    pub fn skip(&mut self, Idle { progress, epoch }: Idle) -> Result<(), Fault> {
+        let Piece { after, end } = progress.piece;
+        if (after..=end.index()).contains(&self.end.index()) {
+            self.end = later(self.end, end);
+            self.epoch = epoch;
+            self.stored_at = Instant::now();
+            self.history.expect(LeaderDigest { index: end.index(), digest: Some(progress.digest) });
+            self.history.reach(end.index())?;
+        }
+        Ok(())
+    }
+
+    /// Stores the changes that were received, and closes the connection.
+    pub fn rest(&mut self, context: &Context) -> Result<(), String> {
+        self.disconnect();
+        if self.piece.is_some() { self.store(context) } else { Ok(()) }
+    }
+
+    fn disconnect(&mut self) {
+        self.changes = None;
+        self.connection = 0;
+    }
+
+    /// Takes the next change. Waits for it, at most for some seconds, if it must ask the leader.
     pub fn receive(&mut self, context: &Context) -> Result<News, Fault> {
-        let change = match context.runtime.block_on(self.changes.next()) {
+        let Some(feed) = &context.feed else { return self.fetch(context) };
+        let mut feed = feed.lock();
+        let next = feed.next(context.db.name(), self.end, self.epoch);
+        let epoch = feed.epoch;
+        let leader = feed.leader.clone();
+        let silence = feed.silence.clone();
+        drop(feed);
+        if !matches!(next, Next::Fetch(_)) {
+            self.disconnect();
+            self.leader = Some(leader.clone());
+        }
+        match next {
+            Next::Fetch(point) => {
+                if self.changes.is_none() {
+                    self.end = point;
+                }
+                let news = self.fetch(context)?;
+                if self.connection > 0 && matches!(news, News::Change | News::Nothing) {
+                    self.epoch = epoch;
+                }
+                Ok(news)
+            }
+            Next::Prove(period) => {
+                // What the earlier epoch has brought must not depend on this one.
+                self.rest(context)?;
+                self.history.expect(earliest_claim(context, &leader, period, self.end.index()));
+                self.epoch = epoch;
+                self.history.reach(self.end.index())?;
+                Ok(News::Change)
+            }
+            Next::Change(point, change) => {
+                self.end = point;
+                self.add(context, Some(&change), change.position, change.time)
+            }
+            Next::Nothing(point) => {
+                self.end = point;
+                self.untimed = None;
+                self.history.reach(point.index())?;
+                Ok(silence.map_or(News::Nothing, News::Silence))
+            }
+        }
+    }
+
+    /// Asks the leader for the next change.
+    fn fetch(&mut self, context: &Context) -> Result<News, Fault> {
+        let changes = self.changes.get_or_insert_with(|| Box::new(changes_after(context, self.end)));
+        let change = match context.runtime.block_on(changes.next()) {
             Ok(change) => change,
             Err(error) if error.is_position_unknown() => return Ok(News::Lost),
             Err(error) => return silence(&error),
         };
-        if self.connection != self.changes.connections()
+        let position = changes.position();
+        let connection = changes.connections();
+        if self.connection != connection
             && let Some(news) = self.meet_leader(context)?
         {
-            self.changes = changes_after(context, self.end);
-            self.connection = 0;
+            self.disconnect();
             std::thread::sleep(PAUSE);
             return Ok(news);
         }
-        let seen_at = change.as_ref().map_or(SystemTime::now(), |change| change.time);
-        // The clocks of two leaders may differ, but the times of a backup must have an order.
-        let time_ms = milliseconds(seen_at).max(self.end.time_ms);
-        self.note_timing(change.as_ref(), time_ms);
-        if let Some(change) = &change {
-            self.history.add(DigestChange::of(change))?;
+        self.connection = connection;
+        let time = change.as_ref().map_or(SystemTime::now(), |change| change.time);
+        self.add(context, change.as_ref(), position, time)
+    }
+
+    /// Moves on to a position, with the change that leads there.
+    fn add(
+        &mut self,
+        context: &Context,
+        change: Option<&Change>,
+        position: Position,
+        time: SystemTime,
+    ) -> Result<News, Fault> {
+        let end = later(self.end, Point { position, time_ms: milliseconds(time) });
+        self.note_timing(change, end.time_ms);
+        if let Some(change) = change {
             let (piece, _) = match &mut self.piece {
                 Some(piece) => piece,
                 none => none.insert((context.archive.begin_piece(self.stored.index())?, Instant::now())),
             };
-            piece.add(change, time_ms)?;
+            let step = piece.add(change, end.time_ms, |page| {
+                self.changes.as_mut().ok_or(ErrorKind::NotFound)?.read_spooled(page)
+            });
+            self.history.add(step.map_err(|error| format!("{}: {error}", piece.path.display()))?)?;
         }
-        self.end = Point { position: self.changes.position(), time_ms };
-        self.history.reach(self.end.index())?;
+        self.end = end;
+        self.history.reach(end.index())?;
         Ok(if change.is_some() { News::Change } else { News::Nothing })
     }
 
@@ -181,7 +289,6 @@ impl Stream {
             Ok(None) => return Ok(Some(News::Silence(format!("the leader has not reached index {index}")))),
             Err(error) => return silence(&error).map(Some),
         }
-        self.connection = self.changes.connections();
         Ok(None)
     }
 
@@ -192,12 +299,7 @@ impl Stream {
 
     /// Notes in the lease that nothing was committed. Returns false if that needs a file.
     fn note_progress(&self, context: &Context) -> bool {
-        let Some(digest) = self.history.proven() else { return false };
-        if self.piece.is_some() || self.is_deleted() {
-            return false;
-        }
-        let piece = Piece { after: self.stored.index(), end: self.end };
-        context.archive.note_progress(Progress { piece, digest: digest.sum() })
+        context.feed.is_none() && self.idle().is_some_and(|idle| context.archive.note_progress(idle.progress))
     }
 
     /// Stores what was received if it is old or large enough.
@@ -210,7 +312,7 @@ impl Stream {
             Some((piece, begun)) => begun.elapsed() >= period || piece.size() >= PIECE_SIZE,
             None => self.stored_at.elapsed() >= period.max(QUIET_TIME),
         };
-        let is_long = self.end.index() >= self.stored.index() + PIECE_ENTRIES;
+        let is_long = context.feed.is_none() && self.end.index() >= self.stored.index() + PIECE_ENTRIES;
         if is_due || is_long { self.store(context) } else { Ok(()) }
     }
 
@@ -267,7 +369,10 @@ impl Stream {
         if leader.last_index < index {
             return Err(Fault::OtherHistory(format!("its log ends before index {index}")));
         }
-        if leader.snapshot_index < index {
+        // A digest that is still known shows that the log lacks only the beginning of a large transaction.
+        let own = self.history.digest().and_then(|digest| digest.reported());
+        let is_same = own.is_some() && claim == Some(LeaderDigest { index, digest: own });
+        if leader.snapshot_index < index && !is_same {
             return Err(Fault::OtherHistory(format!("its log has another entry at index {index}")));
         }
         // A database that was deleted later says nothing about this index.

@@ -1,5 +1,6 @@
 //! Files of a continuous backup in a directory, which may be on a network file system.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -7,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use super::interface::{Entry, LOCK, Lock, Notes, Storage};
+use super::interface::{Entry, LOCK, Lock, Notes, SET_NOTE, SET_NOTE_FILE, Storage};
 use crate::files::create;
 
 /// Directory of a backup. It is also the work directory, so that a complete file only needs its name.
@@ -39,6 +40,15 @@ impl Storage for Directory {
             Err(Errno::WOULDBLOCK) => Err(io::Error::other("another backup is writing to it")),
             Err(error) => Err(io::Error::other(format!("its file system cannot lock a file: {error}"))),
         }
+    }
+
+    fn folder(&self, name: &str) -> Box<dyn Storage> {
+        Box::new(Directory(self.0.join(name)))
+    }
+
+    fn notes(&self) -> BTreeMap<String, String> {
+        let read = |directory| fs::read_to_string(self.0.join(directory).join(SET_NOTE_FILE)).ok();
+        read(".").or_else(|| read("..")).map(|note| (SET_NOTE.into(), note)).into_iter().collect()
     }
 
     fn list(&self) -> io::Result<Vec<Entry>> {

@@ -11,6 +11,11 @@ use parking_lot::Mutex;
 /// Name of the file by which writers exclude each other.
 pub const LOCK: &str = "writer";
 
+/// Key of the note about all databases of a set. No database has this name.
+pub const SET_NOTE: &str = "";
+/// File with that note in a directory, which has no lease.
+pub const SET_NOTE_FILE: &str = ".progress";
+
 /// Short texts by the names of databases, which each renewal of a lease stores at no further cost.
 pub type Notes = Arc<Mutex<BTreeMap<String, String>>>;
 
@@ -37,10 +42,12 @@ pub trait Storage: Send + Sync {
         set_notes: Option<&Notes>,
     ) -> io::Result<Box<dyn Lock>>;
 
-    /// Reads the note about a database that the last writer has stored, if there is one to be had.
-    fn note(&self, _database: &str) -> Option<String> {
-        None
-    }
+    /// Returns the storage of a folder, which shares connections and credentials with this one.
+    fn folder(&self, name: &str) -> Box<dyn Storage>;
+
+    /// Reads the notes of the last writer, which may be that of the set around the place. A backup is right
+    /// without, so errors count as no notes.
+    fn notes(&self) -> BTreeMap<String, String>;
 
     /// Lists all files.
     fn list(&self) -> io::Result<Vec<Entry>>;

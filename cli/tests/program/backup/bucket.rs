@@ -22,7 +22,7 @@ fn without_keys(mock: &Mock) -> Scene {
     scene
 }
 
-fn machine(mock: &Mock) -> Scene {
+pub fn machine(mock: &Mock) -> Scene {
     let mut scene = without_keys(mock);
     scene.variables.extend([("AWS_ACCESS_KEY_ID", "key".into()), ("AWS_SECRET_ACCESS_KEY", "secret".into())]);
     scene

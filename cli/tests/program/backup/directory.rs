@@ -333,7 +333,7 @@ fn mistyped_places_are_explained_and_only_a_leftover_is_overwritten() {
     scene.follow(&node, "s3:/bucket/x", &[]).fails("s3://BUCKET/PREFIX");
     assert!(!scene.path("s3:").exists());
     let (code, text) = scene.run(&["restore", "-s", &address, "app", "old", "--at", "now"]);
-    assert!(code == 1 && text.contains("restore PLACE --at TIME FILE"), "{text}");
+    assert!(code == 1 && text.contains("--from-backup"), "{text}");
     let partial = scene.path("z.db.partial");
     let database = "SQLite format 3\0 and more";
     let files = [("a text that is precious", 0o600, true), (database, 0o644, true), (database, 0o600, false)];

@@ -4,4 +4,5 @@
 mod bucket;
 mod deletion;
 mod directory;
+mod many;
 mod mock;

@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -33,12 +34,13 @@ const EXPECT_SIZE: u64 = 1 << 20;
 const LIST_PAGES_MAX: u32 = 10_000;
 
 /// Client for the objects of one place.
+#[derive(Clone)]
 pub struct Client {
     pub settings: Settings,
     http: Http,
-    credentials: Credentials,
+    credentials: Arc<Credentials>,
     /// Region of the bucket, as far as it is known.
-    region: Mutex<String>,
+    region: Arc<Mutex<String>>,
 }
 
 /// Request about an object, or about the bucket if the name is empty.
@@ -119,8 +121,15 @@ impl Client {
         let config = AwsConfig::read(env)?;
         let settings = Settings::new(path, &config)?;
         let http = Http::new(env, config.get("ca_bundle").map(PathBuf::from), SILENCE_MAX)?;
-        let credentials = Credentials::new(&config, settings.is_aws(), &http)?;
-        Ok(Client { region: Mutex::new(settings.region.clone()), settings, http, credentials })
+        let credentials = Arc::new(Credentials::new(&config, settings.is_aws(), &http)?);
+        Ok(Client { region: Mutex::new(settings.region.clone()).into(), settings, http, credentials })
+    }
+
+    /// Returns a client for a folder of the place.
+    pub fn folder(&self, name: &str) -> Client {
+        let mut client = self.clone();
+        client.settings.prefix += &format!("{name}/");
+        client
     }
 
     /// Sends a request, and returns the answer if it is a success. Sends it again at once if the server names

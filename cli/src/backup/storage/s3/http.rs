@@ -20,6 +20,9 @@ use ureq::{Agent, AsSendBody, Body, Error, Proxy, ProxyProtocol};
 
 use super::answers::Failure;
 
+/// Number of connections that stay open. A backup of all databases writes as many folders at a time.
+const IDLE_CONNECTIONS_MAX: usize = 16;
+
 /// Client for any URL.
 #[derive(Debug, Clone)]
 pub struct Http {
@@ -122,6 +125,8 @@ fn tls(certificates: Option<PathBuf>) -> Result<TlsConfig, String> {
 
 fn agent(tls: &TlsConfig, proxy: Option<Proxy>, silence_max: Duration) -> Agent {
     let config = Agent::config_builder()
+        .max_idle_connections(IDLE_CONNECTIONS_MAX)
+        .max_idle_connections_per_host(IDLE_CONNECTIONS_MAX)
         .http_status_as_error(false)
         .max_redirects(0)
         .proxy(proxy)

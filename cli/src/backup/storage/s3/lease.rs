@@ -27,7 +27,7 @@ use ureq::http::Method;
 use super::answers::{Failure, shown};
 use super::client::{Client, Content, Request, Source, header, persist, text};
 use crate::backup::signals;
-use crate::backup::storage::interface::{LOCK, Lock, Notes};
+use crate::backup::storage::interface::{LOCK, Lock, Notes, SET_NOTE};
 
 /// Time between the beginnings of two renewals, with a margin so that they arrive ten seconds apart.
 const RENEWAL: Duration = Duration::from_millis(10_200);
@@ -113,9 +113,10 @@ pub fn acquire(
         |name| fs::read_to_string(format!("/proc/sys/kernel/{name}")).map(|text| text.trim().to_owned());
     let boot = read("random/boot_id").unwrap_or_else(|_| writer.clone());
     let work = work.metadata()?;
-    let work = format!("{boot}-{}-{}", work.dev(), work.ino());
-    let host = read("hostname").unwrap_or_default();
     let in_set = set_notes.is_some();
+    // The work directory of a folder is locked only now and then, so that lock proves nothing.
+    let work = if in_set { writer.clone() } else { format!("{boot}-{}-{}", work.dev(), work.ino()) };
+    let host = read("hostname").unwrap_or_default();
     let notes = set_notes.cloned().unwrap_or_default();
     let mut holder = Holder {
         client,
@@ -161,11 +162,10 @@ fn read_of_set(client: &Client) -> io::Result<Option<Found>> {
     persist(|| read(client, &format!("../{LOCK}")))
 }
 
-/// Reads the note about a database. A backup is right without, so errors count as no note.
-pub fn read_note(client: &Client, database: &str) -> Option<String> {
+/// Reads the notes of the place, or of the set around it.
+pub fn read_notes(client: &Client) -> Option<BTreeMap<String, String>> {
     let own = persist(|| read(client, LOCK)).ok()??.record();
-    let mut record = if own.in_set { read_of_set(client).ok()??.record() } else { own };
-    record.notes.remove(database)
+    Some(if own.in_set { read_of_set(client).ok()??.record().notes } else { own.notes })
 }
 
 fn describe(record: &Record) -> String {
@@ -176,12 +176,14 @@ impl Holder {
     fn take(&mut self, waiting: &dyn Fn(&str)) -> io::Result<()> {
         let mut watched: Option<([Option<Found>; 2], Instant)> = None;
         let deadline = Instant::now() + 10 * EXPIRY;
-        while Instant::now() < deadline && !signals::is_stopping() {
+        while Instant::now() < deadline && (watched.is_none() || !signals::is_stopping()) {
             let begun = Instant::now();
             let seen = self.look()?;
             let found = &seen[0];
             let other = found.as_ref().map(Found::record);
             let other = other.filter(|other| !other.released && other.work != self.record.work);
+            // Whoever has the lease of a set has waited for its last writer already.
+            let other = other.filter(|other| !(other.in_set && self.record.in_set));
             let is_free = match (&other, &watched) {
                 (None, _) => true,
                 (Some(other), None) => {
@@ -199,7 +201,8 @@ impl Holder {
                 }
             };
             if is_free {
-                self.notes.lock().extend(seen.iter().flatten().flat_map(|found| found.record().notes));
+                let notes = seen.iter().flatten().flat_map(|found| found.record().notes);
+                self.notes.lock().extend(notes.filter(|(key, _)| !self.record.in_set || key != SET_NOTE));
                 if persist(|| self.write(found.as_ref()))? {
                     return Ok(());
                 }

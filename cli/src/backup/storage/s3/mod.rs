@@ -12,6 +12,7 @@ mod profile;
 mod settings;
 mod upload;
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Seek};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -97,8 +98,12 @@ impl Storage for Bucket {
         Ok(Box::new(lease::acquire(Arc::clone(&self.client), work, waiting, set_notes)?))
     }
 
-    fn note(&self, database: &str) -> Option<String> {
-        lease::read_note(&self.client, database)
+    fn folder(&self, name: &str) -> Box<dyn Storage> {
+        Box::new(Bucket { client: Arc::new(self.client.folder(name)), part_size: self.part_size })
+    }
+
+    fn notes(&self) -> BTreeMap<String, String> {
+        lease::read_notes(&self.client).unwrap_or_default()
     }
 
     fn list(&self) -> io::Result<Vec<Entry>> {

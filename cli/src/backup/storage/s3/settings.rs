@@ -20,6 +20,7 @@ const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b
 const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
 
 /// Settings for the objects of a bucket whose keys begin with a prefix.
+#[derive(Clone)]
 pub struct Settings {
     bucket: String,
     /// Beginning of all keys. Is empty or ends with a slash.

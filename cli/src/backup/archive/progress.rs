@@ -1,0 +1,149 @@
+//! Progress of the idle databases of a set: until when nothing was committed after their last files.
+//!
+//! One short note stands for all of them. It is in the lease of a bucket, or in the file `.progress`. It
+//! names only the databases that differ from the table in the file `.idle`, which is rewritten when those are
+//! many. Both are a [`Record`] in JSON. Without them the backup of an idle database merely ends earlier.
+
+use std::collections::BTreeMap;
+use std::io::BufReader;
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+
+use super::contents::{Piece, Point, Progress};
+use super::place::{DATABASES, Place};
+use crate::backup::storage::{SET_NOTE, SET_NOTE_FILE};
+use crate::backup::time::milliseconds;
+
+const TABLE: &str = ".idle";
+/// Number of databases in the note above which the table is rewritten.
+const NOTED_MAX: usize = 128;
+
+/// Index, term and time of a point.
+type Numbers = [u64; 3];
+
+/// Index at which the files of a database end, its digest, and its own end if that is not the common one.
+type Mark = (u64, u64, Option<Numbers>);
+
+#[derive(Serialize, Deserialize, Default)]
+struct Record {
+    /// Version of the table, or 0 if there is none.
+    table: u64,
+    /// Common end.
+    end: Numbers,
+    /// Marks by the names of databases. `None` withdraws that of the table.
+    databases: BTreeMap<String, Option<Mark>>,
+}
+
+/// Progress that a writer has stored without files in the folders.
+#[derive(Default)]
+pub struct SetProgress {
+    table: Record,
+    note: Record,
+    /// Notes about single databases, as a backup of one and 0.1.1 write them.
+    single: BTreeMap<String, String>,
+}
+
+fn numbers(point: Point) -> Numbers {
+    [point.index(), point.position.term, point.time_ms]
+}
+
+impl SetProgress {
+    /// Reads it for a set, or for one of its folders.
+    pub(super) fn read(place: &Place) -> SetProgress {
+        SetProgress::with_notes(place, place.storage.notes())
+    }
+
+    /// Does the same with notes that were read already.
+    pub(super) fn with_notes(place: &Place, mut single: BTreeMap<String, String>) -> SetProgress {
+        let note = single.remove(SET_NOTE).and_then(|note| serde_json::from_str(&note).ok());
+        let note: Record = note.unwrap_or_default();
+        let name = if place.has(DATABASES) { TABLE.into() } else { format!("../{TABLE}") };
+        let read = || serde_json::from_reader(BufReader::new(place.storage.open(&name).ok()?)).ok();
+        let table = if note.table == 0 { None } else { read() };
+        SetProgress { table: table.unwrap_or_default(), note, single }
+    }
+
+    /// Returns the progress of a database.
+    pub fn of(&self, database: &str) -> Option<Progress> {
+        let SetProgress { table, note, single } = self;
+        let (mark, common_end) = match note.databases.get(database) {
+            Some(mark) => (*mark, note.end),
+            None => {
+                // The note says nothing about the databases of another table than its own.
+                let end = if note.table == table.table { note.end } else { table.end };
+                (table.databases.get(database).copied().flatten(), end)
+            }
+        };
+        let marked = mark.map(|(after, digest, end)| {
+            let [index, term, time_ms] = end.unwrap_or(common_end);
+            Progress { piece: Piece { after, end: Point::new(index, term, time_ms) }, digest }
+        });
+        let noted = single.get(database).and_then(|note| Progress::parse(note));
+        marked.into_iter().chain(noted).max_by_key(|progress| progress.piece.end.order())
+    }
+
+    /// Replaces all progress. Those databases cost nothing that have stayed idle until `end`.
+    pub(super) fn store(
+        &mut self,
+        place: &Place,
+        end: Point,
+        all: &BTreeMap<&str, Progress>,
+    ) -> Result<(), String> {
+        let marks = all.iter().map(|(name, Progress { piece, digest })| {
+            (*name, Some((piece.after, *digest, (piece.end != end).then(|| numbers(piece.end)))))
+        });
+        let old = &self.table.databases;
+        let changed = marks.clone().filter(|(name, mark)| old.get(*name) != Some(mark));
+        let gone = old.keys().map(String::as_str).filter(|name| !all.contains_key(name));
+        let owned = |(name, mark): (&str, Option<Mark>)| (name.to_owned(), mark);
+        let mut databases: BTreeMap<_, _> = changed.chain(gone.map(|name| (name, None))).map(owned).collect();
+        let text = |record: &Record| serde_json::to_string(record).map_err(|error| error.to_string());
+        if databases.len() > NOTED_MAX {
+            let version = milliseconds(SystemTime::now()).max(self.table.table.saturating_add(1));
+            let table = Record { table: version, end: numbers(end), databases: marks.map(owned).collect() };
+            place.add_text(TABLE, &text(&table)?)?;
+            self.table = table;
+            databases.clear();
+        }
+        self.note = Record { table: self.table.table, end: numbers(end), databases };
+        let note = text(&self.note)?;
+        let Some(notes) = place.notes() else { return place.add_text(SET_NOTE_FILE, &note) };
+        notes.lock().insert(SET_NOTE.into(), note);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_short_note_moves_all_idle_databases_on_but_only_those_of_its_own_table() {
+        let directory = tempfile::tempdir().unwrap();
+        let place = Place::at(directory.path().to_str().unwrap(), 0).unwrap();
+        let place = place.write(DATABASES, &|_| (), |_| Ok(())).unwrap();
+        place.add_text(DATABASES, "[]").unwrap();
+        let names: Vec<String> = (0..2 * NOTED_MAX).map(|number| number.to_string()).collect();
+        let point = |index| Point::new(index, 1, index);
+        let idle = |after, end| Progress { piece: Piece { after, end: point(end) }, digest: after };
+        let all = |after, end| BTreeMap::from_iter(names.iter().map(|name| (&**name, idle(after, end))));
+        let ends = || ["0", "1", "2"].map(|name| Some(SetProgress::read(&place).of(name)?.piece.end.index()));
+        let mut progress = SetProgress::default();
+        progress.store(&place, point(10), &all(5, 10)).unwrap();
+        let first_table = fs::read(place.path(TABLE)).unwrap();
+        let mut later = all(5, 20);
+        later.remove("0");
+        later.insert("1", idle(5, 15));
+        progress.store(&place, point(20), &later).unwrap();
+        assert_eq!(ends(), [None, Some(15), Some(20)]);
+        assert_eq!(fs::read(place.path(TABLE)).unwrap(), first_table);
+        assert!(fs::read(place.path(SET_NOTE_FILE)).unwrap().len() < 100);
+        progress.store(&place, point(30), &all(25, 30)).unwrap();
+        assert_eq!(ends(), [Some(30); 3]);
+        fs::write(place.path(TABLE), first_table).unwrap();
+        assert_eq!(ends(), [Some(10); 3]);
+    }
+}

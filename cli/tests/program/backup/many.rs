@@ -1,0 +1,105 @@
+//! Backups of all databases, of which there are more than threads.
+
+use std::fs;
+
+use dqlite::internals::node::TrailingStrategy;
+
+use super::bucket::machine;
+use super::directory::{files, outrun};
+use super::mock::Mock;
+use crate::scene::{Scene, exec, with_value};
+use crate::support::*;
+
+const ALL: [&str; 5] = ["--all", "--continuous", "all", "--store-every", "100ms"];
+
+fn last_index(node: &TestNode) -> i64 {
+    node.open("app").integer("SELECT last_index FROM dqlite_status")
+}
+
+fn await_index(scene: &Scene, place: &str, index: i64) {
+    wait_until("the progress", || {
+        let found = scene.json(&["backup", "list", place]).1;
+        found["databases"][0]["ranges"][0]["last"]["index"].as_i64() >= Some(index)
+    });
+}
+
+#[test]
+fn idle_databases_need_no_descriptors_and_no_files_and_have_no_gap_after_a_crash() {
+    const COUNT: usize = 140;
+    let scene = Scene::new();
+    let mut node = lone_node_with(|raw| raw.set_snapshot_params(64, 64, TrailingStrategy::Static));
+    exec(&node, "app", "CREATE TABLE t (v)");
+    (1..COUNT).for_each(|number| exec(&node, &format!("app{number}"), "CREATE TABLE t (v)"));
+    let address = node.address.to_string();
+    let limited = ["sh", "-c", "ulimit -n 160; exec \"$0\" \"$@\""];
+    let mut backup = scene.start(&limited, &address, &ALL);
+    (1..=COUNT / 20).for_each(|step| backup.says("\"copied\"", 20 * step));
+    (0..2).for_each(|_| outrun(&node, "app"));
+    await_index(&scene, "all/app7", last_index(&node));
+    assert_eq!(files(&scene.path("all/app7"), "changes-"), [""; 0]);
+    scene.follow(&node, "all/app", &[]).fails("another backup is writing");
+    drop(backup);
+    // The node forgets since when each database is unchanged.
+    node.restart();
+    exec(&node, "app7", "INSERT INTO t VALUES ('late')");
+    let output = scene.start(&limited, &address, &ALL).after("continued").stop();
+    assert!(!output.contains("failed") && !output.contains("app7: copy"), "{output}");
+    assert_eq!(scene.newest("all/app7"), "late");
+    assert_eq!(scene.run(&["backup", "verify", "all/app7"]).0, 0);
+}
+
+#[test]
+fn a_database_that_fails_stops_no_other() {
+    let scene = Scene::new();
+    let node = with_value("a");
+    let backup = scene.start(&[], &node.address.to_string(), &ALL).after("copied");
+    fs::write(scene.path("all/blocked"), "").unwrap();
+    exec(&node, "blocked", "CREATE TABLE t (v)");
+    let _backup = backup.after("failed");
+    exec(&node, "app", "INSERT INTO t VALUES ('b')");
+    wait_until("the change", || scene.newest("all/app") == "a,b");
+}
+
+#[test]
+fn a_single_run_brings_all_up_to_date_or_fails() {
+    let mock = Mock::start(None);
+    for place in ["all", "s3://b/all"] {
+        let scene = machine(&mock);
+        let mut node = with_value("a");
+        let address = node.address.to_string();
+        let run = |timeout, expected| {
+            let (code, text) = scene.run(&["backup", "-s", &address, "--timeout", timeout, "--all", place]);
+            assert_eq!(code, expected, "{text}");
+        };
+        run("60", 0);
+        exec(&node, "app", "INSERT INTO t VALUES ('b')");
+        exec(&node, "new", "CREATE TABLE t AS SELECT 'c' AS v");
+        run("60", 0);
+        assert_eq!(["app", "new"].map(|name| scene.newest(&format!("{place}/{name}"))), ["a,b", "c"]);
+        assert_eq!(scene.run(&["backup", "verify", place]).0, 0);
+        node.stop();
+        run("200ms", 1);
+    }
+}
+
+#[test]
+fn a_staged_transaction_is_followed_and_restored_whole_or_not_at_all() {
+    let scene = Scene::new();
+    let node = with_value("a");
+    let backups = [scene.follow(&node, "one", &[]), scene.start(&[], &node.address.to_string(), &ALL)];
+    let backups = backups.map(|backup| backup.after("copied"));
+    let before = last_index(&node);
+    exec(&node, "app", "INSERT INTO t VALUES (zeroblob(9000000))");
+    let commit = last_index(&node);
+    assert!(commit > before + 2, "it was not staged");
+    for (backup, place) in backups.into_iter().zip(["one", "all/app"]) {
+        assert_eq!(backup.stop().matches("\"copied\"").count(), 1);
+        for (index, size) in [(commit - 1, "1"), (commit, "9000001")] {
+            let index = format!("--index={index}");
+            let (code, text) =
+                scene.run(&["restore", "--from-backup", place, &index, "--to-file=db", "--yes"]);
+            assert_eq!(code, 0, "{text}");
+            assert_eq!(scene.query("db", "SELECT sum(length(v)) || '' FROM t"), size);
+        }
+    }
+}
