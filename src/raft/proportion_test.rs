@@ -94,6 +94,7 @@ fn trailing_with(trailing_strategy: TrailingStrategy, reader: impl Fn(u64) -> Op
         Options { snapshot_threshold: 1024, snapshot_trailing: 8192, trailing_strategy, ..options() };
     let mut raft = Raft::new(options, 1);
     step(&mut raft, Input::Start(start_of(1, vec![change(1, &voters(&[1, 2, 3]))])));
+    assert_eq!(raft.trailing_on_disk(), 8192, "the snapshot of a stop may be the first");
     force_leader(&mut raft);
     let command = Bytes::from(vec![0; MB as usize]);
     for last in 2..1500 {

@@ -40,8 +40,8 @@ pub struct SnapshotSchedule {
     space_is_low: bool,
     sizes: Sizes,
     clients: ClientPositions,
-    /// Number of entries that the disk keeps up to the index of the last attempt.
-    trailing_on_disk: u64,
+    /// Number of entries that the disk keeps up to the index of the last attempt, if sizes decided it.
+    trailing_on_disk: Option<u64>,
 }
 
 impl SnapshotSchedule {
@@ -168,10 +168,7 @@ impl Raft {
         }
         self.snapshots.is_urgent = false;
         self.snapshots.sizes.snapshot_began();
-        self.snapshots.trailing_on_disk = match self.is_proportional() {
-            true => self.proportional_trailing(index),
-            false => self.options.snapshot_trailing,
-        };
+        self.snapshots.trailing_on_disk = self.is_proportional().then(|| self.proportional_trailing(index));
         out.push(Output::TakeSnapshot { index, term, configuration, configuration_index });
     }
 
@@ -245,7 +242,7 @@ impl Raft {
         let Options { snapshot_threshold, snapshot_trailing, trailing_strategy, .. } = self.options;
         match trailing_strategy {
             TrailingStrategy::Static => snapshot_trailing,
-            TrailingStrategy::Proportional => self.snapshots.trailing_on_disk,
+            TrailingStrategy::Proportional => self.trailing_on_disk(),
             // Entries that are together smaller than the snapshot are cheaper to send than the snapshot.
             TrailingStrategy::Dynamic => {
                 let fitting =
@@ -257,7 +254,7 @@ impl Raft {
 
     /// Returns how many entries the disk must keep up to the index of the snapshot that was last requested.
     pub fn trailing_on_disk(&self) -> u64 {
-        self.snapshots.trailing_on_disk
+        self.snapshots.trailing_on_disk.unwrap_or(self.options.snapshot_trailing)
     }
 
     /// Returns how many entries stay up to a snapshot at `index`, by the rules of
