@@ -273,6 +273,9 @@ fn load(
     if settings.disk_mode {
         vfs.use_file(directory.scratch_file()?);
     }
+    if let Err(error) = directory.reveal_log() {
+        journal.warn(format!("old segments stay hidden: {error}"));
+    }
     let pages = vfs.page_store();
     let loaded = directory.load_with(settings.auto_recovery, |content| {
         Snapshot::read_into(&pages, content).map_err(|error| error.to_string())

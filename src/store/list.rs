@@ -4,6 +4,7 @@
 //! open-N                              open segment, N = 1, 2, ...
 //! FFFFFFFFFFFFFFFF-EEEEEEEEEEEEEEEE   closed segment: first and last index, decimal, at least 16 digits
 //! snapshot-T-I-S[.meta]               snapshot: term, index, monotonic milliseconds
+//! hidden-*                            old segment of a stopped node, see `hidden`
 //! tmp-*, .probe, .probe_fallocate     unfinished file
 //! ```
 //!

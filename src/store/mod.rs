@@ -40,6 +40,7 @@ mod directory;
 mod dropped;
 mod error;
 pub mod fs;
+mod hidden;
 mod id_file;
 mod inspect;
 mod install;
@@ -326,21 +327,6 @@ impl Store {
             Some(lend),
             SnapshotJob::Install(Install { request, granted, returned: give_back }),
         );
-    }
-
-    /// Removes the oldest segments up to the one with the entry `index`, as far as the stored snapshot at
-    /// `snapshot` contains them. Waits for the disk, so it is only for a node that stops.
-    pub fn remove_log_through(&self, index: Index, snapshot: Index) -> io::Result<()> {
-        let LockedDirectory { fs, path, .. } = &self.directory;
-        let closed = list::Listing::scan(&**fs, path)?.closed;
-        for name in closed.iter().take_while(|name| name.first <= index && name.last <= snapshot) {
-            match fs.remove(&path.join(name.to_string())) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                // The snapshot thread may have been faster.
-                _ => fs.sync_dir(path)?,
-            }
-        }
-        Ok(())
     }
 
     /// Opens the newest snapshot at `index`, after the earlier jobs of the snapshot thread. Fails if newer

@@ -51,20 +51,31 @@ async fn all(changes: &mut Changes) -> Vec<Change> {
     found
 }
 
+/// Waits for this number of changes. A slow node answers without any while it passes over pieces.
+async fn first(count: usize, mut changes: Changes) -> Vec<Change> {
+    let begin = Instant::now();
+    let mut found = Vec::new();
+    while found.len() < count && begin.elapsed() < MAX_WAIT {
+        found.extend(changes.next().await.unwrap());
+    }
+    found
+}
+
 #[tokio::test]
-async fn a_staged_transaction_is_one_change_also_from_a_position_among_its_pieces() {
-    let node = lone_node();
+async fn a_staged_transaction_is_one_change_also_from_a_position_among_its_pieces_and_after_a_restart() {
+    let mut node = lone_node();
     let db = node.database("app");
     db.execute_batch("CREATE TABLE t (b)").await.unwrap();
     let mut copy = Copy::take(&db).await;
     let sql = "INSERT INTO t VALUES (1); INSERT INTO t VALUES (randomblob(9e6)); INSERT INTO t VALUES (2)";
     node.open("app").exec(sql).unwrap();
-    let changes = all(&mut db.changes(copy.position)).await;
+    let changes = first(3, db.changes(copy.position)).await;
     let [before, staged, _] = &changes[..] else { panic!("{} changes", changes.len()) };
     changes.iter().for_each(|change| copy.apply(change));
     assert!(copy == Copy::take(&db).await);
+    node.restart();
     let among = Position { index: before.position.index + 4, ..before.position };
-    assert!(db.changes(among).next().await.unwrap().unwrap().pages == staged.pages);
+    assert!(first(1, db.changes(among)).await[0].pages == staged.pages);
 }
 
 #[tokio::test]

@@ -680,7 +680,10 @@ impl Connection {
 
     fn store_frame(&mut self, offset: u64, bytes: &[u8]) -> Result<Option<Commit>, Error> {
         if self.wal.frames() > FRAMES_MAX && !self.wal.has_committed() {
-            let text = format!("a query has stayed open while {FRAMES_MAX} pages were written: finish it");
+            let text = match self.wal.committed_frames() > FRAMES_MAX / 2 {
+                true => format!("a query has stayed open while {FRAMES_MAX} pages were written: finish it"),
+                false => format!("a transaction on a mount can write {FRAMES_MAX} pages: use 'dqlite shell'"),
+            };
             return Err(error(FULL, text));
         }
         self.wal.write(offset, bytes)

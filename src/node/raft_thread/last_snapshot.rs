@@ -42,7 +42,7 @@ pub(super) async fn store_last_snapshot(
     }
 }
 
-/// Removes the staged commits from the directory, or says in the log that it cannot.
+/// Takes the staged commits out of the log that other programs see, or warns that it cannot.
 async fn replace_staged_commits(
     replica: &Replica<Applier>,
     ports: &mut NodePorts,
@@ -50,11 +50,11 @@ async fn replace_staged_commits(
 ) {
     let staged = replica.core().last_staged_commit();
     let stored = timeout(SNAPSHOT_TIMEOUT, snapshot_with(staged, replica, ports, events)).await;
-    let removed = match stored.unwrap_or_else(|_| Err("the snapshot takes too long".into())) {
-        Ok(snapshot) => ports.store.remove_log_through(staged, snapshot).map_err(|error| error.to_string()),
+    let hidden = match stored.unwrap_or_else(|_| Err("the snapshot takes too long".into())) {
+        Ok(snapshot) => ports.store.hide_log_through(staged, snapshot).map_err(|error| error.to_string()),
         Err(reason) => Err(reason),
     };
-    if let Err(reason) = removed {
+    if let Err(reason) = hidden {
         tracing::warn!(
             %reason,
             "the log still has a large transaction: before going back to C dqlite or a release before 0.1.2, \

@@ -29,12 +29,8 @@ fn a_commit_in_parts_happens_once_if_its_last_part_or_its_answer_is_lost() {
     served.node.open(NAME).exec("INSERT INTO big VALUES (zeroblob(8000000))").unwrap();
     let mut writer = served.session("");
     for (count, cut) in (1..).zip([Cut::InRequest, Cut::AfterRequest, Cut::BeforeAnswer]) {
-        let (size, counted) = begin_write(&mut writer);
-        let unchanged: Vec<_> = (2..size).map(|number| page(&mut writer, number).unwrap()).collect();
-        let pages: Vec<_> = (2..).zip(unchanged.iter().chain([&counted])).collect();
         served.proxy.state().cuts = [cut].into();
-        writer.commit(size, &pages).unwrap();
-        writer.end();
+        increment_with_all_pages(&mut writer);
         assert_eq!(counter(&mut served.session("max_age=0")), count, "{cut:?}");
     }
     assert_eq!(served.proxy.count(|seen| matches!(seen, Operation::Commit(_))), 0);

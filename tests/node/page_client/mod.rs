@@ -98,6 +98,15 @@ fn increment(session: &mut Session) -> Result<View, Error> {
     commit(session, written)
 }
 
+/// Increments the counter in a commit that also has the other pages, as they are.
+fn increment_with_all_pages(session: &mut Session) {
+    let (size, counted) = begin_write(session);
+    let unchanged: Vec<_> = (2..size).map(|number| page(session, number).unwrap()).collect();
+    let pages: Vec<_> = (2..).zip(unchanged.iter().chain([&counted])).collect();
+    session.commit(size, &pages).unwrap();
+    session.end();
+}
+
 #[track_caller]
 fn assert_fails<T: std::fmt::Debug>(result: Result<T, Error>, code: i32, words: &str) {
     let error = result.unwrap_err();

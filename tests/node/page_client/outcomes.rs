@@ -36,6 +36,20 @@ fn forget_ids(served: &mut Proxied) {
 }
 
 #[test]
+fn the_outcome_of_a_staged_commit_is_known_after_a_restart() {
+    let mut served = Proxied::start();
+    served.node.open(NAME).exec("INSERT INTO big VALUES (zeroblob(8000000))").unwrap();
+    let mut writer = served.session("lease=0");
+    let (sender, tickets) = mpsc::channel();
+    writer.before_commit(Box::new(move |ticket| sender.send(ticket).unwrap()));
+    increment_with_all_pages(&mut writer);
+    served.node.stop();
+    assert!(!served.node.files("hidden-").is_empty());
+    served.run();
+    assert!(served.session("").outcome(&tickets.recv().unwrap()).unwrap());
+}
+
+#[test]
 fn a_commit_without_a_time_limit_gets_its_outcome_after_an_outage_and_a_restart() {
     for (cut, code, count) in [(Cut::BeforeAnswer, None, 1), (Cut::BeforeRequest, Some(778), 0)] {
         let mut served = Proxied::start();

@@ -34,6 +34,8 @@ def test_c_starts_the_directories_after_an_orderly_stop_and_takes_a_new_server(m
             member.start(C)
         assert cluster.query(SIZE) == [(9000001,)]
         cluster.join(C)
+        cluster.member(1).stop()
+        cluster.member(1).start(OURS)
         cluster.converge()
 
 
