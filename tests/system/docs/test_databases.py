@@ -45,6 +45,12 @@ def test_the_verbs(shop):
     assert shop.names() == ["shop"]
 
 
+def test_a_size_limit(shop):
+    shop.follow("databases.md", "Limit the size")
+    listed = json.loads(shop.dqlite("database", "list", "--json"))["databases"]
+    assert [each["size_limit"] for each in listed if each["name"] == "shop"] == [500_000_000]
+
+
 def test_a_mistake_is_found_and_undone(shop, run, stage, work):
     def stored():
         (database,) = json.loads(shop.dqlite("backup", "list", "--json", "shop-backup"))["databases"]
