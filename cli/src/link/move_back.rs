@@ -2,6 +2,10 @@
 //!
 //! One rename replaces the link, under the write lock of the database, and only if the file has its digest.
 //! The database stays in the cluster.
+//!
+//! The file is in WAL mode. An idle SQLite program has no connection that would refuse the move; its next
+//! write through this link fails with `SQLITE_READONLY_DBMOVED`. A link that a program has removed or
+//! replaced must be written again first.
 
 use std::fs::File;
 use std::io::{self, Write};

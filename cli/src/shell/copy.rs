@@ -1,4 +1,7 @@
 //! `.dump ADDRESS DATABASE` of go-dqlite: a database as an SQLite file in the working directory.
+//!
+//! ADDRESS does not choose the server. A terminal asks before a file is replaced, and a script replaces only
+//! an SQLite file.
 
 use std::fs;
 use std::io::Read;

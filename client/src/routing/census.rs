@@ -4,6 +4,13 @@
 //! Clusters are told apart by their ids, and the client's own servers say which id is meant. Servers of C
 //! and of 0.1.0 tell none, and then their lists of servers decide ([`crate::cluster_id`]). A copy
 //! of a cluster has its id, but a leader of its own.
+//!
+//! The servers of a client are those that it names, and the voters and stand-bys that it has stored or
+//! learned. A new client takes their id, even while that cluster has no leader. If they have two ids, it
+//! takes the cluster that lists more of them, or else the one for which more answer. A tie is an error, which
+//! is retried until the timeout if the two list a common address. A recovered cluster wins against the
+//! servers that it left out, however many they are. So a cluster whose servers all answer later than the
+//! search waits can lose against a faster one.
 
 use std::cmp::Reverse;
 
