@@ -1,5 +1,5 @@
-//! Limits of the memory that the clients of a node can make it allocate, in two [`Pool`]s. Each session has an
-//! [`Account`], and the sessions of one *tenant* count together.
+//! Limits of the memory that the clients of a node can make it allocate, in two [`Pool`]s. Each session has
+//! an [`Account`], and the sessions of one *tenant* count together.
 //!
 //! When a pool is full, only its *largest holder* is refused: the largest session of the largest tenant.
 //! Others may overdraw the pool by half, as long as both pools together are within their limits. If that
@@ -153,6 +153,8 @@ impl MemoryBudget {
     pub fn excess_holders(&self, pool: Pool, room: u64, count: usize) -> Vec<Arc<Account>> {
         let limit = self.limit_of(pool);
         let mut holders = self.holders(pool);
+        // Of equal holders, each call must choose the same ones.
+        holders.sort_unstable_by_key(|(account, _)| Arc::as_ptr(account));
         let mut wanted = room + holders.iter().map(|(_, size)| size).sum::<u64>();
         let mut excess = Vec::new();
         // Some more goes, so that the next small statement does not overdraw the pool again.
@@ -161,7 +163,7 @@ impl MemoryBudget {
             let largest =
                 largest_holder(&holders).filter(|(_, tenant_size)| *tenant_size > limit / SMALL_DIVISOR);
             let Some((position, _)) = largest else { break };
-            let (account, size) = holders.swap_remove(position);
+            let (account, size) = holders.remove(position);
             wanted -= size;
             excess.push(account);
         }

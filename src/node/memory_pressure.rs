@@ -12,7 +12,8 @@ use crate::memory_budget::{Account, MemoryBudget, Order, Pool, pressure_limit};
 
 /// Time between two looks at a budget under pressure.
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
-/// Number of looks in a row that must find a holder in excess before it is evicted. Most overdrafts end sooner.
+/// Number of looks in a row that must find a holder in excess before it is evicted. Most overdrafts end
+/// sooner.
 const EVICTION_LOOKS: u32 = 5;
 /// Number of such looks after which its connection is closed.
 const DISMISSAL_LOOKS: u32 = 30;
@@ -28,6 +29,8 @@ struct Excess {
     holders: Vec<(Arc<Account>, u32)>,
     /// Bytes that a refused client needs for its next attempt.
     unmet: u64,
+    /// Number of looks in a row that have found any holder. Holders may take turns in being the largest.
+    looks: u32,
 }
 
 /// Keeps the pools of a budget within their limits. Runs until the node stops.
@@ -58,11 +61,13 @@ impl Excess {
             match looks {
                 DISMISSAL_LOOKS => dismiss(&account, records),
                 EVICTION_LOOKS.. => account.give_order(Order::Evict),
+                _ if self.looks >= DISMISSAL_LOOKS => account.give_order(Order::Evict),
                 _ => {}
             }
             self.holders.push((account, looks));
         }
         earlier.iter().for_each(|(account, _)| account.cancel_eviction());
+        self.looks = if self.holders.is_empty() { 0 } else { self.looks.saturating_add(1) };
         // Once a holder has gone, the refused client may be back, and must not count twice.
         if self.holders.is_empty() || !earlier.is_empty() {
             self.unmet = 0;

@@ -1,8 +1,8 @@
 //! Counts SQLite's allocations for the session that makes them, by a wrapper around its allocator. Blocks are
 //! passed on as they are, and those of the host are never refused.
 //!
-//! SQLite accepts the wrapper only before its initialisation. In a host that has used it earlier, sessions ask
-//! for its estimate after their requests, which lacks the memory of running statements.
+//! SQLite accepts the wrapper only before its initialisation. In a host that has used it earlier, sessions
+//! ask for its estimate after their requests, which lacks the memory of running statements.
 
 use std::ffi::{c_int, c_void};
 use std::ptr::null_mut;

@@ -2,12 +2,12 @@
 //! frames stay in the WAL and are renumbered from 1.
 //!
 //! A checkpoint is attempted whenever a lock is released or a transaction is committed; the pipeline need not
-//! be empty. It waits for the holders of locks. Once it is overdue it passes the readers of the committed view,
-//! and keeps the pages that they need (`old_states`).
+//! be empty. It waits for the holders of locks. Once it is overdue it passes the readers of the committed
+//! view, and keeps the pages that they need (`old_states`).
 //!
-//! If these are too many, the oldest readers lose their view: the database releases their locks (`locks`), and
-//! refuses every further page access until their transaction ends (`handle`). The pages that SQLite still has
-//! belong to the old view, so the reader never sees a mixture.
+//! If these are too many, the oldest readers lose their view: the database releases their locks (`locks`),
+//! and refuses every further page access until their transaction ends (`handle`). The pages that SQLite still
+//! has belong to the old view, so the reader never sees a mixture.
 
 use crate::config::CHECKPOINT_OVERDUE_FACTOR;
 
@@ -91,8 +91,8 @@ impl DatabaseState {
         Reclaimed { unused, has_evicted }
     }
 
-    /// Keeps the pages for readers that the next checkpoint replaces or cuts off. Returns whether readers have
-    /// lost their view instead.
+    /// Keeps the pages for readers that the next checkpoint replaces or cuts off. Returns whether readers
+    /// have lost their view instead.
     fn pass_readers(&mut self, unused: &mut Vec<Page>) -> bool {
         let mut last_frame = 0;
         let mut largest_size = self.pages.len() as u32;

@@ -1,4 +1,5 @@
-//! Readers that stay while much is written: they keep their view up to a limit, and never see a mixture of two.
+//! Readers that stay while much is written: they keep their view up to a limit, and never see a mixture of
+//! two.
 
 use std::cell::OnceCell;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -54,8 +54,8 @@ pub async fn findings(client: &Client, reports: &[Report]) -> Findings {
         }
         if let Ok(count @ 1..) = status.get::<u64>("memory_evictions") {
             found.warnings.push(format!(
-                "{address} has evicted {count} of its clients for their memory since its start. To see which: \
-                 {} status --table events",
+                "{address} has evicted {count} of its clients for their memory since its start. To see \
+                 which: {} status --table events",
                 program_name()
             ));
         }

@@ -18,8 +18,8 @@ const SIZE_MIN: u64 = 8192;
 /// Limits the size of a database
 ///
 /// A transaction that would make it larger fails with "database or disk is full", whoever sends it. A
-/// database that is larger already can be changed and can shrink. The limit belongs to the name: it may be set
-/// before the first write, and stays after a drop or a restore. `database list` shows it. Needs the right
+/// database that is larger already can be changed and can shrink. The limit belongs to the name: it may be
+/// set before the first write, and stays after a drop or a restore. `database list` shows it. Needs the right
 /// admin.
 #[derive(clap::Args)]
 pub struct Arguments {

@@ -167,7 +167,8 @@ failures! {
     OVER_BUDGET = NOMEM, "the memory budget of the node is used up: use smaller values, or try again later";
     /// First request after the node has taken the memory of a session. The connection is closed afterwards.
     EVICTED = NOMEM, "out of memory: other clients needed the memory of this connection, which held the \
-        most. Its transaction, temporary tables and statements are gone: connect again, and keep less in them";
+        most. Its transaction, temporary tables and statements are gone: connect again, and keep less in \
+        them";
     /// Transaction that would make a database larger than an administrator allows.
     OVER_SIZE_LIMIT = FULL, "database or disk is full: the database would exceed its size limit: delete \
         rows, or ask an administrator to raise it with `dqlite database limit`";

@@ -32,8 +32,8 @@ pub fn heap_limit() -> Option<u64> {
     u64::try_from(limit).ok().filter(|limit| *limit > 0)
 }
 
-/// Replaces the limit of the heap by that for a pool of `size` bytes. Under pressure, caches reuse their pages
-/// instead of growing.
+/// Replaces the limit of the heap by that for a pool of `size` bytes. Under pressure, caches reuse their
+/// pages instead of growing.
 pub fn limit_heap(size: u64) {
     let _guard = crate::sqlite::process_guard();
     // SAFETY: the call above has initialised SQLite, and keeps other threads out in single-thread mode.
