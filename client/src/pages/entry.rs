@@ -27,6 +27,13 @@ pub(super) struct Nearby {
     pub(super) next_connect_at: Duration,
 }
 
+impl Nearby {
+    /// Takes the link, unless the follower has just refused.
+    pub(super) fn take_link(&mut self) -> Option<Link> {
+        self.link.take_if(|_| now() >= self.next_read_at)
+    }
+}
+
 /// Connections of one database.
 pub(super) struct Entry {
     pub(super) database: Arc<Database>,

@@ -5,6 +5,7 @@
 //! Session             transactions of one SQLite connection
 //!   Call              one request until its time limit: leader, retries
 //!     Link, Socket    frames and TLS on one connection
+//!   ReadAhead         the next READ of a scan
 //!   Database          the cache that the sessions of a process share
 //!     core            cache and lease, without input and output
 //!   Registry, Entry   all else that they share: idle links, servers
@@ -28,6 +29,7 @@ mod link;
 mod nearby;
 mod options;
 mod process;
+mod read_ahead;
 mod registry;
 mod route;
 mod session;

@@ -31,7 +31,7 @@ impl Database {
         request: &Request,
         recent_misses: u32,
     ) -> Option<Response> {
-        let open = self.with_entry(|entry| entry.nearby.link.take_if(|_| now() >= entry.nearby.next_read_at));
+        let open = self.with_entry(|entry| entry.nearby.take_link());
         let mut link = open.or_else(|| self.connect_nearby(recent_misses))?;
         let wait = &mut until(now() + TIMEOUT);
         let answer = link.send_for(program, request, wait).and_then(|()| link.receive(wait));

@@ -31,6 +31,7 @@
 //! so only the header can say that there is one.
 
 use std::hash::Hasher;
+use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use twox_hash::XxHash3_64;
@@ -203,6 +204,11 @@ pub enum Operation {
 }
 
 impl Operation {
+    /// Returns the READ of these pages.
+    pub fn read(version: Version, numbers: &Range<u32>) -> Operation {
+        Operation::Read { version, first: numbers.start, count: numbers.len() as u32 }
+    }
+
     fn has_wants(&self) -> bool {
         matches!(self, Operation::Version { .. } | Operation::Watch { .. } | Operation::Lock { .. })
     }

@@ -70,6 +70,13 @@ impl Miss {
         pages
     }
 
+    /// Returns the miss that will follow the fetch of these pages, if this one belongs to a long scan.
+    pub fn next_of_scan(&self, fetched: &Range<u32>) -> Option<Miss> {
+        let is_long = self.scan_pages() as usize > SMALL_READ_PAGES && fetched.len() >= SMALL_READ_PAGES;
+        let next = Miss { number: fetched.end, previous: fetched.clone(), recent_misses: 0, ..*self };
+        (is_long && next.number <= self.size).then_some(next)
+    }
+
     /// Returns the number of pages for a scan. That skips the pages of other trees and those in the cache, so
     /// a miss continues the last one if it is not far beyond its end.
     fn scan_pages(&self) -> u32 {

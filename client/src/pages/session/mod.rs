@@ -26,6 +26,7 @@ use super::leases::Grant;
 use super::link::Link;
 use super::now;
 use super::options::{MaxAge, Options};
+use super::read_ahead::ReadAhead;
 use super::slow_readers::OpenView;
 use super::writer::Writer;
 use crate::cluster_id::ClusterId;
@@ -82,6 +83,7 @@ pub struct Session {
     /// Whether a commit has led from the snapshot to a version that is not known.
     is_overtaken: bool,
     fetched: Fetched,
+    ahead: Option<Box<ReadAhead>>,
     /// Link on which the last answer has brought a lease, until that answer is applied.
     leased_link: Option<Link>,
     lane: Option<Lane>,
@@ -119,6 +121,7 @@ impl Session {
             view: View::default(),
             is_overtaken: false,
             fetched: Fetched::default(),
+            ahead: None,
             leased_link: None,
             lane: None,
             granted: None,
@@ -292,6 +295,9 @@ impl Session {
         self.open_view.end();
         self.unlock();
         self.fetched.free();
+        if self.ahead.is_some() {
+            self.take_read_ahead(None);
+        }
     }
 
     /// Sends a request that changes no data until a leader answers it. `operation` is told whether it goes to

@@ -9,7 +9,8 @@ use super::fetched::Fetched;
 use crate::pages::core::{Cache, Miss, Snapshot};
 use crate::pages::error::{Error, IOERR_READ};
 use crate::pages::now;
-use crate::wire::pages::{Operation, Version, Wants};
+use crate::pages::read_ahead::ReadAhead;
+use crate::wire::pages::{Operation, Wants};
 
 impl Session {
     /// Copies the part of a page that begins at `offset`.
@@ -33,7 +34,7 @@ impl Session {
 
     /// Fetches a page, with those that are likely to be needed soon.
     fn fetch(&mut self, number: u32) -> Result<(), Error> {
-        let Snapshot { version, size, .. } = self.snapshot;
+        let size = self.snapshot.size;
         if number == 0 || number > size {
             let problem = format!("there is no page {number} among its {size}: run PRAGMA integrity_check");
             return Err(self.error(IOERR_READ, problem));
@@ -47,18 +48,53 @@ impl Session {
             recent_misses,
             cache_pages: self.options.cache_pages,
         };
-        let numbers = self.database.pages_to_fetch(&self.snapshot, &miss);
-        // A leader ends a write transaction whose client is silent for too long.
-        let request = self.lane.is_none().then(|| self.database.request(read(version, &numbers)));
-        let nearby = request.and_then(|read| self.database.read_nearby(self.program, &read, recent_misses));
-        self.fetched = match nearby.map(|answer| Fetched::decode(answer, &numbers, number)) {
-            Some(Ok(fetched)) => fetched,
-            _ => self.fetch_from_leader(number, numbers)?,
+        self.fetched = match self.take_read_ahead(Some(number)) {
+            Some(fetched) => fetched,
+            None => self.fetch_now(&miss)?,
         };
-        self.database.change_cache(|cache| {
-            self.fetched.pages().for_each(|(number, page)| cache.insert(&self.snapshot, number, page));
-        });
+        if let Some(next) = miss.next_of_scan(&self.fetched.numbers).filter(|_| self.may_use_any_link()) {
+            let numbers = self.database.pages_to_fetch(&self.snapshot, &next);
+            self.ahead = ReadAhead::send(&self.database, self.snapshot, numbers).map(Box::new);
+        }
+        self.add_to_cache(&self.snapshot, &self.fetched);
         Ok(())
+    }
+
+    /// Whether no write lock is held. A leader takes that from a link that is silent for too long.
+    fn may_use_any_link(&self) -> bool {
+        self.lane.is_none()
+    }
+
+    fn add_to_cache(&self, snapshot: &Snapshot, fetched: &Fetched) {
+        let add = |cache: &mut Cache| fetched.pages().for_each(|(at, page)| cache.insert(snapshot, at, page));
+        self.database.change_cache(add);
+    }
+
+    /// Waits for the pages that are under way. Returns them if the needed one is among them, and otherwise
+    /// leaves them to the cache.
+    pub(super) fn take_read_ahead(&mut self, needed: Option<u32>) -> Option<Fetched> {
+        let ahead = self.ahead.take()?;
+        let snapshot = ahead.snapshot;
+        let numbers = ahead.numbers.clone();
+        let fetched = Fetched::decode(ahead.receive(&self.database)?, &numbers, numbers.start).ok()?;
+        let is_current = snapshot.version.digest == self.snapshot.version.digest;
+        if is_current && needed.is_some_and(|needed| fetched.numbers.contains(&needed)) {
+            return Some(fetched);
+        }
+        self.add_to_cache(&snapshot, &fetched);
+        None
+    }
+
+    fn fetch_now(&mut self, miss: &Miss) -> Result<Fetched, Error> {
+        let numbers = self.database.pages_to_fetch(&self.snapshot, miss);
+        if self.may_use_any_link() {
+            let request = self.database.request(Operation::read(self.snapshot.version, &numbers));
+            let answer = self.database.read_nearby(self.program, &request, miss.recent_misses);
+            if let Some(Ok(fetched)) = answer.map(|answer| Fetched::decode(answer, &numbers, miss.number)) {
+                return Ok(fetched);
+            }
+        }
+        self.fetch_from_leader(miss.number, numbers)
     }
 
     /// Asks for these pages. A retry asks only for the needed one, because the leader may lack memory.
@@ -70,7 +106,7 @@ impl Session {
             if is_retry.replace(true) {
                 numbers.replace(needed..needed + 1);
             }
-            read(version, &numbers.borrow())
+            Operation::read(version, &numbers.borrow())
         };
         let decode = |answer| Fetched::decode(answer, &numbers.borrow(), needed);
         let answer = self.ask(Stage::Read, self.options.timeout, operation, Wants::default(), decode);
@@ -84,8 +120,4 @@ impl Session {
         }
         Ok(fetched)
     }
-}
-
-fn read(version: Version, numbers: &Range<u32>) -> Operation {
-    Operation::Read { version, first: numbers.start, count: numbers.len() as u32 }
 }

@@ -1,0 +1,47 @@
+//! READ that is under way while SQLite scans the pages of the last one. It is never retried: after any
+//! failure, the next miss asks the leader.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use super::core::Snapshot;
+use super::database::Database;
+use super::link::{Link, until};
+use super::now;
+use crate::wire::pages::Operation;
+use crate::wire::response::Response;
+
+/// Longest silence of the server. It adds to a failover.
+const SILENCE_MAX: Duration = Duration::from_millis(250);
+
+/// Request whose answer has not been read.
+pub(super) struct ReadAhead {
+    pub(super) snapshot: Snapshot,
+    pub(super) numbers: Range<u32>,
+    link: Link,
+    is_nearby: bool,
+}
+
+impl ReadAhead {
+    /// Asks for pages, if the link to a near follower or one to the leader is idle.
+    pub(super) fn send(database: &Database, snapshot: Snapshot, numbers: Range<u32>) -> Option<ReadAhead> {
+        let (mut link, is_nearby) = database.with_entry(|entry| match entry.nearby.take_link() {
+            Some(link) => Some((link, true)),
+            None => Some((entry.idle.pop()?, false)),
+        })?;
+        let request = database.request(Operation::read(snapshot.version, &numbers));
+        link.send(&request, &mut until(Duration::ZERO)).ok()?;
+        Some(ReadAhead { snapshot, numbers, link, is_nearby })
+    }
+
+    /// Waits for the answer, and gives the link back.
+    pub(super) fn receive(self, database: &Database) -> Option<Response> {
+        let mut link = Some(self.link).filter(|link| link.socket.is_ours())?;
+        let answer = link.receive(&mut |socket, events| until(now() + SILENCE_MAX)(socket, events)).ok()?;
+        database.with_entry(|entry| match self.is_nearby {
+            true => entry.nearby.link = Some(link),
+            false => entry.keep(link),
+        });
+        Some(answer)
+    }
+}
