@@ -168,9 +168,6 @@ install_from_conda() {
 
 download_go_modules() {
     reason=$(sh tests/system/support/go_modules.sh) || echo "deps: $reason: the tests with Go will be skipped"
-    command -v go > /dev/null || return 0
-    (cd tests/system/sqlite/drivers && GOTOOLCHAIN=local GOFLAGS=-buildvcs=false timeout 300 go list -deps . > /dev/null 2>&1) \
-        || echo "deps: modernc.org/sqlite cannot be downloaded: its test of the mount will fail"
 }
 
 case ${1:-all} in

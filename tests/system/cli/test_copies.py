@@ -10,7 +10,9 @@ from harness import BUILD
 
 @pytest.mark.takes(30)
 @pytest.mark.timeout(700)
-@pytest.mark.parametrize("nodes", ["ours,ours,ours", "ours,C,ours", "C,C,C"])
+@pytest.mark.parametrize(
+    "nodes", ["ours,ours,ours", "ours,C,ours", pytest.param("C,C,C", marks=pytest.mark.long)]
+)
 def test_copies(scenario, stage, setting, seed, nodes, c_library):
     """Each command is interrupted COPIES_KILLS times."""
     kills = setting("COPIES_KILLS", 1, long=6)

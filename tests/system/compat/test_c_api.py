@@ -7,6 +7,7 @@ from harness.fixtures import each_release
 
 @pytest.mark.takes(180)
 @pytest.mark.timeout(1200)
+@pytest.mark.compiles
 def test_c_programs(script, setting):
     script("c-tests/run.sh", C_TESTS_LONG=setting("C_TESTS_LONG", 0, long=1))
 

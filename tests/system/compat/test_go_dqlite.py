@@ -2,12 +2,29 @@
 
 import pytest
 
+from harness import BUILD, BUILD_S, SUPPORT
 from harness.fixtures import each_release
 
 
 @pytest.fixture
 def encrypted_node(builds):
     return builds.program("encrypted")
+
+
+@pytest.fixture
+def compiled(builds, stage):
+    """Fills the cache of Go for go.sh, with its flags, so that the suite does not compile while it runs alone."""
+    raft = BUILD / "go/raft"
+    env = {"GOTOOLCHAIN": "local", "GOWORK": "off", "GOFLAGS": "-buildvcs=false"}
+    env |= {"CGO_CFLAGS": f"-O1 -I{stage.include} -I{raft}", "CGO_LDFLAGS": f"-L{stage.lib} -L{raft}"}
+    command = ["go", "list", "-export", "-deps", "-tags", "libsqlite3"]
+
+    def build(run):
+        run("sh", SUPPORT / "go_modules.sh")
+        run(*command, ".", cwd=SUPPORT / "go-app", env=env, seconds=BUILD_S)
+        run(*command, "-test", "./...", cwd=BUILD / "go/v3", env=env, seconds=BUILD_S)
+
+    builds.once("go-dqlite", build)
 
 
 def test_demo_with_one_node(script):
@@ -29,18 +46,19 @@ def test_reconfigure(script):
 
 
 @pytest.mark.takes(5)
+@pytest.mark.compiles
 def test_encrypted_cluster_of_go_and_rust(script, encrypted_node):
     script("tests/system/compat/encrypted.sh")
 
 
 @pytest.mark.takes(60)
 @pytest.mark.timeout(600)
-def test_go_app(script):
+def test_go_app(script, compiled):
     script("tests/system/compat/go.sh", GO_SUITES="")
 
 
 @pytest.mark.alone
 @pytest.mark.timeout(600)
-def test_suite_of_go_dqlite(script):
+def test_suite_of_go_dqlite(script, compiled):
     """Some of its tests give a commit 100 ms."""
     script("tests/system/compat/go.sh", GO_SUITES="3", GO_APP=0)

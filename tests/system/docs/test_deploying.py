@@ -13,7 +13,7 @@ def commands(page, pattern):
     return re.sub(r" -[go] \S+", "", "\n".join(lines)).replace("/etc/", "etc/")
 
 
-def test_a_site_and_its_backup_get_only_the_rights_that_they_need(run, stage, work, free_address):
+def test_a_site_and_its_backup_get_only_the_rights_that_they_need(run, launch, stage, work, free_address):
     address = free_address()
 
     def shell(text):
@@ -24,7 +24,7 @@ def test_a_site_and_its_backup_get_only_the_rights_that_they_need(run, stage, wo
         return f"-c etc/dqlite/{name}.crt -k etc/dqlite/{name}.key"
 
     shell(commands("docs/deploying.md", "dqlite certificate|install -[Dg]"))
-    run.start(stage.program, "serve", "--dir=node", "--address", address, *files("cluster").split(), cwd=work)
+    launch(*files("cluster").split(), address=address)
     shell("sqlite3 db.sqlite3 'CREATE TABLE orders AS SELECT 20 AS n'")
     shell(commands("docs/sqlite.md", "dqlite link .* --move"))
     shell("dqlite run -- sqlite3 db.sqlite3 'INSERT INTO orders VALUES (22)'")

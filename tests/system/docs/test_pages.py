@@ -14,11 +14,13 @@ def examples(builds):
 
 @pytest.mark.takes(5)
 @pytest.mark.timeout(400)
+@pytest.mark.compiles
 def test_embedding(script, examples, setting):
     script("tests/system/docs/readme.sh", README_CARGO=setting("README_CARGO", "", long="1"))
 
 
 @pytest.mark.takes(5)
+@pytest.mark.compiles
 def test_clients(script, examples):
     script("tests/system/docs/book.sh")
 

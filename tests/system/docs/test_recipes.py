@@ -30,7 +30,9 @@ class Cook:
     def follow(self, heading, edit=lambda commands: commands, path="", **environment):
         for language, text in blocks(heading).items():
             text = text.replace("/usr/local", str(self.stage.path))
-            (self.work / FILES.get(language, "recipe.sh")).write_text(edit(text) if language == "sh" else text)
+            (self.work / FILES.get(language, "recipe.sh")).write_text(
+                edit(text) if language == "sh" else text
+            )
         environment["PATH"] = f"{self.stage.program.parent}:{path or '/usr/bin'}:{os.environ['PATH']}"
         self.run("sh", "-eu", "recipe.sh", cwd=self.work, env=environment | {"ALL": self.cluster.servers})
 
@@ -41,6 +43,7 @@ class Cook:
         return self.query("app", "SELECT text FROM greetings")
 
 
+@pytest.mark.takes(5)
 def test_shell_python_c_and_rust(builds, run, stage, serve, work, free_address):
     example = builds.program("examples/rusqlite_node")
     cook = Cook(run, stage, serve, work)
@@ -57,6 +60,7 @@ def test_shell_python_c_and_rust(builds, run, stage, serve, work, free_address):
     "tags", [pytest.param("libsqlite3", id="system"), pytest.param("", id="linked", marks=pytest.mark.long)]
 )
 @pytest.mark.timeout(900)
+@pytest.mark.compiles
 def test_go(builds, run, stage, serve, work, tags):
     builds.downloads()
     if not (go := shutil.which("go")):
@@ -80,6 +84,7 @@ def test_go(builds, run, stage, serve, work, tags):
 @pytest.mark.long
 @pytest.mark.busy
 @pytest.mark.timeout(1200)
+@pytest.mark.compiles
 def test_node(run, stage, serve, work):
     if not (node := shutil.which("node")):
         pytest.skip("there is no Node.js here")
@@ -93,7 +98,9 @@ def test_node(run, stage, serve, work):
 
 def test_django(django, run, stage, serve, work):
     cook = Cook(run, stage, serve, work)
-    cook.follow("Django", lambda commands: commands.replace("--workers", "--check-config --workers"), django.parent)
+    cook.follow(
+        "Django", lambda commands: commands.replace("--workers", "--check-config --workers"), django.parent
+    )
     assert cook.query("mysite", "SELECT count(*) FROM auth_user") == ["0"]
 
 
@@ -140,6 +147,7 @@ def on_mount(mount_host, run, stage, serve, work):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
+@pytest.mark.compiles
 def test_go_without_cgo_on_a_mount(on_mount):
     if not shutil.which("go"):
         pytest.skip("there is no Go here")
@@ -153,6 +161,7 @@ def test_go_without_cgo_on_a_mount(on_mount):
 
 
 @pytest.mark.long
+@pytest.mark.compiles
 def test_java_on_a_mount(on_mount):
     if not shutil.which("mvn"):
         pytest.skip("there is no Maven here")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import BUILD, CARGO, musl
+from harness import BUILD, CARGO, building, musl
 from harness.builds import BUILD_S, LEAN, UNOPTIMISED
 
 # Its Rust is the oldest that the library allows.
@@ -67,7 +67,8 @@ class Debian:
         return self.run(*([] if is_online else offline), *enter, *shell, f'sudo() {{ "$@"; }}\ncd\n{script}')
 
     def install(self, command):
-        self.shell(f"apt-get update -qq\n{command}", is_online=True)
+        with building():
+            self.shell(f"apt-get update -qq\n{command}", is_online=True)
 
     def add_repository(self):
         """The working tree as a repository at $URL, and a folder of crates in the place of a registry."""

@@ -16,7 +16,7 @@ from harness import BUILD, ROOT
 from harness.builds import LEAN, UNOPTIMISED
 from harness.processes import succeeds
 
-pytestmark = [pytest.mark.long, pytest.mark.busy, pytest.mark.timeout(1200), pytest.mark.xdist_group("crate")]
+pytestmark = [pytest.mark.long, pytest.mark.busy, pytest.mark.compiles, pytest.mark.xdist_group("crate")]
 MANIFEST = tomllib.loads((ROOT / "Cargo.toml").read_text())
 OLDEST = MANIFEST["package"]["rust-version"]
 CURRENT = LEAN | {"CARGO_TARGET_DIR": BUILD / "crate/current"}

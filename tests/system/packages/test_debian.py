@@ -15,9 +15,11 @@ def test_contents(run, stage):
     run("sh", "tests/packaging/contents.sh")
 
 
+@pytest.mark.compiles
 def test_swap(run):
     run("sh", "tests/packaging/swap.sh")
 
 
+@pytest.mark.compiles
 def test_incus(run):
     run("sh", "tests/packaging/incus.sh")

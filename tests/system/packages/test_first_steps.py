@@ -52,6 +52,7 @@ def test_packages(packages, debian):
     assert output.count("hello") == 2 and "replicated: hello" in output
 
 
+@pytest.mark.compiles
 def test_cargo(run, debian):
     """The compiler of this machine stands for that of rustup. Debian's own builds the crate."""
     debian.add_repository()

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import textwrap
@@ -11,27 +12,19 @@ import pytest
 
 from harness import ROOT
 
-PLUGINS = ["-p", "harness.rules", "-p", "harness.summary", "-p", "harness.fixtures"]
-
 
 @pytest.fixture
 def suite(run, work):
     """suite(TEXT, *options, NAME=value) returns the exit code and the output."""
 
+    for name in "conftest.py", "pytest.ini":
+        shutil.copy(ROOT / "tests/system" / name, work)
+
     def play(text, *options, **env):
         header = f"import os, time, pytest\nfrom pathlib import Path\nHERE = Path({str(work)!r})\n"
         (work / "test_small.py").write_text(header + textwrap.dedent(text))
-        places = [
-            "-c",
-            ROOT / "tests/system/pytest.ini",
-            "--rootdir",
-            work,
-            "--logs",
-            work / "logs",
-            "--noconftest",
-        ]
         env = {"CI": "", "CHECK_MINUTES": "", "CHECK_PATIENCE": 1} | env
-        command = [sys.executable, "-m", "pytest", *PLUGINS, *places, *options, work / "test_small.py"]
+        command = [sys.executable, "-m", "pytest", f"--logs={work}/logs", *options, work / "test_small.py"]
         process = run.start(*command, env=env, stdout=subprocess.PIPE, text=True)
         output = process.communicate()[0]
         print(output)
@@ -122,3 +115,29 @@ def test_workers_share_builds_but_no_ports_and_leave_a_test_alone(suite, work):
     assert (work / "built").read_text() == "x\n" and "\nthe cause\n" in output
     first, count = int(os.environ["PORT_FIRST"]), int(os.environ["PORT_COUNT"])
     assert {int(text) for text in map(Path.read_text, work.glob("ports-*"))} == {first, first + count // 2}
+
+
+def test_a_build_stops_the_clock_of_its_test(suite, work):
+    text = """
+        @pytest.mark.timeout(2)
+        def test_hangs_after_a_build(builds):
+            builds.once("slow", lambda run: run("sleep", 3))
+            (HERE / "built").touch()
+            time.sleep(1000)
+    """
+    assert "Timeout" in suite(text)[1]
+    assert (work / "built").exists()
+
+
+def test_a_test_inside_other_surroundings_passes_fails_or_is_skipped(suite, stage):
+    text = """
+        pytestmark = pytest.mark.inside("marked")
+        @pytest.fixture
+        def marked(): return ["env", "MARK=inside"]
+        def test_passes(): assert os.environ["MARK"] == "inside"
+        def test_fails(): assert os.environ["MARK"] == "outside"
+        def test_skips(): pytest.skip("no disk")
+    """
+    code, output = suite(text)
+    assert (code, closing(output)) == (1, "1 failed, 1 passed, 1 skipped")
+    assert "'inside' == 'outside'" in output and "no disk" in output

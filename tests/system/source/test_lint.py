@@ -17,10 +17,6 @@ def stage_output(builds):
     return output
 
 
-def test_format(run):
-    run(*CARGO, "fmt", "--all", "--check")
-
-
 def test_scripts(run, downloads):
     run("sh", "tests/lint.sh")
 

@@ -6,6 +6,7 @@ more work when it has only two left. "cargo" has all that compiles, because carg
 
 import json
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -97,35 +98,66 @@ def test_rust(request, run, built, seed, source, folder, threads):
 
 
 @CARGO_GROUP
-def test_examples_in_comments(run, built):
-    run(*CARGO, "test", "--doc", "--workspace")
+def test_format(run):
+    run(*CARGO, "fmt", "--all", "--check")
 
 
 @CARGO_GROUP
+@pytest.mark.compiles
+def test_examples_in_comments(run, builds, built):
+    run(*CARGO, "test", "--doc", "--workspace", env=builds.rust_env)
+
+
+@CARGO_GROUP
+@pytest.mark.compiles
 @pytest.mark.long
 def test_other_releases_of_sqlite(run, built):
     run("sh", "tests/sqlite_versions.sh")
 
 
 @CARGO_GROUP
+@pytest.mark.compiles
 @LEFT_OVER
+def test_clippy(run, builds):
+    if builds.includes_clippy:
+        builds.rust()
+        output = (builds.logs / "build-rust.log").read_text()
+        assert "Finished" in output
+        assert not re.search(r"generated \d+ warning", output), output[output.index("warning") :]
+    else:
+        run(
+            *CARGO,
+            "clippy",
+            "--workspace",
+            "--lib",
+            "--bins",
+            "--tests",
+            "--examples",
+            "--",
+            "-D",
+            "warnings",
+        )
+
+
+@CARGO_GROUP
+@pytest.mark.compiles
+@LEFT_OVER
+@pytest.mark.long
 @pytest.mark.parametrize(
     "selection",
     [
-        pytest.param("--workspace --lib --bins --tests --examples", id="all"),
         # The tests open the inside of the library, which hides unused code. The gate finds it in the stage.
-        pytest.param("", id="shipped", marks=pytest.mark.long),
+        pytest.param("", id="shipped"),
         pytest.param("-p dqlite --no-default-features --features client", id="client"),
-        pytest.param(
-            "-p dqlite --no-default-features --features tls", id="client-tls", marks=pytest.mark.long
-        ),
+        pytest.param("-p dqlite --no-default-features --features tls", id="client-tls"),
     ],
 )
-def test_clippy(run, selection):
+def test_clippy_with_other_features(run, selection):
     run(*CARGO, "clippy", *selection.split(), "--", "-D", "warnings")
 
 
 @CARGO_GROUP
+@pytest.mark.compiles
 @LEFT_OVER
 @pytest.mark.long
 @pytest.mark.parametrize("options", [[], ["--document-private-items"]], ids=["public", "private"])
@@ -134,6 +166,7 @@ def test_rustdoc(run, options):
 
 
 @CARGO_GROUP
+@pytest.mark.compiles
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["oldest", "macos", "miri"])
 def test_toolchain(run, name):
@@ -155,5 +188,6 @@ def test_simulator_with_databases(run, simulator):
 
 @pytest.mark.xdist_group("program")
 @pytest.mark.long
+@pytest.mark.compiles
 def test_fuzz(run):
     run("sh", "tests/fuzz/run.sh", env={"FUZZ_SECONDS": 10})

@@ -7,6 +7,7 @@ import shutil
 
 import pytest
 from failing import Sweep, cases_of_faults, cases_of_statements
+from failing_corpus import MOST_FRAGILE
 from failing_program import OTHER_LIBRARY, VERSION, Connection
 
 from harness import downloaded
@@ -56,7 +57,11 @@ def check(launch, local_mounts, vfs, work, free_address, seed, setting, monkeypa
             Connection(":memory:").load_extension(str(vfs))
         node = free_address()
         sweep = Sweep(launch("--listen", node, *SHORT_LOG).address, node, way, local_mounts)
-        for case in cases(size == "long", random.Random(str(seed("FAILING_SEED")))):
+        chosen = list(cases(size == "long", random.Random(str(seed("FAILING_SEED")))))
+        if size == "short" and way == "mount" and not os.environ.get("FAILING_ONLY"):
+            # A run on a mount takes three times as long.
+            chosen = [case for n, case in enumerate(chosen) if n % 3 == 0 or case.subject in MOST_FRAGILE]
+        for case in chosen:
             if re.search(os.environ.get("FAILING_ONLY", ""), case.subject):
                 sweep.fail_each_request(case)
         for (subject, problem), count in sweep.violations.items():

@@ -20,7 +20,7 @@ GO_DRIVERS = {
     "oldest": ("mattn", "github.com/mattn/go-sqlite3@v1.14.6"),
 }
 BETTER_SQLITE3 = "12.11.1"
-LONG = ["newest", "oldest", "modernc-newest", "mattn", "better-sqlite3"]
+LONG = ["newest", "oldest", "modernc", "modernc-newest", "mattn", "better-sqlite3"]
 
 
 def go_driver(run, work, tags, release):
@@ -50,9 +50,7 @@ def node_driver(run):
 
 @pytest.mark.takes(40)
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize(
-    "sqlite", ["system", "modernc", *(pytest.param(name, marks=pytest.mark.long) for name in LONG)]
-)
+@pytest.mark.parametrize("sqlite", ["system", *(pytest.param(name, marks=pytest.mark.long) for name in LONG)])
 def test_random_sql(sqlite, request, mount_host, serve, program, run, work, setting, seed):
     python = request.getfixturevalue("apsw_python") if sqlite == "newest" else None
     env = {}

@@ -21,17 +21,16 @@ LOW_PRIORITY_FACTOR = 3
 INSIDE_WORK = os.environ.pop("INSIDE_WORK", None)
 # Seconds for a build or a download.
 BUILD_S = 1800
+# Limit that only ends a hang. It includes the wait for other builds, which may have a low priority.
+BUILDING_S = 2 * BUILD_S * LOW_PRIORITY_FACTOR
 
 
 @contextmanager
 def building() -> Iterator[None]:
-    """Stops the clock of the test, which is a timer of pytest-timeout, during a build or a download.
-
-    Their own limit only ends a hang. It includes the wait for other builds, which may have a low priority.
-    """
+    """Stops the clock of the test, which is a timer of pytest-timeout, during a build or a download."""
     left_s, _ = signal.getitimer(signal.ITIMER_REAL)
     if left_s:
-        signal.setitimer(signal.ITIMER_REAL, 2 * BUILD_S * PATIENCE * LOW_PRIORITY_FACTOR)
+        signal.setitimer(signal.ITIMER_REAL, BUILDING_S * PATIENCE)
     try:
         yield
     finally:

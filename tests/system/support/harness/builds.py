@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import BUILD_S, CARGO, TARGET, building, locked
+from harness import BUILD_S, CARGO, SUPPORT, TARGET, building, locked
 from harness.processes import Runner, excerpt
 
 # Debug information and incremental state cost time, and a run of the gate uses neither.
@@ -26,6 +26,10 @@ def processor_s() -> float:
 class Builds:
     def __init__(self, logs: Path, is_gate: bool, is_long: bool) -> None:
         self.logs, self.is_gate, self.is_long = logs, is_gate, is_long
+        # The long form has other commands of cargo in the same directory, which would compile all again.
+        self.includes_clippy = is_gate and not is_long
+        # Variables for each command of cargo that uses the build of `rust`.
+        self.rust_env = {"RUSTC_WORKSPACE_WRAPPER": SUPPORT / "clippy.sh"} if self.includes_clippy else {}
 
     def once(self, name: str, build: Callable[[Runner], object], niceness: int = 0):
         """Returns the result of `build`, which must fit into JSON. If it fails, so do all that need it."""
@@ -67,7 +71,7 @@ class Builds:
         """Builds the Rust tests, the examples and testkit. Returns the test programs by their source files."""
 
         def build(run: Runner) -> dict[str, str]:
-            targets = ["--workspace", "--bins", "--examples", "--tests"]
+            targets = ["--workspace", "--lib", "--bins", "--examples", "--tests"]
             messages = self.logs / "builds/rust.messages"
             with open(messages, "w") as file:
                 run(
@@ -75,6 +79,7 @@ class Builds:
                     "build",
                     *targets,
                     "--message-format=json-render-diagnostics",
+                    env=self.rust_env,
                     stdout=file,
                     seconds=BUILD_S,
                 )
@@ -85,8 +90,7 @@ class Builds:
         if self.is_gate and self.is_long:
             # It puts its own build of the library in the place of that of the tests, so it comes first.
             self.simulator()
-        # It gives way to the stage, for which more tests wait.
-        return self.once("rust", build, niceness=2)
+        return self.once("rust", build)
 
     def program(self, name: str) -> Path:
         """A program of testkit, or an example as in "examples/people"."""

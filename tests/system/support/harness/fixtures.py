@@ -168,11 +168,14 @@ def script(run: Runner, stage: Prefix) -> Callable[..., str]:
 
 
 @pytest.fixture
-def release(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str | None:
+def release(request: pytest.FixtureRequest, builds: Builds, monkeypatch: pytest.MonkeyPatch) -> str | None:
     """The C release of a test, if it is not the installed one. `each_release` runs a test with all of them."""
     if chosen := getattr(request, "param", None):
         monkeypatch.setenv("PEER_RELEASE", chosen)
-    return os.environ.get("PEER_RELEASE") or None
+    if chosen := os.environ.get("PEER_RELEASE"):
+        # The scripts that ask for it again then find it, or skip their test with the reason.
+        builds.once(f"peer-{chosen}", lambda _: succeeds("sh", SUPPORT / "peer.sh", chosen))
+    return chosen or None
 
 
 each_release = pytest.mark.parametrize("release", RELEASES, indirect=True)

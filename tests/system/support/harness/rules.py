@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import BUILD, LOW_PRIORITY_FACTOR, PATIENCE, ROOT, SUPPORT, locked
+from harness import BUILD, BUILDING_S, LOW_PRIORITY_FACTOR, PATIENCE, ROOT, SUPPORT, locked
 from harness.builds import LEAN
 from harness.processes import adopt_orphans, end_descendants
 
@@ -107,6 +107,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         seconds = marker.args[0] if marker else float(config.getini("timeout"))
         if config.option.long and item.get_closest_marker("busy"):
             seconds *= LOW_PRIORITY_FACTOR
+        if item.get_closest_marker("compiles"):
+            seconds += BUILDING_S
         limit = pytest.mark.timeout(0 if config.option.campaign else seconds * PATIENCE, func_only=True)
         item.add_marker(limit, append=False)
 
