@@ -220,7 +220,9 @@ fn rows_of_failure(code: Option<u64>, text: &str) -> Vec<Row> {
     let is_it = |row: &Row| {
         let told = row.cell("Code").zip(row.cell("Text"));
         told.is_some_and(|(is, texts)| {
-            quoted(texts).any(|told| told == text) && code.is_none_or(|code| code.to_string() == is)
+            // A text that has backticks itself stands between double ones.
+            let is_told = quoted(texts).any(|told| told == text) || texts == format!("`` {text} ``");
+            is_told && code.is_none_or(|code| code.to_string() == is)
         })
     };
     rows(&read(ERRORS)).into_iter().filter(is_it).collect()
