@@ -23,15 +23,16 @@ fn parse(name: &str) -> Option<(ClosedName, SnapshotName)> {
 }
 
 impl Store {
-    /// Hides the oldest segments up to the one with the entry `index`, as far as the durable snapshot at
+    /// Hides the oldest segments up to the one with the entry `index`. Fails unless the durable snapshot at
     /// `snapshot_index` contains them. Waits for the disk, so it is only for a node that stops.
     pub fn hide_log_through(&self, index: Index, snapshot_index: Index) -> io::Result<()> {
         let LockedDirectory { fs, path, .. } = &self.directory;
         let Listing { closed, snapshots, .. } = Listing::scan(&**fs, path)?;
         let snapshot = *snapshots.last().ok_or(io::ErrorKind::NotFound)?;
-        for segment in
-            closed.into_iter().take_while(|name| name.first <= index && name.last <= snapshot_index)
-        {
+        for segment in closed.into_iter().take_while(|name| name.first <= index) {
+            if segment.last > snapshot_index {
+                return Err(io::Error::other("its segment has entries after the snapshot"));
+            }
             match fs.rename(&path.join(segment.to_string()), &path.join(hidden_name(segment, snapshot))) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 // The snapshot thread may have removed it.

@@ -2,12 +2,12 @@
 //! committed fails early, and an endless one takes neither all memory nor the whole disk.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU8, AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed};
 
 use dqlite_protocol::system_memory;
 use parking_lot::Mutex;
 
-use crate::config::{PAGE_SIZE, TRANSACTION_PAGES_MAX};
+use crate::config::{PAGE_SIZE, SNAPSHOT_SPACE_LEFT, TRANSACTION_PAGES_MAX};
 
 /// Memory that a page in the scratch file takes until its transaction is committed, in bytes.
 const MOVED_PAGE_BYTES: usize = 256;
@@ -44,6 +44,7 @@ pub struct TransactionLimits {
     small_pages_max: AtomicU32,
     followers: AtomicU8,
     directory: Mutex<Option<PathBuf>>,
+    snapshot_bytes: AtomicU64,
 }
 
 impl Default for TransactionLimits {
@@ -52,6 +53,7 @@ impl Default for TransactionLimits {
             small_pages_max: AtomicU32::new(TRANSACTION_PAGES_MAX),
             followers: AtomicU8::new(Followers::Old as u8),
             directory: Mutex::default(),
+            snapshot_bytes: AtomicU64::new(0),
         }
     }
 }
@@ -71,6 +73,11 @@ impl TransactionLimits {
     /// Sets the directory of the log.
     pub fn set_directory(&self, directory: PathBuf) {
         *self.directory.lock() = Some(directory);
+    }
+
+    /// Sets the size of the newest snapshot file.
+    pub fn set_snapshot_bytes(&self, bytes: u64) {
+        self.snapshot_bytes.store(bytes, Relaxed);
     }
 
     /// Sets what is known about the followers.
@@ -107,22 +114,39 @@ impl TransactionLimits {
                 return Err(Limit::Memory);
             }
         }
-        // Pieces that filled the disk would leave no room for the snapshot that removes them.
         let directory = self.directory.lock().clone();
         let disk = directory.and_then(|directory| rustix::fs::statvfs(directory).ok());
         // Some file systems report no sizes.
         let free =
             disk.filter(|disk| disk.f_blocks > 0).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
-        if free.is_some_and(|free| free < u64::from(pages) * (PAGE_SIZE as u64 + 8)) {
+        if free.is_some_and(|free| free < self.disk_bytes(pages)) {
             return Err(Limit::Disk);
         }
         Ok(())
+    }
+
+    /// Returns the free disk space that a transaction needs. One that no single entry could hold must leave
+    /// room for the snapshot that removes its pieces, or the disk would stay full.
+    fn disk_bytes(&self, pages: u32) -> u64 {
+        let log_bytes = u64::from(pages) * (PAGE_SIZE as u64 + 8);
+        let next_snapshot_bytes = self.snapshot_bytes.load(Relaxed) + log_bytes + SNAPSHOT_SPACE_LEFT;
+        log_bytes + if pages > TRANSACTION_PAGES_MAX { next_snapshot_bytes } else { 0 }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pieces_leave_room_for_the_next_snapshot() {
+        let limits = TransactionLimits::default();
+        limits.set_followers(Followers::Current);
+        limits.set_directory(std::env::temp_dir());
+        limits.set_snapshot_bytes(1 << 60);
+        assert_eq!(limits.check(1, true), Ok(()));
+        assert_eq!(limits.check(TRANSACTION_PAGES_MAX + 1, true), Err(Limit::Disk));
+    }
 
     #[test]
     fn only_an_old_follower_limits_a_transaction_to_one_entry() {

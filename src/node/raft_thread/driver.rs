@@ -115,6 +115,7 @@ impl Driver {
     pub fn start(&mut self, runtime: Handle, loaded: store::Loaded<Snapshot>) -> Result<(), Fault> {
         self.ports.peers.run_on(runtime);
         let snapshot_bytes = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.stored_bytes);
+        self.registry.vfs().transaction_limits().set_snapshot_bytes(snapshot_bytes);
         let (snapshot, content) = loaded.snapshot.map(|s| (s.point, s.content)).unzip();
         let start = Start {
             term: loaded.term,
@@ -317,6 +318,9 @@ impl Driver {
             () = sleep(deadline) => Event::Deadline,
             Some(event) = sources.store.recv() => {
                 self.ports.watcher.observe_store(&event);
+                if let store::Event::SnapshotStored { log_bytes_due: file_bytes, .. } = event {
+                    self.registry.vfs().transaction_limits().set_snapshot_bytes(file_bytes);
+                }
                 Event::Disk(event)
             }
             Some(event) = sources.peers.recv() => match event {

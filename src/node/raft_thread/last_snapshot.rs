@@ -48,12 +48,18 @@ async fn replace_staged_commits(
     ports: &mut NodePorts,
     events: &mut UnboundedReceiver<Event>,
 ) {
-    let staged = replica.core().last_staged_commit();
-    let stored = timeout(SNAPSHOT_TIMEOUT, snapshot_with(staged, replica, ports, events)).await;
-    let hidden = match stored.unwrap_or_else(|_| Err("the snapshot takes too long".into())) {
-        Ok(snapshot) => ports.store.hide_log_through(staged, snapshot).map_err(|error| error.to_string()),
-        Err(reason) => Err(reason),
+    let core = replica.core();
+    let staged = core.last_staged_commit();
+    let mut hide_behind = async |index| {
+        let stored = timeout(SNAPSHOT_TIMEOUT, snapshot_with(index, replica, ports, events)).await;
+        let snapshot = stored.unwrap_or_else(|_| Err("the snapshot takes too long".into()))?;
+        ports.store.hide_log_through(staged, snapshot).map_err(|error| error.to_string())
     };
+    let mut hidden = hide_behind(staged).await;
+    // An earlier snapshot may end in the middle of the segment.
+    if hidden.is_err() && (staged..core.settled_index()).contains(&core.status().snapshot_index) {
+        hidden = hide_behind(core.settled_index()).await;
+    }
     if let Err(reason) = hidden {
         tracing::warn!(
             %reason,
