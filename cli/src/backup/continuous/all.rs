@@ -319,6 +319,8 @@ impl All<'_> {
                 }
                 // The next copy has these changes.
                 (State::Resting(_), None) => feed.discard(name, task.last_change),
+                // A later attempt fetches these changes from the leader.
+                (State::Failed(..), _) if feed.is_crowded() => feed.discard(name, task.last_change),
                 _ => {}
             }
         }

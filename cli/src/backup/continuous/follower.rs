@@ -26,6 +26,7 @@ use crate::sqlite_file::unchecked_note;
 
 /// Pause between two looks at a thread without which nothing can be done.
 const PAUSE: Duration = Duration::from_millis(100);
+const FILE_IS_MISSING: &str = "A file is missing that the newest state needs";
 /// Time after which a failed copy is tried again.
 pub const COPY_RETRY: Duration = Duration::from_secs(60);
 
@@ -140,7 +141,7 @@ impl Follower {
                 follower.reading = Some(digest);
                 follower.is_continuing = true;
             }
-            Err(_) => follower.begin_again("damaged", "A file is missing that the newest state needs")?,
+            Err(_) => follower.begin_again("damaged", FILE_IS_MISSING)?,
         }
         Ok(follower)
     }
@@ -438,6 +439,12 @@ impl Follower {
 
     /// Begins a copy if it is time, and notices what a running one does. Without a stream, waits for that.
     fn attend_copy(&mut self) -> Result<(), Fault> {
+        if self.pruner.collect() && self.stream.is_some() && !self.lacks_beginning() {
+            let contents = self.context.archive.contents()?;
+            if contents.newest().is_some_and(|end| contents.plan(Target::Index(end.index())).is_err()) {
+                self.begin_again("damaged", FILE_IS_MISSING)?;
+            }
+        }
         let stored_index = self.stored_index();
         self.pruner.attend(&self.context, stored_index)?;
         let max_wait = if self.stream.is_none() { PAUSE } else { Duration::ZERO };

@@ -91,12 +91,16 @@ impl Pruner {
         !self.is_wanted && self.thread.is_none()
     }
 
+    /// Drops the thread of a run that has ended, with its stack. Returns whether that run may have tried to
+    /// replace the oldest copy, which leaves a gap if it fails.
+    pub fn collect(&mut self) -> bool {
+        self.thread.take_if(|thread| thread.is_finished()).is_some() && self.made_room_at.is_some()
+    }
+
     /// Begins a run if one is wanted or a disk was full, unless the last one still runs.
     pub fn attend(&mut self, context: &Context, stored_index: u64) -> Result<(), String> {
         let full_disks = FULL_DISKS.load(Ordering::Relaxed);
         let is_disk_full = full_disks != self.full_disks;
-        // The handle of a thread that has ended would keep its stack.
-        self.thread.take_if(|thread| thread.is_finished());
         if (self.is_wanted || is_disk_full) && self.thread.is_none() {
             self.is_wanted = false;
             self.full_disks = full_disks;
