@@ -237,6 +237,7 @@ impl Link {
                 std::thread::yield_now();
             } else if matches!(self.first_frame()?, Frame::Missing(_)) {
                 wait(&self.socket, PollFlags::IN).map_err(CallError::Lost)?;
+                self.check_descriptor().map_err(CallError::Lost)?;
             }
             if let Some(response) = self.next_answer()? {
                 self.was_quick = now() < polling_end;

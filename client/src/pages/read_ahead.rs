@@ -8,6 +8,7 @@ use super::core::Snapshot;
 use super::database::Database;
 use super::link::{Link, until};
 use super::now;
+use crate::values::CallError;
 use crate::wire::pages::Operation;
 use crate::wire::response::Response;
 
@@ -37,11 +38,14 @@ impl ReadAhead {
     /// Waits for the answer, and gives the link back.
     pub(super) fn receive(self, database: &Database) -> Option<Response> {
         let mut link = Some(self.link).filter(|link| link.socket.is_ours())?;
-        let answer = link.receive(&mut |socket, events| until(now() + SILENCE_MAX)(socket, events)).ok()?;
-        database.with_entry(|entry| match self.is_nearby {
-            true => entry.nearby.link = Some(link),
-            false => entry.keep(link),
-        });
-        Some(answer)
+        let answer = link.receive(&mut |socket, events| until(now() + SILENCE_MAX)(socket, events));
+        let is_lag = self.is_nearby && matches!(answer, Err(CallError::Refused(_)));
+        if answer.is_ok() || is_lag {
+            database.with_entry(|entry| match self.is_nearby {
+                true => entry.nearby.link = Some(link),
+                false => entry.keep(link),
+            });
+        }
+        answer.ok()
     }
 }

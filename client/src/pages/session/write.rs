@@ -253,6 +253,7 @@ impl Session {
             }
             // Open statements read the new pages from their WAL, and the others are those of the snapshot.
             None => {
+                self.open_view.begin(self.snapshot.version);
                 self.is_overtaken = true;
                 let version = Version::default();
                 self.view = View { serial: self.view.serial + 1, size, exists: true, version, ..self.view };
