@@ -224,6 +224,7 @@ impl From<Limit> for Failure {
             Limit::Budget => failure::TOO_LARGE_FOR_BUDGET.into(),
             Limit::Memory => failure::TOO_LARGE_FOR_MEMORY.into(),
             Limit::Size => failure::OVER_SIZE_LIMIT.into(),
+            Limit::SnapshotSpace => failure::TOO_LARGE_FOR_DISK.into(),
             Limit::Disk => failure::DISK_FULL.into(),
         }
     }

@@ -261,7 +261,10 @@ impl Raft {
     /// [`proportion`](super::proportion).
     fn proportional_trailing(&self, index: Index) -> u64 {
         let sizes = &self.snapshots.sizes;
-        let usual = self.entries_within(index, sizes.trailing_bytes_max(), self.options.snapshot_trailing);
+        // A backup reads the pieces of a transaction after its commit, and they may exceed the data a little.
+        let margin_bytes = if self.is_log_followed() { sizes.trailing_bytes_max() / 8 } else { 0 };
+        let usual_bytes = sizes.trailing_bytes_max() + margin_bytes;
+        let usual = self.entries_within(index, usual_bytes, self.options.snapshot_trailing);
         let client = self.snapshots.clients.oldest().filter(|_| self.is_log_followed());
         let oldest = client.into_iter().chain(self.slowest_follower()).min().unwrap_or(index);
         let unread = index.0.saturating_sub(oldest.0);

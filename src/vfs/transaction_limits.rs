@@ -23,6 +23,8 @@ pub enum Limit {
     Memory,
     /// The free space in the data directory.
     Disk,
+    /// The space that the next snapshot needs there. Without one the disk would stay full.
+    SnapshotSpace,
     /// The size that an administrator allows the database.
     Size,
 }
@@ -119,18 +121,15 @@ impl TransactionLimits {
         // Some file systems report no sizes.
         let free =
             disk.filter(|disk| disk.f_blocks > 0).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
-        if free.is_some_and(|free| free < self.disk_bytes(pages)) {
-            return Err(Limit::Disk);
-        }
-        Ok(())
-    }
-
-    /// Returns the free disk space that a transaction needs. One that no single entry could hold must leave
-    /// room for the snapshot that removes its pieces, or the disk would stay full.
-    fn disk_bytes(&self, pages: u32) -> u64 {
         let log_bytes = u64::from(pages) * (PAGE_SIZE as u64 + 8);
         let next_snapshot_bytes = self.snapshot_bytes.load(Relaxed) + log_bytes + SNAPSHOT_SPACE_LEFT;
-        log_bytes + if pages > TRANSACTION_PAGES_MAX { next_snapshot_bytes } else { 0 }
+        match free.unwrap_or(u64::MAX).checked_sub(log_bytes) {
+            None => Err(Limit::Disk),
+            Some(left) if left < next_snapshot_bytes && pages > TRANSACTION_PAGES_MAX => {
+                Err(Limit::SnapshotSpace)
+            }
+            Some(_) => Ok(()),
+        }
     }
 }
 
@@ -145,7 +144,7 @@ mod tests {
         limits.set_directory(std::env::temp_dir());
         limits.set_snapshot_bytes(1 << 60);
         assert_eq!(limits.check(1, true), Ok(()));
-        assert_eq!(limits.check(TRANSACTION_PAGES_MAX + 1, true), Err(Limit::Disk));
+        assert_eq!(limits.check(TRANSACTION_PAGES_MAX + 1, true), Err(Limit::SnapshotSpace));
     }
 
     #[test]

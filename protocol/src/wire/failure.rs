@@ -139,6 +139,9 @@ failures! {
     /// Transaction that would leave the machine too little memory.
     TOO_LARGE_FOR_MEMORY = FULL, "database or disk is full: a transaction can take at most four fifths of \
         the free memory of the leader: provide more memory, use disk mode, or divide the transaction";
+    /// Transaction that would leave no room for the snapshot which removes its entries.
+    TOO_LARGE_FOR_DISK = FULL, "database or disk is full: a transaction above 520 MB needs free disk space \
+        of twice its size and of one snapshot: provide more space, or divide the transaction";
     /// Transaction for which the memory budget of the node has no room.
     TOO_LARGE_FOR_BUDGET = NOMEM, "out of memory: open transactions can take at most a quarter of the memory \
         budget of the node: raise the budget, use disk mode, or divide the transaction";
