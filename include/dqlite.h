@@ -777,6 +777,9 @@ int dqlite_node_start(struct dqlite_node *n);
  * - DQLITE_MISUSE if the node does not run. In a forked child process, this function and all others return
  *   DQLITE_MISUSE for the nodes of the parent, and change nothing.
  *
+ * After a transaction of more than 8 MiB the node first writes a snapshot, which C dqlite needs to start the
+ * directory. That may take up to 10 minutes, which do not count towards the 10 seconds.
+ *
  * Three things cannot be interrupted: a call of the connect function, a single instruction of SQLite, and a
  * disk that does not respond. If one of them lasts longer than 10 seconds, the function returns DQLITE_ERROR
  * and dqlite_node_errmsg names it ("the node takes no part any more, but is not gone: ..."). The threads
