@@ -10,7 +10,7 @@ use super::fs::{Disk, Fs, open_existing};
 use super::list::Name;
 use super::load::{self, Attempt, AutoRecovery, StartupRepair};
 use super::metadata::Metadata;
-use super::segment::{FORMAT, Segment, Tail};
+use super::segment::{FORMAT, Segment, Tail, is_zeroed};
 use crate::codec::Reader;
 use crate::raft::{Configuration, Index, SnapshotPoint, SnapshotSource, Term};
 use bytes::Bytes;
@@ -187,7 +187,7 @@ fn open_segment(fs: &dyn Fs, file: &Path) -> FileKind {
     let Ok(bytes) = fs.read(file).map(Bytes::from) else {
         return FileKind::OpenSegment { entries: None, is_torn: false };
     };
-    if bytes.iter().all(|byte| *byte == 0) {
+    if is_zeroed(&bytes) {
         return FileKind::OpenSegment { entries: Some(0), is_torn: false };
     }
     match Reader::new(bytes.clone()).u64() {

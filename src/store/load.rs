@@ -55,7 +55,7 @@ use super::fs::{File, Fs};
 use super::list::{ClosedName, Listing, OpenName, SnapshotName};
 use super::load_closed::{ClosedSegments, Unloadable};
 use super::metadata::Metadata;
-use super::segment::{FORMAT, LatestChange, Segment, Tail, fault_text, latest_change};
+use super::segment::{FORMAT, LatestChange, Segment, Tail, fault_text, is_zeroed, latest_change};
 use super::snapshot::{self, StoredSnapshot};
 use crate::codec::Reader;
 use crate::config::LOG_MEMORY_BYTES;
@@ -498,7 +498,7 @@ impl Source<'_> {
     fn read_open(&self, name: OpenName, notes: &mut Vec<String>) -> Result<Open, Damage> {
         let context = |reason: &dyn std::fmt::Display| format!("load open segment {name}: {reason}");
         let bytes = self.read_segment(name).map_err(|e| Damage::fatal(context(&e)))?;
-        if bytes.iter().all(|byte| *byte == 0) {
+        if is_zeroed(&bytes) {
             return Ok(Open { name, segment: None });
         }
         let Ok(format) = Reader::new(bytes.clone()).u64() else {

@@ -22,7 +22,7 @@ use super::inspect::{Inspection, lock_if_present};
 use super::list::{ClosedName, Listing, OpenName, SnapshotName};
 use super::metadata::Metadata;
 use super::recover::forced_term;
-use super::segment::{FORMAT, Segment, Tail};
+use super::segment::{FORMAT, Segment, Tail, is_zeroed};
 use super::snapshot;
 use crate::codec::Reader;
 use crate::raft::{Entry, EntryKind, Index, Term};
@@ -365,7 +365,7 @@ impl LogSelection<'_> {
         };
         let is_open = file.starts_with("open-");
         match Reader::new(bytes.clone()).u64() {
-            _ if is_open && bytes.iter().all(|byte| *byte == 0) => {
+            _ if is_open && is_zeroed(&bytes) => {
                 return IntactPart { entries: Vec::new(), used: 0, fault: None };
             }
             Err(_) => return broken(format!("file has only {} bytes", bytes.len())),

@@ -266,7 +266,7 @@ impl Segment {
             }
             match read_batch(&bytes, used, &mut records) {
                 Ok(end) => used = end,
-                Err(_) if bytes.slice(used..).iter().all(|byte| *byte == 0) => break Tail::Zeros,
+                Err(_) if is_zeroed(&bytes.slice(used..)) => break Tail::Zeros,
                 Err(fault) => break Tail::Fault { batch, fault },
             }
             batch += 1;
@@ -335,6 +335,12 @@ impl Segment {
     }
 }
 
+/// Returns whether all bytes are zero. It compares blocks, because an open segment has megabytes of them.
+pub(super) fn is_zeroed(bytes: &[u8]) -> bool {
+    static ZEROS: [u8; 4096] = [0; 4096];
+    bytes.chunks(ZEROS.len()).all(|block| block == &ZEROS[..block.len()])
+}
+
 /// Last change of the configuration in a damaged segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum LatestChange {
@@ -353,7 +359,7 @@ pub(super) fn latest_change(bytes: &Bytes, count: Option<u64>) -> LatestChange {
     let mut offset = HEADER_SIZE;
     let mut found = 0;
     let mut latest = LatestChange::Absent;
-    while bytes.get(offset..).is_some_and(|rest| rest.iter().any(|byte| *byte != 0)) {
+    while bytes.get(offset..).is_some_and(|rest| !is_zeroed(rest)) {
         let Ok(BatchHead { records, unknown: None, data, data_crc }) = read_head(bytes, offset) else {
             return LatestChange::Unknown;
         };
