@@ -37,6 +37,8 @@ LONG_SIZES = {
     "COPIES_SEEDS": 30,
     "LOST_DISKS_ROUNDS": 30,
 }
+# Two seeds for each of the four kinds of session.
+SHORT_SIZES = {"SESSION_SEEDS": 8}
 # Nothing waits for the checks of the compiler, so they get the processor time that is left over.
 LEFT_OVER = pytest.mark.busy(niceness=15)
 
@@ -93,7 +95,7 @@ def test_rust(request, run, built, seed, source, folder, threads):
     }
     # The optimised simulators have these seeds, too.
     skipped = ["--skip", "no_seed_breaks_a_promise"] if is_long else []
-    output = run(built[source], *skipped, env=env | (LONG_SIZES if is_long else {}), cwd=folder)
+    output = run(built[source], *skipped, env=env | (LONG_SIZES if is_long else SHORT_SIZES), cwd=folder)
     assert "test result: ok. " in output
 
 
