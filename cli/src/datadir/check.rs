@@ -8,7 +8,7 @@ use dqlite::tooling::data_directory::{Configuration, Contents, FileKind, Inspect
 use super::advice::{path_word, print_rejoin};
 use super::check_json::{Report, kind};
 use super::identity::Identity;
-use super::report::{harmless, print_servers, reason, step_texts, unreadable};
+use super::report::{harmless, print_servers, reason, step_texts, unreadable, unusable};
 use crate::output::{Outcome, print_json, program_name};
 
 /// Says what is in a data directory, whether it is sound, and what a start would do. Changes nothing
@@ -33,6 +33,13 @@ pub fn inspect(directory: &Path, json: bool) -> Outcome {
         Ok(found) => found,
         Err(error) => return unreadable(directory, &error, json),
     };
+    if found.is_new()
+        && !found.has_lock_file
+        && let Some(inner) = data_directory_in(directory)
+    {
+        let inner = harmless(&inner.to_string_lossy());
+        return unusable(directory, format!("it has no data itself: check {inner} instead"), json);
+    }
     let identity = Identity::of(directory);
     if json {
         print_json(&Report::of(directory, &found, &identity));
@@ -40,6 +47,12 @@ pub fn inspect(directory: &Path, json: bool) -> Outcome {
         print(directory, &found, &identity);
     }
     if identity.refusal().is_some() { Outcome::Bad } else { outcome(&found) }
+}
+
+/// Returns a data directory directly below this one, where many applications put theirs.
+fn data_directory_in(directory: &Path) -> Option<PathBuf> {
+    let children = directory.read_dir().ok()?.flatten().map(|entry| entry.path());
+    children.filter(|child| child.join("metadata1").is_file()).min()
 }
 
 /// Returns `Bad` if a start could not load the log, or would lose a part of it.

@@ -30,6 +30,11 @@ pub fn harmless(text: &str) -> String {
 
 /// Reports a directory that cannot be read.
 pub fn unreadable(directory: &Path, error: &Error, json: bool) -> Outcome {
+    unusable(directory, reason(error), json)
+}
+
+/// Reports why a command cannot work on a directory.
+pub fn unusable(directory: &Path, error: String, json: bool) -> Outcome {
     #[derive(Serialize)]
     struct Unreadable {
         directory: String,
@@ -37,7 +42,6 @@ pub fn unreadable(directory: &Path, error: &Error, json: bool) -> Outcome {
         error: String,
     }
     let directory = directory.display().to_string();
-    let error = reason(error);
     if json {
         print_json(&Unreadable { directory, result: "unreadable", error });
     } else {

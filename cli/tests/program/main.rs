@@ -317,6 +317,14 @@ fn check_tells_sound_directories_from_damaged_ones_and_changes_nothing() {
 }
 
 #[test]
+fn check_does_not_take_the_parent_of_a_data_directory_for_an_empty_one() {
+    let parent = tempfile::tempdir().unwrap();
+    let dir = unpack("v1_18_6-two-dbs");
+    std::os::unix::fs::symlink(shown(&dir), parent.path().join("global")).unwrap();
+    assert_ends(&run(&["check", parent.path().to_str().unwrap()]), 2, "global instead");
+}
+
+#[test]
 fn check_says_in_words_what_to_do() {
     for (name, code_expected, verdict, advice) in [
         ("v1_18_6-two-dbs", 0, "Sound. A start takes over everything", "servers   as of index 1"),
