@@ -32,7 +32,7 @@ pub use pages::{PageCommits, PageConnection, PageLease, is_schema_loadable};
 pub use read_leases::LeaseFigures;
 pub use registry::{Registry, ReplicatedDatabase};
 pub use replication::command::{
-    Command, Frames, StagedCommit, check as check_command, decode as decode_command, mark as command_mark,
+    Command, StagedCommit, check as check_command, decode as decode_command, mark as command_mark,
 };
 pub use replication::difference;
 pub use replication::fsm::{Error as FsmError, Fsm};

@@ -283,7 +283,6 @@ impl Statement {
     }
 
     /// See [`Run::value`].
-    #[cfg(feature = "internals")]
     pub fn value(&self, column: usize) -> Result<Value<'_>, Error> {
         let _guard = self.inner.enter();
         self.read_column(column)

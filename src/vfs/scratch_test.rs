@@ -75,7 +75,7 @@ fn frames_leave_memory_only_when_their_checkpoint_is_overdue() {
     write_frames(&database, 1);
     assert!(is_woken(&vfs));
     vfs.move_pages().unwrap();
-    assert!(matches!(read_frame(24), Err(ReadError::InFile(_))));
+    assert!(matches!(read_frame(24), Err(ReadError::InFile(..))));
     assert!(matches!(read_frame(0), Err(ReadError::Bad(_))), "the page would lack the header of its frame");
 }
 
