@@ -26,6 +26,7 @@ const ALWAYS_USED: &[(&str, &str)] = &[
     ("reconfigure", "CLUSTER voters standbys yes json"),
     ("end-transaction", "CLUSTER json"),
     ("database list", "CLUSTER json"),
+    ("database limit", "CLUSTER json"),
     ("database copy", "CLUSTER sql piece-pages extension yes json"),
     ("database reset", "CLUSTER yes json"),
     ("database drop", "CLUSTER force yes json"),

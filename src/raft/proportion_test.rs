@@ -134,14 +134,14 @@ fn the_trailing_log_is_bounded_in_bytes_unless_the_host_has_set_it() {
 fn readers_keep_their_part_of_the_log_within_a_limit_and_while_they_are_at_work() {
     let readers: [fn(u64) -> Input; 2] =
         [|after| Input::LogFollowed { after: Index(after) }, |stored| answer(3, 0, stored)];
-    for reader in readers {
+    for (reader, usual) in readers.into_iter().zip([288, 256]) {
         let kept = |lag: u64, until: u64| {
             let read = |last: u64| (last < until).then(|| reader(last.saturating_sub(lag).max(2)));
             trailing_with(TrailingStrategy::Proportional, read)
         };
-        assert_eq!(kept(1, 1500), 256);
+        assert_eq!(kept(1, 1500), usual);
         assert!((500..=628).contains(&kept(500, 1500)));
         assert!(kept(1500, 1500) <= 1024);
-        assert_eq!(kept(500, 700), 256);
+        assert_eq!(kept(500, 700), usual);
     }
 }

@@ -75,8 +75,8 @@ fn frames_leave_memory_only_when_their_checkpoint_is_overdue() {
     write_frames(&database, 1);
     assert!(is_woken(&vfs));
     vfs.move_pages().unwrap();
-    assert!(matches!(read_frame(24), Err(ReadError::InFile(..))));
-    assert!(matches!(read_frame(0), Err(ReadError::Bad(_))), "the page would lack the header of its frame");
+    assert!(matches!(read_frame(24), Err(ReadError::InFile(_, 0))));
+    assert!(matches!(read_frame(0), Err(ReadError::InFile(_, 24))));
 }
 
 #[test]

@@ -46,7 +46,8 @@ pub struct Operands {
     first: Option<String>,
     #[arg(hide = true, value_name = "ARGUMENT")]
     second: Option<PathBuf>,
-    #[arg(long, hide = true, requires = "servers", conflicts_with_all = EXPLICIT)]
+    /// Only for scripts that give source and destination without options: replace a database that has tables.
+    #[arg(long, requires = "servers", conflicts_with_all = EXPLICIT)]
     replace: bool,
 }
 

@@ -41,7 +41,7 @@ def test_one_command_lets_an_application_use_its_database_and_no_other(dqlite, s
         ("dump", "backup", *servers, *SHOP, "other", "other.db"),
     ):
         assert f"needs the right {right} for the database other" in dqlite(*command, code=1)
-    assert "without a limit to databases (code 23)\n" in dqlite("status", *servers, *SHOP, code=1)
+    assert "without a limit to databases (code 23) (at" in dqlite("status", *servers, *SHOP, code=1)
     dqlite("link", "--move-back", "app.db")
     with closing(sqlite3.connect(work / "app.db")) as file:
         assert file.execute("SELECT a FROM t").fetchall() == [(42,)]
