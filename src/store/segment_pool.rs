@@ -132,8 +132,6 @@ struct PoolState {
     failure: Option<Error>,
     /// Whether the disk thread waits until segments are closed.
     closing_is_awaited: bool,
-    /// Whether a load that gains from zeros has begun, which the ready segments may lack.
-    spares_need_zeros: bool,
     stopping: bool,
 }
 
@@ -207,10 +205,7 @@ impl SegmentPool {
     }
 
     fn set_wants_zeros(&self, wants_zeros: bool) {
-        if self.shared.wants_zeros.swap(wants_zeros, Ordering::Relaxed) != wants_zeros {
-            self.shared.state.lock().spares_need_zeros = wants_zeros;
-            self.shared.work.notify_one();
-        }
+        self.shared.wants_zeros.store(wants_zeros, Ordering::Relaxed);
     }
 
     /// Writes blocks for which the segment has space, durably.
@@ -333,7 +328,6 @@ impl Drop for SegmentPool {
 
 enum Task {
     Prepare,
-    Fill(VecDeque<SpareSegment>),
     Run(PoolJob),
     End,
 }
@@ -370,10 +364,6 @@ impl Worker {
                 Task::Prepare => {
                     let prepared = self.prepare();
                     self.note_prepared(prepared);
-                    Ok(())
-                }
-                Task::Fill(spares) => {
-                    self.fill_spares(spares);
                     Ok(())
                 }
                 Task::Run(PoolJob::Close(close)) => {
@@ -448,9 +438,6 @@ impl Worker {
             }
             if state.in_use && state.ready.len() < SPARE_SEGMENTS && state.no_spare.is_none() {
                 return Task::Prepare;
-            }
-            if std::mem::take(&mut state.spares_need_zeros) {
-                return Task::Fill(std::mem::take(&mut state.ready));
             }
             match state.retry_at {
                 None => self.shared.work.wait(&mut state),
@@ -529,22 +516,6 @@ impl Worker {
         file.sync()?;
         self.context.fs.sync_dir(&self.context.dir)?;
         Ok(filled)
-    }
-
-    /// Fills the ready segments with zeros for as long as that pays. They return to the pool in their order.
-    fn fill_spares(&self, spares: VecDeque<SpareSegment>) {
-        let segment_size = self.context.segment_size;
-        for mut spare in spares {
-            while spare.filled < segment_size as u64 && self.zeros_pay() {
-                // The segment is as usable as before, and a lasting error shows at the first append.
-                if let Err(error) = spare.fill_ahead(spare.filled + 1, segment_size) {
-                    tracing::debug!(%error, "cannot fill a spare segment");
-                    break;
-                }
-            }
-            self.shared.state.lock().ready.push_back(spare);
-            self.shared.done.notify_all();
-        }
     }
 
     /// Returns the number of bytes that the next write of zeros has.

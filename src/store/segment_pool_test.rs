@@ -89,19 +89,6 @@ fn a_light_load_gets_no_zeros() {
 }
 
 #[test]
-fn ready_spares_get_their_zeros_when_a_heavy_load_begins() {
-    let first = FirstSegment::new();
-    first.pool.set_wants_zeros(false);
-    first.filled_in_new_spare();
-    first.pool.set_wants_zeros(true);
-    let mut state = first.pool.shared.state.lock();
-    let is_working = |state: &mut PoolState| state.spares_need_zeros || state.ready.len() < SPARE_SEGMENTS;
-    first.pool.shared.done.wait_while(&mut state, is_working);
-    let spares: Vec<_> = state.ready.iter().map(|spare| (spare.name.0, spare.filled as usize)).collect();
-    assert_eq!(spares, [(5, SEGMENT_SIZE), (6, SEGMENT_SIZE)]);
-}
-
-#[test]
 fn an_entry_beyond_the_size_of_a_segment_is_written_once() {
     let FirstSegment { mut pool, mut segment, fs, dir: _dir } = FirstSegment::new();
     let piece = Blocks::zeros(SEGMENT_SIZE).unwrap();
