@@ -200,7 +200,7 @@ pub fn runtime() -> Result<&'static Runtime, String> {
 pub fn explain(error: &Error) -> String {
     match (error, advice(error)) {
         (Error::Sql(refusal), _) => refusal.message.clone(),
-        (Error::NotCommitted(Cause::Certificate(_)), _) => explain_read(error),
+        (Error::NotCommitted(cause), _) if cause.is_certificate() => explain_read(error),
         (_, Some(advice)) => format!("{error}. {advice}"),
         _ => error.to_string(),
     }
@@ -217,10 +217,10 @@ pub fn explain_read(error: &Error) -> String {
 
 fn advice(error: &Error) -> Option<&'static str> {
     match error {
+        Error::NotCommitted(cause) if cause.is_certificate() => Some(CERTIFICATE_ADVICE),
         Error::NotCommitted(Cause::NoLeader(_)) => {
             Some("Check the addresses, and that more than half of the voters run.")
         }
-        Error::NotCommitted(Cause::Certificate(_)) => Some(CERTIFICATE_ADVICE),
         Error::NotCommitted(Cause::Timeout) | Error::Unknown(Cause::Timeout) => {
             Some("A higher --timeout gives it more time.")
         }

@@ -166,7 +166,7 @@ fn why_no_list(answers: &[(String, Answer)]) -> String {
         });
         reasons.collect()
     };
-    match certificate::cause_among(&reasons(": ")).map(|cause| cause.to_string()) {
+    match certificate::cause_among(&reasons(": ")) {
         Some(cause) if cause.contains("does not permit this request") => cause,
         Some(cause) => format!("{cause}. {CERTIFICATE_ADVICE}"),
         None => format!(

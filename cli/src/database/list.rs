@@ -73,9 +73,7 @@ pub async fn databases(client: &Client) -> Result<Vec<Listed>, Error> {
     // A new leader shows its status at once, but answers a query only when it has applied its log. A client
     // without the right to that query still gets the list.
     let barrier = client.database(BARRIER_NAME).query("SELECT 1 FROM sqlite_master", params![]).await;
-    if let Err(error @ Error::NotCommitted(Cause::NoLeader(_) | Cause::Certificate(_) | Cause::Timeout)) =
-        barrier
-    {
+    if let Err(error @ Error::NotCommitted(Cause::NoLeader(_) | Cause::Timeout)) = barrier {
         return Err(error);
     }
     let mut databases = Vec::new();

@@ -682,7 +682,7 @@ impl Connection {
         if self.wal.frames() > FRAMES_MAX && !self.wal.has_committed() {
             let text = match self.wal.committed_frames() > FRAMES_MAX / 2 {
                 true => format!("a query has stayed open while {FRAMES_MAX} pages were written: finish it"),
-                false => format!("a transaction on a mount can write {FRAMES_MAX} pages: use 'dqlite shell'"),
+                false => format!("a transaction on a mount can write {FRAMES_MAX} pages: use a SQL client"),
             };
             return Err(error(FULL, text));
         }

@@ -181,10 +181,7 @@ impl Database {
                     // The time limit counts from the end of a wait, unless no leader was found for it.
                     let has_waited = !wait.is_zero()
                         && watch.seen.is_some()
-                        && !matches!(
-                            error,
-                            CallError::NotSent(Cause::NoLeader(_) | Cause::Certificate(_) | Cause::Timeout)
-                        );
+                        && !matches!(error, CallError::NotSent(Cause::NoLeader(_) | Cause::Timeout));
                     is_retrying = true;
                     if has_waited {
                         retry = Retry::new(self.timeout);

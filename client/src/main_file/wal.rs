@@ -178,7 +178,7 @@ impl Wal {
         let must_look = frames > TRANSACTION_PAGES_MAX as usize && frames % MEMORY_LOOK_FRAMES == 0;
         if must_look && !system_memory::lets_grow(frames as u64 * FRAME_BYTES as u64) {
             let text = "a transaction can take at most four fifths of the free memory of this machine: split \
-                it, or run it with 'dqlite shell'";
+                it, or run it with a SQL client";
             return Err(error(FULL, text));
         }
         let last_part_end = if part.start == 0 { FRAME_BYTES } else { FRAME_HEADER_BYTES };

@@ -249,8 +249,8 @@ fn none_can_read(mut failures: Vec<(String, CallError)>) -> CallError {
         error => format!("{address}: {error}"),
     });
     let reasons: Vec<String> = reasons.collect();
-    if let Some(cause) = certificate::cause_among(&reasons) {
-        return CallError::NotSent(cause);
+    if let Some(text) = certificate::cause_among(&reasons) {
+        return CallError::NotSent(Cause::Connection(text));
     }
     let text = format!("no node can read its own copy ({})", reasons.join("; "));
     match failures.iter().all(|(_, error)| matches!(error, CallError::Misuse(_))) {

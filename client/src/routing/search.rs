@@ -291,7 +291,7 @@ impl Search {
                 let is_leaderless =
                     !self.claims.is_empty() && self.claims.iter().all(|claim| claim.leader.is_none());
                 let refusal = certificate::cause_among(&self.problems).filter(|_| !is_leaderless);
-                refusal.unwrap_or_else(|| Cause::NoLeader(self.problems.join("; ")))
+                Cause::NoLeader(refusal.unwrap_or_else(|| self.problems.join("; ")))
             }
         };
         Err(CallError::NotSent(cause))

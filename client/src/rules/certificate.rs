@@ -2,8 +2,6 @@
 //!
 //! Causes are recognised by their texts, because a connect function of the application has its own errors.
 
-use crate::values::Cause;
-
 /// Words before the problems that no certificate has caused.
 const OTHER_PROBLEMS: &str = ". Other servers: ";
 
@@ -24,9 +22,9 @@ fn refusal_in(problem: &str) -> Option<(&str, String)> {
     Some((address, cause))
 }
 
-/// Returns [`Cause::Certificate`] if a certificate has caused one of these problems. Its text has each such
+/// Returns the text of the error if a certificate has caused one of these problems. It has each such
 /// cause once, with the addresses, and then the other problems.
-pub fn cause_among(problems: &[String]) -> Option<Cause> {
+pub fn cause_among(problems: &[String]) -> Option<String> {
     let mut refusals: Vec<(String, &str)> = Vec::new();
     let mut others = Vec::new();
     for problem in problems {
@@ -48,10 +46,10 @@ pub fn cause_among(problems: &[String]) -> Option<Cause> {
         text += OTHER_PROBLEMS;
         text += &others.join("; ");
     }
-    Some(Cause::Certificate(text))
+    Some(text)
 }
 
-/// Whether the text of a [`Cause::Certificate`] names no other problem, such as a server that is down.
+/// Whether such a text names no other problem, such as a server that is down.
 pub fn is_sole_cause(text: &str) -> bool {
     !text.contains(OTHER_PROBLEMS)
 }
@@ -59,6 +57,7 @@ pub fn is_sole_cause(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::values::Cause;
 
     #[test]
     fn each_cause_comes_once_and_before_other_problems() {
@@ -69,7 +68,7 @@ mod tests {
             "c:1: its certificate has expired",
         ]
         .map(String::from);
-        let text = |problems| cause_among(problems).map(|cause| cause.to_string());
+        let text = |problems| cause_among(problems).map(|text| Cause::NoLeader(text).to_string());
         let causes = "the server refuses the certificate (at a:1, b:1); the server's certificate has expired \
                       (at c:1)";
         assert_eq!(text(&problems[..1]), None);

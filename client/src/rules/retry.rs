@@ -66,8 +66,8 @@ impl Retry {
         let cause = match (cause, self.previous.take()) {
             (Cause::Timeout, Some(previous)) => previous,
             // The last attempts may be too short for a handshake.
-            (Cause::Connection(_) | Cause::Certificate(_), Some(previous @ Cause::Certificate(_)))
-                if now + HANDSHAKE_TIME > self.deadline =>
+            (Cause::Connection(_) | Cause::NoLeader(_), Some(previous))
+                if previous.is_certificate() && now + HANDSHAKE_TIME > self.deadline =>
             {
                 previous
             }

@@ -97,8 +97,9 @@ pub enum MigrationError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Cause {
-    /// No server could name a leader that responds. The text has the answer of each server.
-    #[error("no leader found: {0}")]
+    /// No server could name a leader that responds. The text has the answer of each server, and begins with a
+    /// refused certificate if there is one.
+    #[error("{}{}", if begins_with_certificate(.0) { "" } else { "no leader found: " }, .0)]
     NoLeader(String),
     /// The servers of the client belong to two clusters, and neither has more of them. The text describes
     /// both.
@@ -132,21 +133,27 @@ pub enum Cause {
     /// write lock.
     #[error(transparent)]
     Refused(SqlError),
-    /// Servers refuse the certificate of the client, the client refuses theirs, or only one side has one. The
-    /// client has tried until its time limit, because certificates and rights may be about to change.
-    #[error("{0}")]
-    Certificate(String),
 }
 
 /// Returns the text of [`Error::NotCommitted`]. A certificate comes first, because it needs an operator.
 fn not_committed(cause: &Cause) -> String {
-    match cause {
-        Cause::Certificate(_) => format!("{cause}; nothing was committed"),
-        _ => format!("nothing was committed, the call can be repeated: {cause}"),
+    match cause.is_certificate() {
+        true => format!("{cause}; nothing was committed"),
+        false => format!("nothing was committed, the call can be repeated: {cause}"),
     }
 }
 
+/// Whether a text has the form "CAUSE (at ADDRESS)", in which clients report a certificate.
+fn begins_with_certificate(text: &str) -> bool {
+    text.split_once(" (at ").is_some_and(|(cause, _)| cause.contains("certificate"))
+}
+
 impl Cause {
+    /// Whether servers refuse the certificate of the client, it refuses theirs, or only one side has one.
+    pub fn is_certificate(&self) -> bool {
+        matches!(self, Cause::NoLeader(text) | Cause::Connection(text) if begins_with_certificate(text))
+    }
+
     /// Whether the addresses of the client are wrong, so that another attempt is useless.
     pub(crate) fn is_wrong_cluster(&self) -> bool {
         matches!(self, Cause::TwoClusters(_) | Cause::OtherCluster(_))

@@ -100,7 +100,7 @@ impl Failures {
         let limit = self.timeout;
         match last {
             CallError::Misuse(problem) => problem.clone(),
-            CallError::NotSent(Cause::Certificate(problems)) => problems.clone(),
+            CallError::NotSent(cause) if cause.is_certificate() => cause.to_string(),
             CallError::Refused(error) if !error.ends_connection() => {
                 format!("the leader has refused for {limit:?}: {}", error.message)
             }
@@ -128,7 +128,9 @@ impl Failures {
             // Later, such a leader is mostly a step of a rolling upgrade.
             CallError::Misuse(problem) if has_searched && !self.was_served => Some(self.error(code, problem)),
             CallError::NotSent(cause) if cause.is_wrong_cluster() => Some(self.error(code, cause)),
-            CallError::NotSent(Cause::Certificate(problems)) => self.certificate_error(stage, problems),
+            CallError::NotSent(cause) if cause.is_certificate() => {
+                self.certificate_error(stage, &cause.to_string())
+            }
             CallError::Refused(error) if !error.ends_connection() => self.refusal(stage, error),
             _ => None,
         }
