@@ -25,8 +25,9 @@ const ACTIVE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Round trip below which the leader is near, so that the wait for LOCK adds little to a commit.
 const NEAR_ROUND_TRIP: Duration = Duration::from_micros(400);
-/// Number of answers from which their shortest time counts as the round trip.
-const ANSWERS_MIN: u32 = 6;
+/// Number of answers from which their shortest time counts as the round trip. The first ones are slow,
+/// because they bring a lease and pages.
+const ANSWERS_MIN: u32 = 10;
 /// Time in which one wait for LOCK is negligible, as a multiple of that wait.
 const LOCK_WAIT_FACTOR: u32 = 50;
 /// Longest wait for LOCK that counts.
