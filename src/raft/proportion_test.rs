@@ -142,6 +142,6 @@ fn readers_keep_their_part_of_the_log_within_a_limit_and_while_they_are_at_work(
         assert_eq!(kept(1, 1500), usual);
         assert!((500..=628).contains(&kept(500, 1500)));
         assert!(kept(1500, 1500) <= 1024);
-        assert_eq!(kept(500, 700), usual);
+        assert_eq!(kept(500, 700), 256);
     }
 }
