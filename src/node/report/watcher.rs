@@ -11,7 +11,7 @@ use crate::config::{PEERS_MAX, PROBLEM_SIZE_MAX};
 use crate::net::peer::Peers;
 use crate::node::session::log_reader::LogSource;
 use crate::raft::message::Message;
-use crate::raft::{Output, Peer, Raft, Replication, Server, ServerId, Time};
+use crate::raft::{CatchUp, Output, Peer, Raft, Replication, Server, ServerId, Time};
 use crate::store;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -111,6 +111,9 @@ impl Watcher {
                 self.view.leader_commit = append.leader_commit;
             }
         }
+        // A snapshot ends the whole lag of a follower at once, which is ready from then on.
+        let may_jump = |one: &Replication| one.transfer == Some(CatchUp::Snapshot) || one.match_index.0 == 0;
+        self.is_urgent |= self.view.replication.iter().any(|one| one.id == from && may_jump(one));
         self.view.elections.received(from, message);
     }
 
