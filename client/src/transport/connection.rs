@@ -168,6 +168,7 @@ impl ServerConnection {
     }
 
     /// Returns the socket of an idle connection that a built-in dialer has made.
+    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only the page client needs it"))]
     pub(crate) fn into_stream(self) -> Option<Stream> {
         let is_idle = self.is_ready() && self.received.is_empty() && self.out.is_empty();
         let stream = self.stream.into_any().downcast().ok()?;
