@@ -1,7 +1,7 @@
 //! `.dump`: the database as SQL text, from which this shell and sqlite3 create exactly the same content.
 //!
-//! There are two exceptions. sqlite3 turns CR LF in a CREATE statement into LF. In a database in UTF-16,
-//! bytes that are not UTF-8 become U+FFFD.
+//! The content differs in two cases. sqlite3 turns CR LF in a CREATE statement into LF. In a database in
+//! UTF-16, bytes that are not UTF-8 become U+FFFD.
 
 use std::collections::HashSet;
 use std::io::Write;
