@@ -47,6 +47,19 @@ fn the_documents_describe_exactly_the_columns_of_each_table() {
 }
 
 #[test]
+fn the_indexes_include_each_commit_as_soon_as_it_is_acknowledged() {
+    let node = lone_node();
+    let mut client = node.open("test.db");
+    client.exec("CREATE TABLE t (n)").unwrap();
+    let sql = "SELECT min(last_index, commit_index, applied_index) FROM dqlite_status";
+    for _ in 0..20 {
+        let before = client.integer(sql);
+        client.exec("INSERT INTO t VALUES (1)").unwrap();
+        assert_eq!(client.integer(sql), before + 1);
+    }
+}
+
+#[test]
 fn the_columns_tell_how_far_a_transaction_has_come_that_waits_for_a_server() {
     // The leader steps down only after an election timeout, which is longer than this test.
     let mut cluster = Cluster::with_latency(2, 4000);

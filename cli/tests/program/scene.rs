@@ -152,9 +152,14 @@ impl Backup {
     }
 
     /// Stops it with SIGTERM, and returns its output.
-    pub fn stop(mut self) -> String {
-        use std::os::unix::process::ExitStatusExt;
+    pub fn stop(self) -> String {
         self.signal(Signal::TERM);
+        self.await_stop()
+    }
+
+    /// Waits until SIGTERM has ended it, and returns its output.
+    pub fn await_stop(mut self) -> String {
+        use std::os::unix::process::ExitStatusExt;
         assert_eq!(self.wait().signal(), Some(Signal::TERM.as_raw()), "{}", self.output());
         self.output()
     }

@@ -257,8 +257,15 @@ fn cluster(sources: &Sources) -> (Vec<Server>, Option<Peer>) {
     }
 }
 
+/// Returns an applied index that includes every commit which this node has acknowledged. The view alone may
+/// be older, and a client that notes the index after its commit would get a state without that.
+fn applied_index(sources: &Sources) -> u64 {
+    sources.records.view().applied_index.0.max(sources.registry.applied())
+}
+
 fn status(sources: &Sources) -> Rows {
     let own = sources.membership.own();
+    let applied = applied_index(sources);
     let view = sources.records.view();
     let (servers, leader) = cluster(sources);
     let role = servers.iter().find(|server| server.id == own.id).map(|server| server.role.name());
@@ -289,10 +296,10 @@ fn status(sources: &Sources) -> Rows {
         view.term.0.into(),
         leader_id.map(id_cell).into(),
         leader.map(|leader| leader.address).into(),
-        view.last_index.0.into(),
+        view.last_index.0.max(applied).into(),
         view.stored_index.0.into(),
-        view.commit_index.0.into(),
-        view.applied_index.0.into(),
+        view.commit_index.0.max(applied).into(),
+        view.applied_index.0.max(applied).into(),
         view.snapshot_index.0.into(),
         sources.disk_space.is_low().into(),
         fault.into(),
@@ -506,7 +513,7 @@ fn latency(sources: &Sources) -> Rows {
 
 fn digests(sources: &Sources) -> Rows {
     // Must be read before the digests. Later entries may change a database at any moment.
-    let applied = sources.records.view().applied_index.0;
+    let applied = applied_index(sources);
     let mut rows = Rows::new();
     for database in sources.registry.vfs().databases() {
         rows.extend(database.digests(applied).into_iter().map(|period| {

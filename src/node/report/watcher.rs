@@ -1,9 +1,9 @@
 //! Part of the Raft thread that publishes its state for the report of the node.
 //!
-//! The thread publishes before it waits for the next event: at once after a change of its role or its
-//! readiness, and otherwise at most every [`VIEW_INTERVAL_MS`]. If the last events came too early for that, a
-//! timer wakes the thread after [`VIEW_DELAY_MS`]. So the view is never older than that, and an idle thread
-//! sleeps.
+//! The thread publishes before it waits for the next event: at once after a change of its role, its readiness
+//! or its snapshot, and otherwise at most every [`VIEW_INTERVAL_MS`]. If the last events came too early for
+//! that, a timer wakes the thread after [`VIEW_DELAY_MS`]. So the view is never older than that, and an idle
+//! thread sleeps.
 
 use super::explanation::Facts;
 use super::{Records, View, events};
@@ -189,6 +189,8 @@ impl Watcher {
     pub fn refresh(&mut self, core: &Raft, now: Time, peers: &Peers, log: &LogSource) {
         self.core_deadline = core.deadline();
         self.is_urgent |= self.view.arrears != core.arrears();
+        // A backup takes a missing entry after the snapshot for a sign of another history.
+        self.is_urgent |= self.view.snapshot_index != core.status().snapshot_index;
         if self.is_urgent || now.0 >= self.published_at.0 + VIEW_INTERVAL_MS {
             if self.view.leaderless_since == Time(0) {
                 self.view.leaderless_since = now;

@@ -211,8 +211,7 @@ impl All<'_> {
             }
             drop(feed);
             if goal.is_none() {
-                let leader = self.runtime.block_on(Leader::ask(&self.hasty_client()));
-                goal = leader.ok().map(|leader| leader.last_index);
+                goal = self.runtime.block_on(Leader::newest_index(&self.hasty_client())).ok();
             }
             self.step()?;
         }

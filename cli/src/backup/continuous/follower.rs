@@ -151,8 +151,8 @@ impl Follower {
         let mut notices = Notices::default();
         loop {
             if signals::is_stopping() && self.goal.is_none() {
-                let leader = self.context.runtime.block_on(Leader::ask(&self.context.client));
-                self.goal = Some(leader.ok().map(|leader| leader.last_index));
+                let newest = self.context.runtime.block_on(Leader::newest_index(&self.context.client));
+                self.goal = Some(newest.ok());
             }
             self.attend_reading()?;
             self.attend_copy()?;

@@ -140,6 +140,14 @@ impl Leader {
         Ok(Leader { address, term, started_ms, asked_ms, applied_index, last_index, snapshot_index })
     }
 
+    /// Returns an index that includes every acknowledged commit. The status of a leader before 0.1.2 lacks
+    /// those of the last half second, but its digests have them.
+    pub async fn newest_index(client: &Client) -> Result<u64, Error> {
+        let leader = Leader::ask(client).await?;
+        let periods = leader.periods(client).await?;
+        Ok(periods.iter().map(|(_, period)| period.last).fold(leader.last_index, u64::max))
+    }
+
     /// Whether the time that the leader tells for a transaction is that of the commit, which is known to be
     /// after `earliest_ms`. The log has no times: a server tells when it has applied an entry.
     pub fn knows_time(&self, transaction: Point, earliest_ms: u64) -> bool {

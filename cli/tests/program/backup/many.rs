@@ -3,6 +3,7 @@
 use std::fs;
 
 use dqlite::internals::node::TrailingStrategy;
+use rustix::process::Signal;
 
 use super::bucket::machine;
 use super::directory::{files, outrun};
@@ -83,6 +84,23 @@ fn a_single_run_brings_all_up_to_date_or_fails() {
 }
 
 #[test]
+fn a_stop_stores_the_commits_that_were_acknowledged_just_before_it() {
+    let scene = Scene::new();
+    let node = with_value("a");
+    let backups = [scene.follow(&node, "one", &[]), scene.start(&[], &node.address.to_string(), &ALL)];
+    let backups = backups.map(|backup| backup.after("copied"));
+    let mut client = node.open("app");
+    for (backup, place) in backups.into_iter().zip(["one", "all/app"]) {
+        backup.signal(Signal::STOP);
+        client.exec(&"INSERT INTO t VALUES ('b');".repeat(10)).unwrap();
+        backup.signal(Signal::TERM);
+        backup.signal(Signal::CONT);
+        backup.await_stop();
+        assert_eq!(scene.newest(place), client.text("SELECT group_concat(v) FROM t"), "{place}");
+    }
+}
+
+#[test]
 fn a_staged_transaction_is_followed_and_restored_whole_or_not_at_all() {
     let scene = Scene::new();
     let node = with_value("a");
@@ -99,7 +117,7 @@ fn a_staged_transaction_is_followed_and_restored_whole_or_not_at_all() {
             let (code, text) =
                 scene.run(&["restore", "--from-backup", place, &index, "--to-file=db", "--yes"]);
             assert_eq!(code, 0, "{text}");
-            assert_eq!(scene.query("db", "SELECT sum(length(v)) || '' FROM t"), size);
+            assert_eq!(scene.query("db", "SELECT sum(length(v)) || '' FROM t"), size, "{place} {index}");
         }
     }
 }
