@@ -99,7 +99,8 @@ pub fn copy_on(
             }
             // There is no such database.
             Err(Failure::Refused(error @ Error::Sql(_))) => {
-                return Err(format!("{}. `database list` shows the names", explain_read(&error)));
+                let advice = "`database list` shows the names, unless the leader runs C dqlite";
+                return Err(format!("{}. {advice}", explain_read(&error)));
             }
             Err(Failure::Interrupted(error) | Failure::Refused(error)) => return Err(explain_read(&error)),
             Err(Failure::Unwanted) => return Err("the copy was given up".into()),

@@ -129,6 +129,7 @@ pub fn run(arguments: Arguments) -> Outcome {
             );
             if skipped > 0 {
                 println!("Not added because of an equal row or a conflict: {}", counted(skipped, "row"));
+                println!("Added: {}", counted(rows.saturating_sub(skipped), "row"));
             }
             notes.iter().for_each(|note| eprintln!("{note}"));
         }
