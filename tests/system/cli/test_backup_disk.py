@@ -3,12 +3,26 @@
 import contextlib
 import json
 import os
+import signal
 import sqlite3
 import subprocess
 
 import pytest
 
 from cluster import PATIENCE_S, wait_for
+
+# Kills the backup before a copy that has taken the space of changes gets its name.
+CRASH_AT_NEW_BASE = """
+#include <fcntl.h>
+#include <signal.h>
+#include <stdio.h>
+#include <string.h>
+
+int rename(const char *from, const char *to) {
+    if (strstr(from, "disk/backup/base.partial")) raise(SIGKILL);
+    return renameat(AT_FDCWD, from, AT_FDCWD, to);
+}
+"""
 
 
 def fill(disk):
@@ -119,3 +133,36 @@ def test_a_shorter_keep_frees_the_changes_after_the_only_copy(work, stage, serve
         wait_for("the pruning", lambda: "pruned" in commands.events())
         wait_for("the last change", lambda: commands.newest() == 6)
     commands.run("backup", "verify", commands.root)
+
+
+@pytest.mark.takes(10)
+@pytest.mark.inside("small_disks")
+def test_a_crash_while_a_copy_takes_the_space_of_changes_leaves_no_gap(work, stage, serve, run, monkeypatch):
+    disk = work / "disk"
+    temporary = work / "temporary"
+    disk.mkdir()
+    temporary.mkdir()
+    monkeypatch.setenv("TMPDIR", str(temporary))
+    run("mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", disk)
+    (work / "crash.c").write_text(CRASH_AT_NEW_BASE)
+    run("cc", "-shared", "-fPIC", "-o", work / "crash.so", work / "crash.c")
+    cluster = serve(1)
+    commands = Commands(work, stage.program, cluster.servers)
+    commands.sql("CREATE TABLE t AS SELECT 0 AS n, randomblob(100000) AS b")
+    change = "UPDATE t SET n = n + 1, b = randomblob(100000);"
+    with commands.backup():
+        wait_for("the copy", commands.copies)
+        commands.sql(5 * change)
+    fill(disk)
+    commands.sql(change)
+    with monkeypatch.context() as patch:
+        patch.setenv("LD_PRELOAD", str(work / "crash.so"))
+        with commands.backup("--keep", "1ms") as process:
+            assert process.wait(PATIENCE_S) == -signal.SIGKILL
+    (disk / "foreign").unlink()
+    # Without the cluster, only what the backup has kept can bring its newest state back.
+    cluster.leader().kill()
+    with commands.backup():
+        wait_for("the new copy", lambda: len(commands.copies()) == 2)
+    assert commands.newest() == 5
+    assert not list(temporary.glob("dqlite-backup-*"))

@@ -1,8 +1,9 @@
 //! New oldest copy for a backup on a full disk.
 //!
 //! Pieces can be removed only up to a copy, for which such a disk has no space. So the copy is computed from
-//! the backup itself, in `TMPDIR`, and takes the space of pieces that it replaces. The former copy goes last:
-//! after a crash in between, the backup has a gap, but still older states.
+//! the backup itself, in a *stash* below `TMPDIR`, and takes the space of pieces that it replaces. The stash
+//! is synced before the first piece goes, so the next start can finish after a crash. The former copy goes
+//! last: if the stash is lost too, the backup has a gap, but still older states.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,8 +12,10 @@ use std::path::Path;
 
 use rustix::io::Errno;
 
-use super::contents::{Piece, Point, Target};
+use super::contents::{Contents, Piece, Point, Target};
 use super::files::{Archive, compress};
+use super::place::at;
+use crate::backup::storage::{Directory, Storage, temporary};
 
 /// Space in bytes that a file system may need beside the content of a file.
 const MARGIN: u64 = 64 << 10;
@@ -24,6 +27,9 @@ impl Archive {
         // The files of a bucket are not on this disk.
         if self.place.notes().is_some() {
             return Ok(0);
+        }
+        if let count @ 1.. = self.finish_rebase()? {
+            return Ok(count + self.prune(since_ms)?);
         }
         let contents = self.contents()?;
         let Some(former) = contents.oldest_needed(since_ms) else { return Ok(0) };
@@ -39,21 +45,49 @@ impl Archive {
         let unwritable = |error: io::Error| in_tmpdir(error.to_string());
         let state = tempfile::tempfile().map_err(unwritable)?;
         self.restore(&contents, Target::Index(end.index()), &state).map_err(in_tmpdir)?;
-        let name = format!("-{}", end.copy_name());
-        let mut copy =
-            tempfile::Builder::new().prefix("dqlite").suffix(&name).tempfile().map_err(unwritable)?;
-        compress(&state, copy.as_file()).map_err(unwritable)?;
-        drop(state);
-        let needed = copy.as_file().metadata().map_err(unwritable)?.len() + MARGIN;
-        if needed > pieces_size {
+        let stash = self.stash_of(former)?;
+        temporary::create_private(&stash.0).map_err(unwritable)?;
+        let stashed = stash_copy(&stash, state, end, pieces_size);
+        let count = self.store_stash(&contents, former)?;
+        if stashed.map_err(unwritable)? { Ok(count + self.prune(since_ms)?) } else { Ok(0) }
+    }
+
+    /// Stores the copy that an interrupted [`Archive::rebase`] has left. Returns the number of removed files.
+    pub fn finish_rebase(&self) -> Result<usize, String> {
+        if self.place.notes().is_some() {
             return Ok(0);
         }
-        let count = self.store_in_place_of(copy.path(), needed, end, &pieces).map_err(|problem| {
-            copy.disable_cleanup(true);
-            let name = self.place.shown(&end.copy_name());
-            format!("{problem}. Make room, and move {} to {name}", copy.path().display())
-        })?;
-        Ok(count + self.prune(since_ms)?)
+        let contents = self.contents()?;
+        contents.copies.iter().map(|former| self.store_stash(&contents, *former)).sum()
+    }
+
+    /// Returns the stash for the successor of a copy. Another backup in the same place has another one.
+    fn stash_of(&self, former: Point) -> Result<Directory, String> {
+        let place = fs::canonicalize(self.path("")).map_err(at(self.location()))?;
+        Ok(Directory(temporary::directory_of(place.join(former.copy_name()).as_os_str().as_encoded_bytes())))
+    }
+
+    /// Stores the successor of a copy if its stash has a complete one, and removes the stash. Returns the
+    /// number of removed pieces.
+    fn store_stash(&self, contents: &Contents, former: Point) -> Result<usize, String> {
+        let stash = self.stash_of(former)?;
+        if !temporary::is_own(&stash.0) {
+            return Ok(0);
+        }
+        let stashed = Contents::of(stash.list().map_err(at(stash.0.display()))?);
+        let mut count = 0;
+        if let (&[end], [file]) = (&stashed.copies[..], &stashed.files[..])
+            && !contents.copies.contains(&end)
+        {
+            let copy = stash.0.join(&file.name);
+            let mut pieces = contents.follow(former, Target::Index(end.index())).pieces;
+            pieces.retain(|piece| piece.end.order() <= end.order());
+            count = self.store_in_place_of(&copy, file.size + MARGIN, end, &pieces).map_err(|problem| {
+                format!("{problem}. Make room, and keep {} for the next start", copy.display())
+            })?;
+        }
+        fs::remove_dir_all(&stash.0).map_err(at(stash.0.display()))?;
+        Ok(count)
     }
 
     /// Stores a copy, for which it removes as few of these pieces as it must, the newest first. Returns their
@@ -87,6 +121,20 @@ impl Archive {
         let found = fs::metadata(self.path(name)).ok();
         found.filter(|found| found.nlink() == 1).map_or(0, |found| found.blocks() * 512)
     }
+}
+
+/// Writes a state as a durable copy. Returns false, and leaves it incomplete, if it needs more than `space`.
+fn stash_copy(stash: &Directory, state: File, end: Point, space: u64) -> io::Result<bool> {
+    let partial = stash.0.join("base.partial");
+    let copy = File::create(&partial)?;
+    compress(&state, &copy)?;
+    if copy.metadata()?.len() + MARGIN > space {
+        return Ok(false);
+    }
+    copy.sync_all()?;
+    File::open(std::env::temp_dir())?.sync_all()?;
+    stash.add(&partial, &end.copy_name())?;
+    Ok(true)
 }
 
 /// Whether a problem is a full disk or an exhausted quota.

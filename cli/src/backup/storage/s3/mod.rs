@@ -13,16 +13,15 @@ mod settings;
 mod upload;
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File};
+use std::fs::File;
 use std::io::{self, ErrorKind, Seek};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use ring::digest;
 use ureq::http::{Method, StatusCode};
 
 use super::interface::{Entry, Lock, Notes, Storage};
+use super::temporary;
 use crate::files::remove;
 use answers::Failure;
 use client::{Client, Request, header, persist};
@@ -61,31 +60,17 @@ impl Bucket {
         match io::copy(&mut answer.into_body().into_reader(), file) {
             Ok(_) => Ok(()),
             Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-                Err(no_temporary_file(&error).into())
+                Err(temporary::unwritable(&error).into())
             }
             Err(error) => Err(Failure::Transient(format!("{name} is interrupted: {error}"))),
         }
     }
 }
 
-fn no_temporary_file(error: &io::Error) -> io::Error {
-    let directory = std::env::temp_dir();
-    io::Error::other(format!("cannot write to {}: {error}. TMPDIR names another place", directory.display()))
-}
-
 impl Storage for Bucket {
     fn work_directory(&self) -> io::Result<PathBuf> {
-        let hash = digest::digest(&digest::SHA256, self.client.settings.identity().as_bytes());
-        let path = std::env::temp_dir().join(format!("dqlite-backup-{}", hex::encode(&hash.as_ref()[..8])));
-        match DirBuilder::new().mode(0o700).create(&path) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(no_temporary_file(&error)),
-            _ => {}
-        }
-        // In a directory for all users, somebody else may have created it.
-        let found = fs::symlink_metadata(&path)?;
-        if !found.is_dir() || found.uid() != rustix::process::geteuid().as_raw() {
-            return Err(io::Error::other(format!("{} belongs to another user", path.display())));
-        }
+        let path = temporary::directory_of(self.client.settings.identity().as_bytes());
+        temporary::create_private(&path)?;
         Ok(path)
     }
 
@@ -111,7 +96,7 @@ impl Storage for Bucket {
     }
 
     fn open(&self, name: &str) -> io::Result<File> {
-        let mut file = tempfile::tempfile().map_err(|error| no_temporary_file(&error))?;
+        let mut file = tempfile::tempfile().map_err(|error| temporary::unwritable(&error))?;
         persist(|| self.receive_rest(name, &mut file))?;
         file.rewind()?;
         Ok(file)
