@@ -39,6 +39,9 @@ const NAMES_MAX: usize = 1024;
 const NAME_SIZE_MAX: usize = 255;
 /// Number of addresses that are kept for a name.
 const ADDRESSES_MAX: usize = 256;
+/// Stack of a thread in bytes, and what each generation of `fork` adds to it.
+const STACK_SIZE: usize = 2 << 20;
+const STACK_STEP_SIZE: usize = 64 << 10;
 
 /// Texts of glibc and musl for a name that does not exist. The standard library hides the code.
 const NO_SUCH_NAME: [&str; 4] = [
@@ -114,6 +117,8 @@ struct Names {
     threads: usize,
     /// Id of the process that has the threads.
     process: u32,
+    /// Number of `fork`s during a lookup that have led to this process. It wraps around.
+    generation: u8,
 }
 
 struct Name {
@@ -140,7 +145,7 @@ struct Wait {
 
 impl Resolver {
     const fn new(ask: fn(&str) -> Outcome) -> Resolver {
-        let names = Names { by_host: BTreeMap::new(), threads: 0, process: 0 };
+        let names = Names { by_host: BTreeMap::new(), threads: 0, process: 0, generation: 0 };
         Resolver { ask, names: Mutex::new(names), ended: Condvar::new() }
     }
 
@@ -190,6 +195,7 @@ impl Resolver {
         let wait = Wait { ended: lookup.ended.clone(), limit };
         if is_new && needs_thread {
             let thread = std::thread::Builder::new().name("dqlite/lookup".into());
+            let thread = thread.stack_size(names.stack_size());
             match host::without_signals(|| thread.spawn(|| self.work())) {
                 Ok(_) => names.threads += 1,
                 Err(error) => {
@@ -221,10 +227,17 @@ impl Names {
     fn forget_lookups_of_parent(&mut self) {
         let process = std::process::id();
         if std::mem::replace(&mut self.process, process) != process {
+            self.generation = self.generation.wrapping_add((self.threads > 0).into());
             self.threads = 0;
             // Tasks of the parent may wait for them.
             self.by_host.values_mut().for_each(|name| std::mem::forget(name.lookup.take()));
         }
+    }
+
+    /// Returns a size for which the stacks of the parent's threads are too small. glibc would reuse one with
+    /// the socket of its lookup, and parent and child would then take each other's answers.
+    fn stack_size(&self) -> usize {
+        STACK_SIZE + STACK_STEP_SIZE * usize::from(self.generation)
     }
 
     /// Returns the entry of a name. A new one may replace that which was unused for the longest time.

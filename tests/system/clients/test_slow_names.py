@@ -1,6 +1,7 @@
 """Slow names are no dead servers: nodes and clients with a slow name server, in a network of their own."""
 
 import os
+import signal
 import socket
 import struct
 import subprocess
@@ -25,6 +26,7 @@ class NameServer:
     def __init__(self) -> None:
         self.hosts, self.delay_s, self.fails, self.is_open = {}, 0.0, False, threading.Event()
         self.is_open.set()
+        self.senders = {}
         self.socket = socket.socket(type=socket.SOCK_DGRAM)
         self.socket.bind(("127.0.0.53", 53))
         threading.Thread(target=self.serve, daemon=True).start()
@@ -36,9 +38,11 @@ class NameServer:
             timer.start()
 
     def answer(self, question: bytes, sender: tuple) -> None:
+        name = question[13 : 13 + question[12]].decode()
+        self.senders.setdefault(name, set()).add(sender)
         self.is_open.wait()
         end = question.index(0, 12)
-        host = self.hosts[question[13 : 13 + question[12]].decode()]
+        host = self.hosts[name]
         has_record = question[end + 1 : end + 3] == b"\0\1" and not self.fails
         head = question[:2] + struct.pack(">5H", 0x8582 if self.fails else 0x8580, 1, has_record, 0, 0)
         record = struct.pack(">3HIH4B", 0xC00C, 1, 1, 0, 4, 127, 0, 0, host) if has_record else b""
@@ -75,16 +79,12 @@ def test_clients_keep_their_timeouts_and_known_addresses(names, library, launch,
         )
         assert ended.returncode != 0 and "lookup of db.test" in ended.stdout + ended.stderr, ended
     # The lookups of the parent are under way, and the child has none of their threads.
-    reading, writing = os.pipe()
     if (child := os.fork()) == 0:
-        # glibc may give a new thread the socket of such a lookup. The parent would then take its answers.
-        os.read(reading, 1)
         results = [client.run(WRITE) for client in library.clients("db.test:9001", PATIENCE_MS)]
         print("the child has got", results, flush=True)
         os._exit(results != ["ok", "ok"])
     names.is_open.set()
     assert [client.run(WRITE) for client in library.clients("db.test:9001", PATIENCE_MS)] == ["ok", "ok"]
-    os.write(writing, b"\n")
     assert os.waitpid(child, 0)[1] == 0
     changes = lambda: None, lambda: setattr(names, "fails", True), names.is_open.clear
     for port, change in enumerate(changes, start=1):
@@ -92,6 +92,26 @@ def test_clients_keep_their_timeouts_and_known_addresses(names, library, launch,
         # Another port makes it another database for the page client, but not another name.
         servers = f"db.test:9001,db.test:{port}"
         assert [client.run(WRITE) for client in library.clients(servers, PATIENCE_MS)] == ["ok", "ok"]
+
+
+def test_a_child_does_not_ask_through_the_socket_of_a_lookup_of_its_parent(names, library):
+    def look_up(*hosts):
+        servers = ",".join(f"{host}.test:9001" for host in hosts)
+        for client in library.clients(servers, 1000):
+            client.run(WRITE)
+        return all(host in names.senders for host in hosts)
+
+    names.is_open.clear()
+    wait_for("the lookups of the parent", lambda: look_up("a", "b", "c", "d"))
+    if (child := os.fork()) == 0:
+        try:
+            while True:
+                look_up("child")
+        finally:
+            os._exit(1)
+    wait_for("the lookup of the child", lambda: "child" in names.senders)
+    os.kill(child, signal.SIGKILL)
+    assert not [host for host in "abcd" if names.senders[host] & names.senders["child"]]
 
 
 @pytest.mark.long
