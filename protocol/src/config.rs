@@ -50,5 +50,6 @@ pub const TLS_FILES_CHECK_MS: u64 = 1000;
 /// Node ids that bootstrap a new cluster: 1, and the id derived from the text "1" at time 0.
 pub const BOOTSTRAP_IDS: [u64; 2] = [1, 0x2dc1_7185_8c31_55be];
 
-/// Name of the database with the size limits of all others. Only administrators can write to it.
-pub const LIMITS_DATABASE: &str = "dqlite_limits";
+/// Name of the database with the size limits of all others. Only administrators can write to it. No name
+/// was reserved for this, so the random part keeps it apart from the databases of existing programs.
+pub const LIMITS_DATABASE: &str = "dqlite_limits_7f3a9c1e";

@@ -227,7 +227,10 @@ def test_only_an_administrator_changes_limits(launch, dqlite, free_address):
     dqlite("database", "limit", "-s", address, *admin, "app", "100kB")
     tenant += ["-s", address]
     assert "needs the right admin" in dqlite("database", "limit", *tenant, "app", "1GB", code=1)
-    dqlite(*tenant, "dqlite_limits", "DELETE FROM size_limits", code=1)
+    limits = "dqlite_limits_7f3a9c1e"
+    assert "100000" in dqlite(*tenant, limits, "SELECT size FROM size_limits")
+    dqlite(*tenant, "dqlite_limits", "CREATE TABLE size_limits (database, size)")
+    dqlite(*tenant, limits, "DELETE FROM size_limits", code=1)
     for verb in "reset", "drop":
-        dqlite("database", verb, *tenant, "--yes", "dqlite_limits", code=1)
+        dqlite("database", verb, *tenant, "--yes", limits, code=1)
     assert "size limit" in dqlite(*tenant, "app", "CREATE TABLE t (v);" + insert(200), code=1)
