@@ -23,8 +23,10 @@ WAITING = {
     "memory_budget": "nodes",
     "sqlite_heap_limit": "nodes",
     "program": "program",
-    "conformance": "program",
     "unit-dqlite-cli": "program",
+    "unit-dqlite-protocol": "program",
+    # It only waits, which would prolong the gate at the end of another group.
+    "conformance": "cargo",
 }
 # Tests that compute gain nothing from more threads than this, and would slow down those with time limits.
 PROCESSORS = min(len(os.sched_getaffinity(0)), 4)
