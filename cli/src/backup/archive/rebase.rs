@@ -28,7 +28,7 @@ impl Archive {
         if self.place.notes().is_some() {
             return Ok(0);
         }
-        if let count @ 1.. = self.finish_rebase()? {
+        if let Some(count) = self.finish_rebase()? {
             return Ok(count + self.prune(since_ms)?);
         }
         let contents = self.contents()?;
@@ -48,17 +48,19 @@ impl Archive {
         let stash = self.stash_of(former)?;
         temporary::create_private(&stash.0).map_err(unwritable)?;
         let stashed = stash_copy(&stash, state, end, pieces_size);
-        let count = self.store_stash(&contents, former)?;
-        if stashed.map_err(unwritable)? { Ok(count + self.prune(since_ms)?) } else { Ok(0) }
+        let stored = self.store_stash(&contents, former)?;
+        stashed.map_err(unwritable)?;
+        stored.map_or(Ok(0), |count| Ok(count + self.prune(since_ms)?))
     }
 
-    /// Stores the copy that an interrupted [`Archive::rebase`] has left. Returns the number of removed files.
-    pub fn finish_rebase(&self) -> Result<usize, String> {
+    /// Stores the copy that an interrupted [`Archive::rebase`] has left. If there was one, returns the number
+    /// of removed files.
+    pub fn finish_rebase(&self) -> Result<Option<usize>, String> {
         if self.place.notes().is_some() {
-            return Ok(0);
+            return Ok(None);
         }
         let contents = self.contents()?;
-        contents.copies.iter().map(|former| self.store_stash(&contents, *former)).sum()
+        contents.copies.iter().find_map(|former| self.store_stash(&contents, *former).transpose()).transpose()
     }
 
     /// Returns the stash for the successor of a copy. Another backup in the same place has another one.
@@ -68,23 +70,23 @@ impl Archive {
     }
 
     /// Stores the successor of a copy if its stash has a complete one, and removes the stash. Returns the
-    /// number of removed pieces.
-    fn store_stash(&self, contents: &Contents, former: Point) -> Result<usize, String> {
+    /// number of removed pieces if it has stored a copy.
+    fn store_stash(&self, contents: &Contents, former: Point) -> Result<Option<usize>, String> {
         let stash = self.stash_of(former)?;
         if !temporary::is_own(&stash.0) {
-            return Ok(0);
+            return Ok(None);
         }
         let stashed = Contents::of(stash.list().map_err(at(stash.0.display()))?);
-        let mut count = 0;
+        let mut count = None;
         if let (&[end], [file]) = (&stashed.copies[..], &stashed.files[..])
             && !contents.copies.contains(&end)
         {
             let copy = stash.0.join(&file.name);
             let mut pieces = contents.follow(former, Target::Index(end.index())).pieces;
             pieces.retain(|piece| piece.end.order() <= end.order());
-            count = self.store_in_place_of(&copy, file.size + MARGIN, end, &pieces).map_err(|problem| {
-                format!("{problem}. Make room, and keep {} for the next start", copy.display())
-            })?;
+            let advise =
+                |problem| format!("{problem}. Make room, and keep {} for the next start", copy.display());
+            count = Some(self.store_in_place_of(&copy, file.size + MARGIN, end, &pieces).map_err(advise)?);
         }
         fs::remove_dir_all(&stash.0).map_err(at(stash.0.display()))?;
         Ok(count)
@@ -123,18 +125,17 @@ impl Archive {
     }
 }
 
-/// Writes a state as a durable copy. Returns false, and leaves it incomplete, if it needs more than `space`.
-fn stash_copy(stash: &Directory, state: File, end: Point, space: u64) -> io::Result<bool> {
+/// Writes a state as a durable copy. Leaves it incomplete if it needs more than `space`.
+fn stash_copy(stash: &Directory, state: File, end: Point, space: u64) -> io::Result<()> {
     let partial = stash.0.join("base.partial");
     let copy = File::create(&partial)?;
     compress(&state, &copy)?;
     if copy.metadata()?.len() + MARGIN > space {
-        return Ok(false);
+        return Ok(());
     }
     copy.sync_all()?;
     File::open(std::env::temp_dir())?.sync_all()?;
-    stash.add(&partial, &end.copy_name())?;
-    Ok(true)
+    stash.add(&partial, &end.copy_name())
 }
 
 /// Whether a problem is a full disk or an exhausted quota.

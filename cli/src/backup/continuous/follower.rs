@@ -94,7 +94,7 @@ impl Follower {
     /// Begins with what the backup has. If space is short, a copy that is merely due waits for a while.
     pub fn open(context: Context, is_short_of_space: bool) -> Result<Follower, Fault> {
         context.archive.upgrade()?;
-        pruning::tell(&context, 0, context.archive.finish_rebase());
+        pruning::tell(&context, 0, context.archive.finish_rebase().map(Option::unwrap_or_default));
         let mut follower = Follower::new(context)?;
         if is_short_of_space && follower.stream.is_some() {
             follower.next_copy_at = follower.next_copy_at.max(SystemTime::now() + COPY_RETRY);
