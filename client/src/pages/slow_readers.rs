@@ -199,7 +199,9 @@ impl Announcer {
         for address in addresses {
             let position = earlier.iter().position(|told| told.link.address == address);
             let told = position.map(|position| earlier.swap_remove(position));
-            if told.is_none() && (self.versions.is_empty() || failed.contains_key(&address)) {
+            // By the end of a backoff, the leader would have dropped the version.
+            let is_backed_off = failed.contains_key(&address) && known.leader.as_ref() != Some(&address);
+            if told.is_none() && (self.versions.is_empty() || is_backed_off) {
                 continue;
             }
             match self.tell(told, &address, &known) {
