@@ -2,6 +2,7 @@
 
 use crate::support::*;
 use dqlite::internals::node::TrailingStrategy;
+use dqlite::internals::wire::changes::Extras;
 use dqlite::{Change, Changes, Database, DumpPiece, Error, Position, Value, params};
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -234,4 +235,26 @@ async fn a_server_knows_the_digest_after_each_recent_transaction() {
     for (name, index) in [("app", newest), ("app", u64::MAX), ("app", 0), ("none", newest - 1)] {
         assert_eq!(client.past_digest(&address, name, index).await.unwrap(), None, "{name} {index}");
     }
+}
+
+#[test]
+fn an_answer_without_changes_tells_whether_older_ones_may_follow() {
+    let node = lone_node();
+    let mut client = node.open("other");
+    client.exec("CREATE TABLE t (v)").unwrap();
+    let number = |column| client.integer(&format!("SELECT {column} FROM dqlite_status")) as u64;
+    let [index, term] = ["applied_index", "term"].map(number);
+    client.exec(&"INSERT INTO t VALUES (zeroblob(1000000));".repeat(6)).unwrap();
+    let extras = Extras { backlog: true, ..Extras::default() };
+    let mut after = Position { index, term };
+    let mut answers = 0;
+    while after.index < index + 6 {
+        let request = Request::ChangesWith { after, wait_ms: 0, name: "app".into(), extras };
+        let Ok(Response::Changes(answer)) = client.call(request) else { panic!("another response") };
+        assert!(answer.position.index > after.index);
+        after = answer.position;
+        assert_eq!(answer.has_backlog, after.index < index + 6);
+        answers += 1;
+    }
+    assert!(answers > 1);
 }

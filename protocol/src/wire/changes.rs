@@ -18,6 +18,8 @@
 //! bit 0      the client takes a response of any size
 //! bit 1      it wants the changes of all databases that it may dump. The response then ends with u64 n and
 //!            n x text, the database of each change. A large change comes without pages: ask for it by name
+//! bit 2      it wants to know of a backlog. If the wait ends while the server still passes over entries from
+//!            before the request, the response has no change, and ends with u64 0, u64 1
 //! ```
 //!
 //! With index 0, the client has nothing. The response is then FILES with a copy of the database, after a
@@ -107,17 +109,19 @@ pub struct Extras {
     pub any_size: bool,
     /// Whether the changes of all databases are wanted.
     pub all_databases: bool,
+    /// Whether a response without changes must tell of a backlog.
+    pub backlog: bool,
 }
 
 impl Extras {
     /// Decodes the word. Unknown bits are ignored.
     pub fn from_bits(bits: u64) -> Extras {
-        Extras { any_size: bits & 1 != 0, all_databases: bits & 2 != 0 }
+        Extras { any_size: bits & 1 != 0, all_databases: bits & 2 != 0, backlog: bits & 4 != 0 }
     }
 
     /// Encodes the word.
     pub fn bits(self) -> u64 {
-        u64::from(self.any_size) | u64::from(self.all_databases) << 1
+        u64::from(self.any_size) | u64::from(self.all_databases) << 1 | u64::from(self.backlog) << 2
     }
 }
 
@@ -135,6 +139,8 @@ pub struct Changes {
     pub changes: Vec<Change>,
     /// Database of each change, if the response has those of all databases.
     pub databases: Option<Vec<Bytes>>,
+    /// Whether it has no changes only because the server has not come to them.
+    pub has_backlog: bool,
 }
 
 /// Appends the beginning of the response: everything before the first change. Each number in `pages` is that
@@ -181,6 +187,15 @@ pub fn changes_trailer<'a>(databases: impl ExactSizeIterator<Item = &'a Bytes>) 
     out
 }
 
+/// Appends the response that tells of a backlog after this position.
+pub fn backlog(out: &mut BytesMut, position: Position) -> Result<(), TooLarge> {
+    let mut trailer = changes_trailer(std::iter::empty());
+    trailer.put_u64_le(1);
+    changes_head(out, position, std::iter::empty(), &trailer)?;
+    out.put_slice(&trailer);
+    Ok(())
+}
+
 /// Decodes the body of the response.
 pub(super) fn decode(body: &mut Reader) -> Result<Changes, Truncated> {
     let position = Position::decode(body)?;
@@ -188,7 +203,8 @@ pub(super) fn decode(body: &mut Reader) -> Result<Changes, Truncated> {
         (0..decode_count(32, body)?).map(|_| decode_change(body)).collect::<Result<_, _>>()?;
     let has_trailer = body.u64().is_ok();
     let databases = has_trailer.then(|| changes.iter().map(|_| body.text()).collect()).transpose()?;
-    Ok(Changes { position, changes, databases })
+    let has_backlog = matches!(body.u64(), Ok(1));
+    Ok(Changes { position, changes, databases, has_backlog })
 }
 
 fn decode_change(body: &mut Reader) -> Result<Change, Truncated> {
@@ -235,6 +251,7 @@ mod tests {
             position: Position { index: 12, term: 4 },
             changes: vec![change(7, pages), change(9, vec![])],
             databases: None,
+            has_backlog: false,
         }
     }
 

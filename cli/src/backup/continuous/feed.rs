@@ -87,7 +87,7 @@ async fn read_epoch(client: &Client, feed: &Feed, polled: &mut Option<(u64, u64)
         && let Some(databases) = batch.databases
     {
         let pages: usize = batch.changes.iter().map(|change| change.pages.len()).sum();
-        deliver(feed, batch.changes, databases, batch.position);
+        deliver(feed, batch.changes, databases, batch.position, batch.has_backlog);
         if pages < FEW_PAGES {
             sleep(BATCH_PAUSE).await;
         }
@@ -132,10 +132,10 @@ async fn find_start(
 }
 
 /// Sorts changes into the mailboxes of their databases, and moves the feed on to the position after them.
-fn deliver(feed: &Feed, changes: Vec<Change>, databases: Vec<Bytes>, position: Position) {
+fn deliver(feed: &Feed, changes: Vec<Change>, databases: Vec<Bytes>, position: Position, has_backlog: bool) {
     let mut feed = feed.lock();
     let Some(mut point) = feed.point else { return };
-    if changes.is_empty() {
+    if changes.is_empty() && !has_backlog {
         point.time_ms = point.time_ms.max(milliseconds(SystemTime::now()));
         feed.pauses += 1;
     }

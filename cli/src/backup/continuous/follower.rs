@@ -157,9 +157,10 @@ impl Follower {
             }
             self.attend_reading()?;
             self.attend_copy()?;
+            let before = self.received_index();
             let news = if self.is_at_goal() { None } else { self.attend_stream()? };
             self.notify(&mut notices);
-            if self.goal.is_some() && self.stop(news)? {
+            if self.goal.is_some() && self.stop(news, self.received_index() != before)? {
                 return Ok(End::Signal);
             }
             if self.is_deleted {
@@ -244,6 +245,10 @@ impl Follower {
         stream.map(|stream| stream.stored).into_iter().chain(self.newest).max_by_key(Point::order)
     }
 
+    fn received_index(&self) -> Option<u64> {
+        self.stream.as_ref().map(|stream| stream.end.index())
+    }
+
     /// Returns the index that events name.
     fn stored_index(&self) -> u64 {
         self.stream.as_ref().map(|stream| stream.stored).or(self.newest).map_or(0, Point::index)
@@ -267,11 +272,11 @@ impl Follower {
     }
 
     /// Stores the last changes after a signal. Returns false if the backup must go on for that.
-    fn stop(&mut self, news: Option<News>) -> Result<bool, Fault> {
+    fn stop(&mut self, news: Option<News>, has_moved: bool) -> Result<bool, Fault> {
         let is_proven = self.stream.as_ref().is_some_and(Stream::is_proven);
-        let is_complete = is_proven
-            && self.goal != Some(None)
-            && (self.is_at_goal() || matches!(news, Some(News::Nothing)));
+        // A leader before 0.1.2 also sends nothing while it passes over the entries of other databases.
+        let is_drained = matches!(news, Some(News::Nothing)) && !has_moved;
+        let is_complete = is_proven && self.goal != Some(None) && (self.is_at_goal() || is_drained);
         let is_stuck = self.goal == Some(None)
             || matches!(news, Some(News::Silence(_)))
             || self.stream.is_none() && self.copy.is_none() && SystemTime::now() < self.next_copy_at;

@@ -45,6 +45,7 @@ impl From<Mismatch> for Fault {
 
 /// Result of one question to the cluster.
 pub enum News {
+    /// The stream has moved on, and more may follow at once.
     Change,
     /// Nothing was committed for a while.
     Nothing,
@@ -214,6 +215,7 @@ impl Stream {
         };
         let position = changes.position();
         let connection = changes.connections();
+        let has_backlog = changes.has_backlog();
         if self.connection != connection
             && let Some(news) = self.meet_leader(context)?
         {
@@ -222,6 +224,12 @@ impl Stream {
             return Ok(news);
         }
         self.connection = connection;
+        if has_backlog {
+            // The present time would be passed on to the older changes that may follow.
+            self.end.position = position;
+            self.history.reach(position.index)?;
+            return Ok(News::Change);
+        }
         let time = change.as_ref().map_or(SystemTime::now(), |change| change.time);
         self.add(context, change.as_ref(), position, time)
     }

@@ -34,6 +34,7 @@ pub struct Changes {
     received: VecDeque<Change>,
     /// Position after them.
     end: Position,
+    has_backlog: bool,
     spool: Option<Spool>,
 }
 
@@ -88,6 +89,7 @@ impl Database {
             position: after,
             received,
             end: after,
+            has_backlog: false,
             spool: None,
         }
     }
@@ -118,15 +120,21 @@ impl Changes {
     /// * [`Error::Misuse`] if the leader is a C server.
     pub async fn next(&mut self) -> Result<Option<Change>, Error> {
         let mut retry = Retry::new(self.database.timeout);
+        let begun = Instant::now();
         while self.received.is_empty() {
             match self.receive(retry.deadline, Duration::from_millis(CHANGES_WAIT_MS), false).await {
-                Ok(changes::Changes { position, changes, .. }) => {
+                Ok(changes::Changes { position, changes, has_backlog, .. }) => {
+                    self.has_backlog = has_backlog;
                     self.end = position;
                     self.database.note_seen(Some(position.index));
                     self.received = changes.into();
                     if self.received.is_empty() {
                         self.position = position;
-                        return Ok(None);
+                        // A further request takes up to half of the time limit.
+                        let has_time = begun.elapsed() < self.database.timeout / 4;
+                        if !(has_backlog && has_time) {
+                            return Ok(None);
+                        }
                     }
                 }
                 Err(error) => retry.after(CallError::for_read(error)).await?,
@@ -137,6 +145,12 @@ impl Changes {
             self.position = if self.received.is_empty() { self.end } else { *position };
         }
         Ok(change)
+    }
+
+    /// Whether the last `None` came while the server still passed over older entries. For the program.
+    #[doc(hidden)]
+    pub fn has_backlog(&self) -> bool {
+        self.has_backlog
     }
 
     /// Lets the stream follow transactions of any size. The pages of a large one, except page 1, go into a
@@ -200,7 +214,7 @@ impl Changes {
             after: self.end,
             wait_ms: wait.as_millis() as u64,
             name: name.as_bytes().to_vec().into(),
-            extras: Extras { any_size: self.spool.is_some(), all_databases },
+            extras: Extras { any_size: self.spool.is_some(), all_databases, backlog: true },
         };
         let peer = Peer::of(&connection);
         let receiving = async {

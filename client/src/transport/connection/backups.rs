@@ -81,7 +81,7 @@ impl ServerConnection {
             return Err(invalid("its changes are too short"));
         }
         self.phase = Phase::Ready;
-        Ok(Changes { position, changes, databases: None })
+        Ok(Changes { position, changes, databases: None, has_backlog: false })
     }
 
     /// Sends requests together, and fails if one is refused. Their responses must be short.

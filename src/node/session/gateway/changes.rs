@@ -13,7 +13,7 @@ use crate::config::{
 use crate::db::{Command, clock_ms, decode_command};
 use crate::node::session::log_reader::{CommittedEntries, Found, LogReader};
 use crate::raft::{EntryKind, Time};
-use crate::wire::changes::{Extras, Position, change_head, changes_head, changes_trailer};
+use crate::wire::changes::{Extras, Position, backlog, change_head, changes_head, changes_trailer};
 use crate::wire::failure;
 use crate::wire::response::{self, ExecResult};
 use crate::wire::rights::Right;
@@ -86,6 +86,7 @@ impl Session {
     ) -> Result<(), Unanswered> {
         let deadline = Instant::now() + Duration::from_millis(wait_ms.min(CHANGES_WAIT_MAX_MS));
         let log = self.gateway.log.clone();
+        let applied = self.gateway.resources.registry.applied();
         let mut position = after;
         let mut news = log.subscribe();
         loop {
@@ -132,6 +133,9 @@ impl Session {
                 }
             }
             if Instant::now() >= deadline {
+                if extras.backlog && position.index < applied {
+                    return backlog(&mut self.out, position).map_err(|_| failure::TOO_BIG.into());
+                }
                 return self.send_changes(position, Vec::new(), extras).await;
             }
             if !is_behind {
