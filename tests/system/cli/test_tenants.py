@@ -199,7 +199,7 @@ def test_a_database_cannot_grow_beyond_its_limit_and_can_shrink(way, request, se
 
 
 def test_a_limit_holds_for_restore_and_outlives_drop_failover_and_restart(serve, dqlite, work):
-    cluster = serve(3)
+    cluster = serve(3, "--network-latency", "200ms")
     servers = ["-s", cluster.servers]
     assert "does not exist yet" in dqlite("database", "limit", *servers, "app", "100kB")
     assert "at least 8KiB" in dqlite("database", "limit", *servers, "app", "100", code=2)

@@ -13,6 +13,8 @@ CONNECT = 11
 DIFFERENCE = 53759
 SHORT_LOG = ["--snapshot-threshold", 4, "--snapshot-trailing", 4]
 LONG_LOG = ["--snapshot-threshold", 100000, "--snapshot-trailing", 100000]
+# Keeps the leader in office when a busy machine stalls a node.
+PATIENT = ["--network-latency", "400ms"]
 
 
 @pytest.fixture(autouse=True)
@@ -77,14 +79,14 @@ def test_a_restarted_follower_gets_what_differs_and_starts_from_it(work, stage, 
 
 @pytest.mark.parametrize("absence", ["stopped", "paused"])
 def test_a_long_log_of_the_same_pages_is_replaced_by_a_difference(serve, absence):
-    cluster = serve(3, *LONG_LOG)
+    cluster = serve(3, *LONG_LOG, *PATIENT)
     fill(cluster, "app", 600)
     away = follower_with_all(cluster)
     leader = cluster.leader()
     leave, come_back = (away.stop, away.start) if absence == "stopped" else (away.pause, away.resume)
     leave()
     left_at = time.monotonic()
-    with Client(leader.address) as client:
+    with Client(leader.address, PATIENCE_S) as client:
         client.open("app")
         client.exec("UPDATE t SET n = n + 1 WHERE rowid <= 50;" * 100)
     wait_for("three missed heartbeats", lambda: time.monotonic() > left_at + 1.5)
@@ -126,7 +128,7 @@ def requests_after_offer(receiver, sender, term):
 
 
 def test_only_the_leader_can_begin_a_difference_and_a_malformed_one_leaves_nothing(serve):
-    cluster = serve(3)
+    cluster = serve(3, *PATIENT)
     fill(cluster, "app", 5)
     expected = content(cluster, ["app"])
     leader = cluster.leader()

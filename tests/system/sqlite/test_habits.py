@@ -319,7 +319,8 @@ def test_no_socket_takes_a_standard_descriptor_or_outlives_the_connections(files
             print(os.open(os.devnull, os.O_RDWR), os.open(os.devnull, os.O_RDWR))
             db.close()
             print(descriptors() == before)"""
-    assert python(code, "link")[0] == "\n".join(["0 2\nTrue"] * 3)
+    link("brief", "-p", "linger=0")
+    assert python(code, "brief")[0] == "\n".join(["0 2\nTrue"] * 3)
 
 
 def test_a_reason_that_nobody_reads_raises_no_signal(files):

@@ -169,7 +169,9 @@ def test_signals_do_no_harm(extension):
         assert all(count(database) == 30 for _ in range(10))
         others = set(os.listdir("/proc/self/task")) - {str(os.getpid())}
         try:
-            return [int(status("SigBlk", f"self/task/{task}"), 16) for task in others]
+            masks = {task: int(status("SigBlk", f"self/task/{task}"), 16) for task in others}
+            # A thread that has ended shows no mask.
+            return [mask for task, mask in masks.items() if status("Threads", f"self/task/{task}") != "0"]
         except OSError:
             return []
 

@@ -3,8 +3,9 @@
 import pytest
 
 ROWS = 200
-FILL = f"""CREATE TABLE t (n, pad); WITH s (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < {ROWS})
-    INSERT INTO t SELECT 0, zeroblob(3000) FROM s"""
+FILL = f"""CREATE TABLE IF NOT EXISTS t AS
+    WITH s (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < {ROWS})
+    SELECT 0 AS n, zeroblob(3000) AS pad FROM s"""
 # The smallest budget, with which the history has 4 MiB.
 BUDGET = ["--memory-budget", 32]
 
