@@ -97,6 +97,7 @@ pub async fn full_databases(client: &Client, leader: &str) -> Option<String> {
     let full: Vec<_> = rows.iter().filter_map(describe).take(NAMED_MAX).collect();
     let program = program_name();
     (!full.is_empty()).then(|| {
-        format!("Databases near their size limits: {}. To see all: {program} database list", full.join(", "))
+        let full = full.join(", ");
+        format!("Databases near or over their size limits: {full}. To see all: {program} database list")
     })
 }
