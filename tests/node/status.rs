@@ -14,7 +14,7 @@ fn a_client_reads_with_sql_what_its_node_knows_about_itself() {
     let address = node.address.to_string();
     assert_eq!(client.text("SELECT address FROM dqlite_status WHERE state = 'leader' AND id = 1"), address);
     client.wait_for("SELECT applied_index = last_index AND last_index > 2 FROM dqlite_status", 1);
-    assert_eq!(client.text("SELECT role FROM dqlite_servers WHERE leader AND lag = 0"), "voter");
+    client.wait_for("SELECT count(*) FROM dqlite_servers WHERE leader AND lag = 0 AND role = 'voter'", 1);
     let own = client.stream.local_addr().unwrap().to_string();
     let sql = "SELECT address FROM dqlite_connections WHERE database = 'test.db' AND busy";
     assert_eq!(client.text(sql), own);

@@ -80,7 +80,8 @@ def test_clients_keep_their_timeouts_and_known_addresses(names, library, launch,
         assert ended.returncode != 0 and "lookup of db.test" in ended.stdout + ended.stderr, ended
     # The lookups of the parent are under way, and the child has none of their threads.
     if (child := os.fork()) == 0:
-        results = [client.run(WRITE) for client in library.clients("db.test:9001", PATIENCE_MS)]
+        # It only reads, because the parent writes at the same time without a busy timeout.
+        results = [client.run("SELECT n FROM t") for client in library.clients("db.test:9001", PATIENCE_MS)]
         print("the child has got", results, flush=True)
         os._exit(results != ["ok", "ok"])
     names.is_open.set()
