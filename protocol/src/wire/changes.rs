@@ -203,7 +203,7 @@ pub(super) fn decode(body: &mut Reader) -> Result<Changes, Truncated> {
         (0..decode_count(32, body)?).map(|_| decode_change(body)).collect::<Result<_, _>>()?;
     let has_trailer = body.u64().is_ok();
     let databases = has_trailer.then(|| changes.iter().map(|_| body.text()).collect()).transpose()?;
-    let has_backlog = matches!(body.u64(), Ok(1));
+    let has_backlog = changes.is_empty() && matches!(body.u64(), Ok(1));
     Ok(Changes { position, changes, databases, has_backlog })
 }
 

@@ -48,6 +48,7 @@ impl Archive {
         let stash = self.stash_of(former)?;
         temporary::create_private(&stash.0).map_err(unwritable)?;
         let stashed = stash_copy(&stash, state, end, pieces_size);
+        // This also removes a copy that is incomplete.
         let stored = self.store_stash(&contents, former)?;
         stashed.map_err(unwritable)?;
         stored.map_or(Ok(0), |count| Ok(count + self.prune(since_ms)?))

@@ -20,7 +20,7 @@ static FULL_DISKS: AtomicU64 = AtomicU64::new(0);
 /// Turn to replace the oldest copy. One at a time needs space in `TMPDIR`.
 static REBASING: Mutex<()> = Mutex::new(());
 
-/// Waits until no oldest copy is being replaced. Meanwhile, the backup has a gap.
+/// Waits until no oldest copy is being replaced. The backup may have a gap until then.
 pub fn hold() -> MutexGuard<'static, ()> {
     REBASING.lock()
 }
