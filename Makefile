@@ -173,7 +173,7 @@ test: ## Check format and rules of the source, and run the unit tests of all cra
 	$(CARGO) clippy --quiet -- -D warnings
 
 # Compilers run beside the tests, most of all the first time, so each wait may take three times as long.
-check: ## Run the gate: a short form of most tests, in about 25 minutes. ALL=1: the long form, over an hour
+check: ## Run the gate: a short form of most tests, in about 20 minutes. ALL=1: the long form, over an hour
 	@sh tests/deps.sh runner
 	@CARGO='$(CARGO)' CHECK_PATIENCE=$${CHECK_PATIENCE:-3} $(PYTEST) tests/system --build --numprocesses=auto $(if $(filter-out 0,$(ALL)),--long)
 
