@@ -156,7 +156,8 @@ async fn encrypted_nodes_form_a_cluster_that_refuses_everybody_else() {
     second.database("app").execute("CREATE TABLE t (n INTEGER)", params![]).await.unwrap();
     let plain = all[0].client().timeout(Duration::from_secs(1)).build();
     assert_error(plain.leader().await, "the server encrypts its connections");
-    assert!(is_watched(all[0].address), "a host that vanishes would keep its locks");
+    // Otherwise a host that vanishes would keep its locks. A connection has no timer until it is accepted.
+    wait_until("keepalive on all connections", || is_watched(all[0].address));
     let dialer = Dialer::tls(all[1].directory.path()).unwrap();
     let encrypted = all[0].client().dialer(dialer).build();
     let count = encrypted.database("app").query_as::<i64>("SELECT count(*) FROM t", params![]).await.unwrap();
