@@ -133,7 +133,11 @@ fn without_memory_for_a_transaction_it_fails_and_all_others_stand() {
     let mut tables = Vec::new();
     let failure = loop {
         let mut client = open_for_long(&node, &format!("{}.db", tables.len()));
-        client.exec("CREATE TABLE t (x)").unwrap();
+        // The last INSERT may have left too little memory even for a small transaction.
+        if let Err(failure) = client.exec("CREATE TABLE t (x)") {
+            assert_eq!(client.integer("SELECT count(*) FROM sqlite_master"), 0);
+            break failure;
+        }
         let inserted = client.exec(insert);
         tables.push((client, if inserted.is_ok() { 60_000 } else { 0 }));
         if let Err(failure) = inserted {
