@@ -178,8 +178,12 @@ fn a_handover_that_nobody_answers_fails_in_time() {
 #[test]
 fn a_stop_ends_a_handover_and_of_two_handovers_one_is_refused() {
     let mut cluster = Cluster::of(3);
-    let here = cluster.leader_index();
-    cluster.stop_all_but(here);
+    // A follower is left, because a leader that is stepping down may refuse the handover at once. The other
+    // follower stops first, so that it cannot elect this one.
+    let leader = cluster.leader_index();
+    let here = (leader + 1) % 3;
+    cluster[(leader + 2) % 3].stop();
+    cluster[leader].stop();
     // From then on a handover waits for a leader that does not come.
     wait_until("no leader", || cluster[here].leader_id() == 0);
     let left = cluster[here].raw();
