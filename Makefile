@@ -38,7 +38,7 @@ DURATION_S    = $(if $(MINUTES),$(shell awk 'BEGIN { print int($(MINUTES) * 60) 
 # Every target is described after its prerequisites. `make help` leaves out those of these three lists: campaigns and
 # measurements are chosen by name, and the line of another target mentions each variant.
 CAMPAIGNS    := nightly sim-long sim-databases life chaos faults client-faults drivers kill9 sqllogictest sqlite-suites fuzz torture \
-	served-chaos large-chaos pauses late-packets forged-pages mutants mixed go deb-swap lxd incus vm architectures
+	served-chaos large-chaos pauses lock-chaos late-packets forged-pages mutants mixed go deb-swap lxd incus vm architectures
 MEASUREMENTS := habits website growth pages memory failover vanishing elections read-times waiters copies compare compare-store peers
 VARIANTS     := install-strip install-cowsql static-library deps-build
 DESCRIPTIONS := sed -n 's/^\([a-z0-9-]*\):.*\#\# /\1\t/p' $(lastword $(MAKEFILE_LIST))
@@ -283,6 +283,9 @@ large-chaos: deps stage ## Run the chaos on `dqlite serve` with large transactio
 pauses: ## Run the gate while the nodes of each test are paused now and then (SEED=, BUSY= processes beside it, PAUSES_ONLY= names of tests)
 	@sh tests/deps.sh runner
 	@SEED= $(GATE) --pauses=$(or $(SEED),$$(date +%s)) --busy=$(or $(BUSY),0) -k '$(PAUSES_ONLY)'
+
+lock-chaos: deps stage ## Kill, freeze and cut off nodes and three contenders for a lock; two never run at once (MINUTES=, 20; SEED=)
+	@$(FULL_SIZE) tests/system/faults/test_lock_chaos.py
 
 late-packets: deps stage ## Delay and drop packets under links and mounts; no BEGIN IMMEDIATE transaction may fail (MINUTES=, 10; SEED= or PACKETS_SEED=, PACKETS_LATENCY=)
 	@PACKETS_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_late_packets.py

@@ -93,6 +93,9 @@ pub mod result_codes {
     pub use crate::client::main_file::codes::*;
 }
 
+/// Databases that hold the locks of `dqlite run`.
+pub use dqlite_protocol::lock_database;
+
 /// Rights of clients, and their file.
 pub mod rights {
     pub use crate::net::grants::{read_rights, rights_digest, rights_path};

@@ -37,7 +37,11 @@ fn connect(command: Command, typed: &ArgMatches, variables: &mut Vec<String>) ->
         let mut typed = command.get_arguments().filter(is_typed);
         !typed.any(|other| other == *option || excludes(option, other) || excludes(other, option))
     };
-    let open = command.get_arguments().filter(is_open);
+    // The variables of other commands are for the program that `run` starts, unless it takes a lock.
+    let is_given = |option: &Arg| is_typed(&option) || variable(option).is_some();
+    let is_plain_run = command.get_arguments().any(|option| option.get_id() == "lock" && !is_given(option));
+    let is_used = |option: &&Arg| !is_plain_run || option.get_id() == "libraries";
+    let open = command.get_arguments().filter(is_open).filter(is_used);
     let set: Vec<_> = open.filter_map(|option| Some((option.get_id().clone(), variable(option)?))).collect();
     variables.extend(set.iter().map(|(_, name)| name.clone()));
     command.mut_args(|option| match set.iter().find(|(id, _)| id == option.get_id()) {

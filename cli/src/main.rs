@@ -24,6 +24,7 @@ mod link;
 mod mount;
 mod options;
 mod quoting;
+mod run;
 mod serve;
 mod shell;
 mod sqlite_file;
@@ -44,6 +45,7 @@ use datadir::{check, recover, repair};
 use environment::WithEnvironment;
 use import::{load, restore};
 use output::{Outcome, printing, program_name};
+use run::lock::guard;
 
 /// Commands of the program. Its first argument names one; otherwise all arguments are for the SQL shell.
 #[derive(Subcommand)]
@@ -68,7 +70,7 @@ enum Command {
     Load(load::Arguments),
     Bench(bench::Arguments),
     Link(link::create::Arguments),
-    Run(link::run::Arguments),
+    Run(run::command::Arguments),
     Mount(mount::Arguments),
     Check(check::Arguments),
     Repair(repair::Arguments),
@@ -203,7 +205,11 @@ fn definition_for(arguments: &mut [OsString]) -> WithEnvironment {
 }
 
 fn main() -> ExitCode {
-    let mut arguments = servers_first(std::env::args_os().collect());
+    let arguments: Vec<_> = std::env::args_os().collect();
+    if arguments.first().is_some_and(|name| name == guard::NAME) {
+        return guard::main(&arguments[1..]);
+    }
+    let mut arguments = servers_first(arguments);
     let WithEnvironment { definition, variables } = definition_for(&mut arguments);
     // The shell takes any word for the name of a database, also a command with a typing error.
     let word = arguments.get(1).map(|first| first.to_string_lossy().into_owned());

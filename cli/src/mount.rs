@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::parser::ValueSource;
 use dqlite::Client;
 use dqlite::tooling::census::ClusterId;
+use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::tooling::rights::Pattern;
 use dqlite_mount::{Catalog, Rights, Settings, WORKER_OPTION, WatchedLink};
 use nix::unistd::{Group, Uid, User, getegid, geteuid};
@@ -143,6 +144,7 @@ impl Catalog for SqlCatalog {
             .map_err(|error| explain_read(&error))?
             .iter()
             .filter_map(|row| row.get("name").ok())
+            .filter(|name: &String| !is_lock_database(name))
             .collect())
     }
 

@@ -35,7 +35,7 @@ const ALWAYS_USED: &[(&str, &str)] = &[
     ("load", "CLUSTER conflicts duplicates sql extension json"),
     ("bench", "CLUSTER clients seconds size json"),
     ("link", "CLUSTER move move-back yes json"),
-    ("run", "libraries"),
+    ("run", "libraries lock lock-timeout servers cert key"),
     ("mount", "timeout check alive mount-worker"),
     ("check", "json"),
     ("repair", "yes json"),

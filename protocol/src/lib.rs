@@ -9,6 +9,7 @@ pub mod codec;
 pub mod config;
 pub mod digest;
 pub mod host;
+pub mod lock_database;
 pub mod net;
 pub mod sql_tokens;
 pub mod system_memory;

@@ -9,6 +9,7 @@
 
 use std::collections::HashMap;
 
+use dqlite_protocol::lock_database::{LOCK_DATABASE_PAGES_MAX, is_lock_database};
 use parking_lot::Mutex;
 
 use super::{Failure, Registry};
@@ -29,6 +30,9 @@ struct Loaded {
 impl Registry {
     /// Returns the number of pages to which a database may grow. The caller must hold no lock.
     pub(super) fn size_limit_pages(&self, name: &[u8]) -> Result<u32, Failure> {
+        if is_lock_database(name) {
+            return Ok(LOCK_DATABASE_PAGES_MAX);
+        }
         let limit = self.with_size_limits(|sizes| sizes.get(name).copied())?;
         Ok(limit.and_then(|size| u32::try_from(size / PAGE_SIZE as u64).ok()).unwrap_or(u32::MAX))
     }

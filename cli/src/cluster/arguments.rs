@@ -179,7 +179,8 @@ pub fn address(text: &str) -> Result<String, String> {
     }
 }
 
-fn address_or_file(text: &str) -> Result<String, String> {
+/// Parses the address of a server, or file://PATH.
+pub fn address_or_file(text: &str) -> Result<String, String> {
     if text.starts_with("file://") { Ok(text.to_owned()) } else { address(text) }
 }
 

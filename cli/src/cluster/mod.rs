@@ -7,6 +7,7 @@ pub mod digests;
 pub mod duties;
 mod ids;
 pub mod json;
+pub mod locks;
 pub mod members;
 mod memory;
 pub mod moves;

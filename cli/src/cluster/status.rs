@@ -10,6 +10,7 @@ use crate::cluster::blockers::{Blocker, blockers_of};
 use crate::cluster::digests::{self, Comparison};
 use crate::cluster::ids::ClusterIds;
 use crate::cluster::json::{MemberJson, ServerJson, list_json, member_json};
+use crate::cluster::locks::{Lock, locks_of};
 use crate::cluster::memory;
 use crate::cluster::readiness::{lost_majority, unready_voters};
 use crate::cluster::reports::{self, Explanation, Report};
@@ -50,6 +51,8 @@ struct Details {
     comparison: Comparison,
     /// Transactions that keep other writers out.
     blockers: Vec<Blocker>,
+    /// Locks of `dqlite run` that are in use.
+    locks: Vec<Lock>,
     /// Findings that do not change the exit code.
     warnings: Vec<String>,
 }
@@ -90,6 +93,9 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
             details.lags = reports::lags(&tables);
             // C dqlite and 0.1.0 have no such table.
             details.blockers = blockers_of(client, &leader.address).await.unwrap_or_default();
+            let (locks, unreadable) = locks_of(client, &leader.address).await;
+            details.locks = locks;
+            details.warnings.extend(unreadable);
             for member in survey.members.iter().filter(|member| member.foreign.is_some()) {
                 details.lags.remove(&member.server.id);
             }
@@ -152,6 +158,7 @@ fn print(survey: &Survey, problems: &[String], details: &Details) {
         ["SERVER", "ID", "ROLE", "ANSWER", "ITS LEADER", "LAG", "DATA", "VERSION"].map(str::to_owned);
     let rows = survey.members.iter().map(|member| row(member, details));
     print!("{}", aligned([heading.to_vec()].into_iter().chain(rows)));
+    details.locks.iter().for_each(|lock| println!("\n{}", printable(&lock.to_string())));
     if !problems.is_empty() {
         println!("\nProblems:");
         problems.iter().for_each(|problem| println!("  {}", printable(problem)));
@@ -343,6 +350,7 @@ struct StatusJson<'a> {
     problems: &'a [String],
     warnings: &'a [String],
     blockers: &'a [Blocker],
+    locks: &'a [Lock],
     explanations: &'a [Explanation],
     two_clusters: bool,
     clusters: Vec<ClusterJson<'a>>,
@@ -390,6 +398,7 @@ fn as_json<'a>(survey: &'a Survey, problems: &'a [String], details: &'a Details)
         problems,
         warnings: &details.warnings,
         blockers: &details.blockers,
+        locks: &details.locks,
         explanations: &details.explanations,
         two_clusters: survey.clusters.len() > 1,
         clusters: clusters.collect(),

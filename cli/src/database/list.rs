@@ -1,5 +1,6 @@
 //! `dqlite database list`, and the question whether a database exists.
 
+use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::{Cause, Client, Error, params};
 use serde::Serialize;
 
@@ -84,6 +85,7 @@ pub async fn databases(client: &Client) -> Result<Vec<Listed>, Error> {
             size_limit: row.get("size_limit").ok(),
         });
     }
+    databases.retain(|database| !is_lock_database(&database.name));
     databases.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(databases)
 }

@@ -2,7 +2,7 @@
 
 mod copy;
 mod limit;
-mod list;
+pub mod list;
 pub mod naming;
 mod removal;
 

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 
+use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::{Error, params};
 
 use super::dump::dump;
@@ -61,6 +62,7 @@ impl Shell {
             }
             names => names?,
         };
+        names.retain(|name| !is_lock_database(name));
         names.push(self.connection.database().name().to_owned());
         names.sort();
         names.dedup();

@@ -13,6 +13,7 @@ use std::str::FromStr;
 
 use super::access::Access;
 use crate::config::LIMITS_DATABASE;
+use crate::lock_database::locked_database;
 
 /// Text of the rights of a client that is refused.
 const NONE: &str = "none";
@@ -127,9 +128,10 @@ impl Rights {
     #[doc(hidden)]
     pub const ADMIN: Rights = Rights { everywhere: Some(Right::Admin), limited: Vec::new() };
 
-    /// Returns the right to a database.
+    /// Returns the right to a database. One that holds a lock has the rights of the one that it locks.
     #[doc(hidden)]
     pub fn on(&self, database: &[u8]) -> Option<Right> {
+        let database = locked_database(database).unwrap_or(database);
         let greatest = self.limited.iter().rev().find(|(_, pattern)| pattern.matches(database));
         let right = greatest.map(|(right, _)| *right).max(self.everywhere)?;
         let is_protected = right != Right::Admin && database == LIMITS_DATABASE.as_bytes();

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::{Cause, Change, Changes, Client, Error, Position};
 use tokio::time::sleep;
 
@@ -145,7 +146,9 @@ fn deliver(feed: &Feed, changes: Vec<Change>, databases: Vec<Bytes>, position: P
         if !feed.leader.knows_time(next, point.time_ms) {
             next.time_ms = point.time_ms;
         }
-        feed.deliver(String::from_utf8_lossy(&database).into_owned(), point, change);
+        if !is_lock_database(&database) {
+            feed.deliver(String::from_utf8_lossy(&database).into_owned(), point, change);
+        }
         point = later(point, next);
     }
     feed.point = Some(Point { position, ..point });

@@ -11,6 +11,7 @@
 
 use std::time::SystemTime;
 
+use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::{Change, Changes, Client, Error, Row};
 
 use crate::backup::archive::{Digest, DigestChange, Point};
@@ -225,7 +226,8 @@ impl Leader {
             let first = row.get("first_index").ok()?;
             let last = row.get("last_index").ok()?;
             let digest = u64::from_str_radix(&row.get::<String>("digest").ok()?, 16).ok()?;
-            Some((row.get("database").ok()?, Period { first, last, digest }))
+            let name = row.get::<String>("database").ok().filter(|name| !is_lock_database(name))?;
+            Some((name, Period { first, last, digest }))
         };
         Ok(client.status_of(&self.address, "dqlite_digests").await?.iter().filter_map(period).collect())
     }

@@ -1,0 +1,101 @@
+//! Arguments of `dqlite run`, and its two forms.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::{self, Command};
+use std::time::Duration;
+
+use clap::builder::NonEmptyStringValueParser as NonEmpty;
+
+use super::lock::supervisor::{self, Wanted};
+use super::preload::{libraries, preloading};
+use super::{inherited, launch};
+use crate::cluster::arguments::{ClusterArguments, TlsArguments, address_or_file};
+use crate::output::{Outcome, failed};
+use crate::units::duration;
+
+const LOCK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+
+/// Runs a program so that its SQLite can open link files, or on one machine at a time
+///
+/// The program takes the place of this process, with preload.so in LD_PRELOAD, which its children inherit.
+/// Signals, descriptors, limits and the rest of the environment stay as they are.
+/// Preloading reaches a SQLite in a shared library. A program with its own SQLite must load the extension
+/// vfs.so instead, or use a mount. The exit code is that of the program, or 127 if it is not found, or 126 if
+/// it cannot be started.
+///
+/// With --lock, this process first waits for the lock, and then stays to renew it and to pass on signals. If
+/// it loses the lock, it kills the program and all its children, and the exit code is 75.
+#[derive(clap::Args)]
+#[command(mut_arg("certificate", |certificate| certificate.requires("lock")))]
+pub struct Arguments {
+    /// Directory with preload.so and vfs.so. By default lib/dqlite in the prefix of this program
+    #[arg(long, value_name = "DIRECTORY")]
+    libraries: Option<PathBuf>,
+    /// Run the program only while no other `run` holds the lock of this database
+    #[arg(long, value_name = "DATABASE", requires = "servers", value_parser = NonEmpty::new())]
+    lock: Option<String>,
+    /// Time after which a lock that was not renewed passes to a waiter: seconds, or as in 1m
+    #[arg(long, value_name = "DURATION", default_value = "10s", requires = "lock", value_parser = timeout)]
+    lock_timeout: Duration,
+    /// Servers of the cluster that has the lock, with commas between them, or file://PATH of a cluster.yaml
+    #[arg(
+        short = 's',
+        long,
+        value_name = "ADDRESS,...",
+        value_delimiter = ',',
+        requires = "lock",
+        value_parser = address_or_file
+    )]
+    servers: Vec<String>,
+    #[command(flatten)]
+    tls: TlsArguments,
+    /// The program and its arguments
+    #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
+    command: Vec<OsString>,
+}
+
+fn timeout(text: &str) -> Result<Duration, String> {
+    let is_allowed = |timeout: &Duration| (LOCK_TIMEOUT_MIN..=LOCK_TIMEOUT_MAX).contains(timeout);
+    Some(duration(text)?).filter(is_allowed).ok_or("expected 1s to 1h; a number alone is seconds".into())
+}
+
+impl Arguments {
+    /// Returns only if the libraries are missing, or the lock cannot be asked for.
+    pub fn run(&self) -> Outcome {
+        let (program, arguments) = self.command.split_first().expect("clap demands a program");
+        let found = libraries(self.libraries.as_deref());
+        let (variables, directory) = match found.and_then(|found| Ok((preloading(&found)?, found))) {
+            Ok(found) => found,
+            Err(problem) => return failed(false, &problem),
+        };
+        let error = match &self.lock {
+            None => {
+                inherited::set_variables(&variables);
+                inherited::exec(Command::new(program).args(arguments))
+            }
+            Some(database) => match launch::check(program) {
+                Ok(()) => return failed(false, &self.run_locked(database, &directory)),
+                Err(error) => error,
+            },
+        };
+        let (problem, code) = launch::failure(program, &error);
+        failed(false, &problem);
+        process::exit(code)
+    }
+
+    /// Returns only with the reason why the lock cannot be asked for.
+    fn run_locked(&self, database: &str, libraries: &Path) -> String {
+        let files = self.tls.files().map(|(certificate, key)| (certificate.into(), key.into()));
+        let client = match ClusterArguments::new(self.servers.clone(), files, self.lock_timeout).client() {
+            Ok(client) => client,
+            Err(problem) => return problem,
+        };
+        // Another `dqlite run` inside the program would wait for this one.
+        inherited::remove_variable("DQLITE_LOCK");
+        let wanted = Wanted { client, database, timeout: self.lock_timeout };
+        let Err(error) = supervisor::run(&wanted, libraries, &self.command);
+        format!("cannot supervise the program: {error}")
+    }
+}
