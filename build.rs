@@ -1,5 +1,12 @@
 //! Refuses a SQLite that is too old before anything is compiled, and gives the shared library its name.
-//! docs/ARCHITECTURE.md, sections 9 and 10, says why each link argument is there.
+//!
+//! With `-z defs` a missing SQLite symbol is an error at build time, and not when a program starts.
+//! `-z nodelete` keeps the library loaded, because its threads may outlive `dlclose`. There is no version
+//! script: the symbols of the C library have no versions, and rustc exports only the functions marked for it.
+//!
+//! `Cargo.toml` accepts a range of `libsqlite3-sys`, and `src/sqlite/ffi.rs` declares what the older ones
+//! lack. `Cargo.lock` has 0.38, whose bindings need only SQLite 3.34. Those of later versions need 3.45, but
+//! the build does not fail with an older SQLite. Versions 0.38 and 0.39 need their default features.
 
 use std::env;
 

@@ -6,6 +6,7 @@
 //!
 //! * A handle is NULL, or `create` returned it and it was not destroyed. NULL returns `DQLITE_MISUSE`. A
 //!   destroyed handle often does, too, as long as its memory still contains the mark of `destroy`.
+//! * `create` returns a handle even if it fails, as in C, and `destroy` must be called for it.
 //! * A text is NULL or ends with a NUL. The function copies it.
 //! * An output pointer is NULL, which is an error, or points to writable memory of its type.
 //! * An array has as many elements as its count says.

@@ -14,6 +14,8 @@
 //! * A follower tells its leader when only the reserve of its disk is left. If no quorum has more, the
 //!   leader's owner refuses new transactions, so that the reserve stays for the entries that let a snapshot
 //!   free space.
+//! * A leader does not give up the leadership early: disks often fill up together, and it would move around.
+//! * A new leader cannot commit its first entry while a majority of the disks is full, so reads wait too.
 
 use super::error::StepError;
 use super::output::{Output, Outputs};

@@ -13,7 +13,8 @@
 //!
 //! Old entries are evicted: their payloads are dropped from memory and remain on disk. Usually only a slow
 //! follower may need them; see [`super::read_back`]. Evicted configurations are still available, decoded, in
-//! [`super::history`].
+//! [`super::history`]. After a start, and on a follower that cannot apply entries at the moment, entries that
+//! are not applied yet may also be on the disk only.
 
 use super::stored_log::StoredLog;
 use super::types::{Entry, EntryKind, Index, Term};

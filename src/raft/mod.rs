@@ -5,7 +5,8 @@
 //! out the [`Output`]s in order. The core has no clock, no I/O, no threads and no external randomness:
 //!
 //! * **Deterministic.** The options, the seed and the inputs determine the outputs.
-//! * **Time is an input.** `now` counts milliseconds and never decreases.
+//! * **Time is an input.** `now` counts milliseconds and never decreases. A node takes it from
+//!   `CLOCK_BOOTTIME`, so that a leader does not rely on an old lease after the machine was suspended.
 //! * **Durability is explicit.** Disk requests are numbered; [`output`] describes what waits for them.
 //! * **`step` accepts every input.** It returns a [`StepError`] and leaves the state unchanged if an input is
 //!   not valid. Assertions check only the core itself, also in release builds.

@@ -1,5 +1,6 @@
 //! mimalloc as the allocator of Rust code and of SQLite, for builds with musl. The allocator of musl has one
 //! lock for all threads, and maps and unmaps memory for every few pages. `malloc` of the host stays as it is.
+//! SQLite gets the allocator before `main`, and is not initialised by that.
 
 use super::counting::{UNSET, methods, set_methods};
 use super::ffi;

@@ -5,7 +5,10 @@
 //! statements takes the lock of that connection, so all types can be moved between threads and shared. The
 //! application may have initialised SQLite in single-thread mode, in which even different connections must
 //! not be used at the same time. [`initialize`] detects this mode, and one lock for the whole process then
-//! replaces the locks of the connections.
+//! replaces the locks of the connections. Consensus is not affected.
+//!
+//! go-dqlite sets that mode when the program starts, and panics if SQLite is initialised already. So nothing
+//! initialises SQLite before a node or server is created.
 
 #[cfg(feature = "mimalloc")]
 mod allocator;

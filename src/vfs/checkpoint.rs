@@ -8,6 +8,10 @@
 //! If these are too many, the oldest readers lose their view: the database releases their locks (`locks`),
 //! and refuses every further page access until their transaction ends (`handle`). The pages that SQLite still
 //! has belong to the old view, so the reader never sees a mixture.
+//!
+//! SQLite before 3.51.3 has a [bug](https://sqlite.org/wal.html#walresetbug): if a transaction restarts the
+//! WAL while a checkpoint begins, that marks frames as copied that are not. It cannot happen here. SQLite
+//! never gets the lock for checkpoints, no two connections share a WAL-index, and these wait for writers.
 
 use crate::config::CHECKPOINT_OVERDUE_FACTOR;
 

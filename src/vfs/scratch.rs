@@ -11,11 +11,12 @@
 //! read: the kernel reports a failed write of its page cache only to a sync.
 //!
 //! The file is read and written with system calls and not mapped. Otherwise an error of the disk would be a
-//! signal, which ends the process of the application.
+//! signal, which ends the process of the application. Reads would block threads that hold locks, and 32-bit
+//! processes would have no address space for large databases.
 //!
 //! The Raft thread never accesses the file. A checkpoint leaves pages in memory, and the node calls
 //! [`Vfs::move_pages`] on a thread that may wait for the disk. If too many pages wait for this, transactions
-//! must wait as well: see [`VfsDatabase::has_room`].
+//! must wait as well: see [`VfsDatabase::has_room`]. The pages of a snapshot go to the file at once.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -1,4 +1,8 @@
 //! Idle connections of a client, for all its databases, and the limit for those in use.
+//!
+//! The client has this pool in place of adapters. SeaORM's interface for foreign databases can neither report
+//! a failed commit nor tell two tasks' transactions apart, and sqlx changes its driver interface without
+//! notice.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;

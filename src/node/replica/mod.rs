@@ -13,8 +13,9 @@
 //! * **The Raft thread is not woken for every durable disk request.** The disk thread records which requests
 //!   are durable, and the replica handles these records before its next event. Only if the core waits for a
 //!   request, the disk thread wakes the Raft thread for it.
-//! * **Every request of a session gets one answer**, unless the node stops. Requests wait while the
-//!   leadership is transferred; see [`Awaited`].
+//! * **Every request of a session gets one answer**, unless the node stops. Requests wait while the disk has
+//!   a backlog or the leadership is transferred; see [`Awaited`].
+//! * **A received snapshot waits** until it is on disk and no transaction is open.
 //! * **A fault is final.** All later events return the same fault and have no effect.
 
 mod contract;
