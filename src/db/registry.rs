@@ -321,9 +321,20 @@ impl Registry {
         let mut databases = self.databases.lock();
         let Some(entry) = databases.get_mut(&database.name) else { return };
         entry.sessions -= 1;
-        if entry.sessions == 0 && !database.vfs.exists() && database.vfs.drained() {
-            self.vfs.remove_database(&database.name);
-            databases.remove(&database.name);
+        self.remove_locked(&mut databases, &database.name);
+    }
+
+    /// Removes a database as its last session would. There is none to do that on a follower, or if the
+    /// session has ended before its transaction.
+    pub fn remove_if_unused(&self, name: &[u8]) {
+        self.remove_locked(&mut self.databases.lock(), name);
+    }
+
+    fn remove_locked(&self, databases: &mut HashMap<Bytes, Entry>, name: &[u8]) {
+        let Some(Entry { database, sessions: 0 }) = databases.get(name) else { return };
+        if !database.vfs.exists() && database.vfs.drained() {
+            self.vfs.remove_database(name);
+            databases.remove(name);
         }
     }
 

@@ -53,7 +53,7 @@ pub async fn return_freed_memory(reserve: Arc<Reserve>, registry: Arc<Registry>,
         vfs.histories().expire(Instant::now());
         fence.guard("for freed memory", || {
             registry.refresh_shown_size_limits();
-            sweep.run(vfs);
+            sweep.run(&registry);
         });
         if idle.is_due(reserve.calls(), resident_bytes()) {
             vfs::return_memory();
@@ -76,7 +76,7 @@ pub async fn return_freed_memory(reserve: Arc<Reserve>, registry: Arc<Registry>,
 }
 
 /// Checkpoints the databases whose writes are too few to cause that. A single frame may stand for all pages
-/// of a database that was deleted or has shrunk.
+/// of a database that was deleted or has shrunk. Removes the deleted ones that nobody has open.
 #[derive(Default)]
 struct Sweep {
     /// Index of the last entry before the last run, if that has left no frames.
@@ -88,7 +88,8 @@ struct Sweep {
 }
 
 impl Sweep {
-    fn run(&mut self, vfs: &Vfs) {
+    fn run(&mut self, registry: &Registry) {
+        let vfs = registry.vfs();
         let index = vfs.index();
         if self.clean_at.replace(index) == Some(index) {
             return;
@@ -96,6 +97,9 @@ impl Sweep {
         self.size = 0;
         self.busy_runs += 1;
         for database in vfs.databases() {
+            if !database.exists() {
+                registry.remove_if_unused(database.name());
+            }
             self.size += u64::from(database.committed_pages().0) * PAGE_SIZE as u64;
             if !database.checkpoint() {
                 self.clean_at = None;
@@ -264,6 +268,28 @@ mod tests {
         });
         assert_eq!(attempts.count(), 4 + (1000 - 15) / RETURN_PAUSE_PERIODS_MAX as usize);
         assert!((0..RETURN_PAUSE_PERIODS_MAX).any(|_| idle.is_due(99, 200 * MIB)));
+    }
+
+    #[test]
+    fn a_deleted_database_leaves_the_memory_of_a_follower_unless_it_is_open() {
+        sqlite::initialize().unwrap();
+        let registry = Registry::new(Arc::new(Vfs::register(1000).unwrap()));
+        let commit = |name: &'static str, size: u8| {
+            let append = |database: &crate::db::ReplicatedDatabase| {
+                let mut page = database.vfs.capture().pages[0].load();
+                // The size in the header is 0 after a deletion.
+                vfs::PageRef::make_mut(&mut page)[31] = size;
+                database.vfs.append(&[(1, page)])
+            };
+            registry.with_database(&name.into(), append).unwrap().unwrap();
+        };
+        ["kept", "deleted", "open"].into_iter().for_each(|name| commit(name, 1));
+        let _open = registry.open(&"open".into()).unwrap();
+        ["deleted", "open"].into_iter().for_each(|name| commit(name, 0));
+        Sweep::default().run(&registry);
+        let names: Vec<_> = registry.vfs().databases().iter().map(|left| left.name().to_vec()).collect();
+        assert_eq!(names, [&b"kept"[..], b"open"]);
+        assert!(registry.get(b"deleted").is_none());
     }
 
     #[test]

@@ -27,9 +27,10 @@ impl DatabaseConnection {
         freshness: Freshness,
     ) -> Result<DatabaseConnection, Failure> {
         let database = resources.registry.get(name).filter(|database| database.vfs.exists());
-        database.ok_or(failure::NO_SUCH_DATABASE)?.vfs.let_readers_yield();
+        database.ok_or(failure::NO_SUCH_DATABASE)?;
         // Statements end with the leadership that they are given, and this one never ends.
         let mut connection = DatabaseConnection::open_in(resources, Arc::default(), name, watch)?;
+        connection.database.vfs.let_readers_yield();
         connection.local = Some(Local { freshness, is_lowered: false });
         connection.is_read_only = true;
         Ok(connection)
