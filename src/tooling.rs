@@ -123,3 +123,6 @@ pub mod sql_text {
 pub mod terminal {
     pub use crate::terminal::{is_active, printable};
 }
+
+/// Durations and sizes as people type them.
+pub use dqlite_protocol::units;

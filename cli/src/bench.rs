@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use dqlite::tooling::units;
 use dqlite::{Database, Error, params};
 use serde::Serialize;
 use tokio::task::JoinSet;
@@ -11,7 +12,6 @@ use tokio::time::Instant;
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
 use crate::output::table::aligned;
 use crate::output::{Outcome, failed, print_json};
-use crate::units;
 
 const TABLE: &str = "dqlite_bench";
 

@@ -28,7 +28,6 @@ mod run;
 mod serve;
 mod shell;
 mod sqlite_file;
-mod units;
 
 use std::ffi::OsString;
 use std::process::ExitCode;

@@ -9,6 +9,7 @@ use dqlite::Client;
 use dqlite::tooling::census::ClusterId;
 use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::tooling::rights::Pattern;
+use dqlite::tooling::units::positive_duration;
 use dqlite_mount::{Catalog, Rights, Settings, WORKER_OPTION, WatchedLink};
 use nix::unistd::{Group, Uid, User, getegid, geteuid};
 use tokio::runtime::Runtime;
@@ -19,7 +20,6 @@ use crate::link::parameters::Parameters;
 use crate::output::{Outcome, failed, printable};
 use crate::serve::notify::notify;
 use crate::serve::raise_descriptor_limit;
-use crate::units::positive_duration;
 
 /// Parameters that have an effect on a mount.
 const PARAMETERS: [&str; 5] = ["cache_size", "lease", "max_age", "mode", "cluster"];

@@ -14,5 +14,6 @@ pub mod net;
 pub mod sql_tokens;
 pub mod system_memory;
 pub mod terminal;
+pub mod units;
 pub mod wal_index;
 pub mod wire;

@@ -38,6 +38,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("sql_tokens", &[]),
     ("system_memory", &[]),
     ("terminal", &[]),
+    ("units", &[]),
     ("wal_index", &["config"]),
     ("sqlite", &["config", "lock_order", "memory_budget", "sql_tokens"]),
     ("wire", &["cluster_id", "codec", "config", "lock_database", "raft"]),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use dqlite::tooling::units;
 
 use crate::backup::continuous::{self, ANSWER_TIMEOUT, Settings};
 use crate::backup::copy;
@@ -13,7 +14,6 @@ use crate::backup::storage::{PART_SIZE_MAX, PART_SIZE_MIN};
 use crate::cluster::arguments::{AgeArgument, ClusterArguments};
 use crate::extensions::ExtensionArguments;
 use crate::output::{Outcome, failed, program_name};
-use crate::units;
 
 const USAGE: &str = "dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
        dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE|--all> --continuous <PLACE>

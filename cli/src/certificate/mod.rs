@@ -20,6 +20,7 @@ use std::time::Duration;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use dqlite::Rights;
 use dqlite::tooling::rights::Right;
+use dqlite::tooling::units::duration_in;
 use jiff::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
@@ -29,7 +30,6 @@ use serde::Serialize;
 use tokio_rustls::rustls::pki_types::DnsName;
 
 use crate::output::{Outcome, failed, print_json, printable};
-use crate::units::duration_in;
 use authority::Authority;
 use listing::Listing;
 use pair::Pair;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use clap::builder::TypedValueParser;
 use dqlite::tooling::data_directory::canonical;
+use dqlite::tooling::units::{duration, positive_duration};
 use dqlite::{Cause, Client, ClientBuilder, Dialer, Error, ReadMode, Role, Server, ServerStore, YamlStore};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cluster::survey::{self, CERTIFICATE_ADVICE, Survey};
-use crate::units::{duration, positive_duration};
 
 /// Time limit for the answer of a single server, so that a machine that is gone does not delay the others.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);

@@ -2,13 +2,13 @@
 
 use dqlite::tooling::result_codes::{AUTH, READONLY};
 use dqlite::tooling::size_limits::LIMITS_DATABASE;
+use dqlite::tooling::units::size_in;
 use dqlite::{Client, Error, params};
 use serde::Serialize;
 
 use super::list::{databases, shown, size_text};
 use crate::cluster::arguments::{ClusterArguments, explain, explain_read, runtime};
 use crate::output::{print_json, printable};
-use crate::units::size_in;
 
 const SCHEMA: &str =
     "CREATE TABLE IF NOT EXISTS size_limits (database TEXT PRIMARY KEY, size INTEGER NOT NULL)";

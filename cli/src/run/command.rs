@@ -6,13 +6,13 @@ use std::process::{self, Command};
 use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser as NonEmpty;
+use dqlite::tooling::units::duration;
 
 use super::lock::supervisor::{self, Wanted};
 use super::preload::{libraries, preloading};
 use super::{inherited, launch};
 use crate::cluster::arguments::{ClusterArguments, TlsArguments, address_or_file};
 use crate::output::{Outcome, failed};
-use crate::units::duration;
 
 const LOCK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(3600);

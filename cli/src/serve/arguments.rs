@@ -8,12 +8,12 @@ use dqlite::tooling::node_settings::{
     CLIENT_THREADS_MAX, NETWORK_LATENCY_MAX_MS, SNAPSHOT_THRESHOLD, SNAPSHOT_TRAILING,
 };
 use dqlite::tooling::rights::parse_named;
+use dqlite::tooling::units::{duration, duration_in, positive_duration, size_in};
 use dqlite::{Node, NodeBuilder, Rights};
 
 use super::own_address;
 use crate::cluster::arguments::{TlsArguments, address, positive};
 use crate::extensions::ExtensionArguments;
-use crate::units::{duration, duration_in, positive_duration, size_in};
 
 /// Runs a node, which creates a cluster or joins one
 ///

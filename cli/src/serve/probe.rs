@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use ureq::Agent;
 
+use dqlite::tooling::units::positive_duration;
+
 use crate::cluster::arguments::address;
 use crate::output::{Outcome, failed, printable};
-use crate::units::positive_duration;
 
 /// Largest answer that is read. A node answers with one line.
 const ANSWER_SIZE_MAX: u64 = 4096;

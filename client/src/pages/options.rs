@@ -16,6 +16,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use dqlite_protocol::units::{duration, duration_in, positive_duration, size_in};
+
 use super::PAGE_SIZE;
 use super::error::{CANTOPEN, Error};
 use crate::cluster_id::{ClusterId, InvalidClusterId};
@@ -26,8 +28,6 @@ pub const LINGER: Duration = Duration::from_secs(5);
 const CACHE_SIZE: u64 = 64 << 20;
 /// Memory of a cached page with the entries that find it, in bytes.
 const CACHED_PAGE_SIZE: u64 = PAGE_SIZE as u64 + 96;
-/// Longest duration. Adding it to the time of a clock cannot overflow.
-const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 const OWN: [&str; 10] =
     ["servers", "cert", "key", "timeout", "cache_size", "lease", "linger", "max_age", "copies", "cluster"];
@@ -138,21 +138,24 @@ impl Options {
                 self.identity.servers = servers;
             }
             "timeout" => {
-                let timeout = duration(value, Duration::from_secs(1)).filter(|timeout| !timeout.is_zero());
+                let timeout = positive_duration(value).ok();
                 self.timeout = timeout.ok_or("expected a duration above 0, as in 500ms, 30s or 2m")?;
             }
             "cache_size" => {
-                let size = size(value).ok_or("expected a size with a unit, as in 500kB, 64MiB or 2GB")?;
+                // A number alone could be meant as pages, like SQLite's pragma.
+                let size =
+                    size_in(value, 1).ok().filter(|size| *size == 0 || value.contains(char::is_alphabetic));
+                let size = size.ok_or("expected a size with a unit, as in 500kB, 64MiB or 2GB")?;
                 self.cache_pages = pages_in(size);
             }
             "lease" => self.uses_leases = boolean(value).ok_or("expected 0 or 1")?,
             "linger" => {
-                let linger = duration(value, Duration::from_secs(1));
+                let linger = duration(value).ok();
                 self.linger = Some(linger.ok_or("expected 0 or a duration, as in 500ms, 30s or 2m")?);
             }
             "max_age" if value == "any" => self.identity.max_age = Some(MaxAge::Any),
             "max_age" => {
-                let age = duration(value, Duration::from_millis(1));
+                let age = duration_in(value, Duration::from_millis(1)).ok();
                 let age = age.ok_or("expected milliseconds, a duration such as 2s, or `any`")?;
                 self.identity.max_age = Some(MaxAge::Limit(age));
             }
@@ -229,44 +232,6 @@ fn boolean(text: &str) -> Option<bool> {
 fn is_true(text: &str) -> bool {
     let digits = text.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
     boolean(text).unwrap_or(digits.contains(|digit| digit != '0'))
-}
-
-/// Splits a quantity into its number and its unit in lower case.
-fn quantity(text: &str) -> Option<(f64, String)> {
-    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let number = number.trim().parse::<f64>().ok().filter(|number| *number >= 0.0)?;
-    Some((number, unit.to_ascii_lowercase()))
-}
-
-/// Parses a duration. A number alone counts in `plain`.
-fn duration(text: &str, plain: Duration) -> Option<Duration> {
-    let (number, unit) = quantity(text)?;
-    let unit_s = match &*unit {
-        "" => plain.as_secs_f64(),
-        "ms" => 0.001,
-        "s" => 1.0,
-        "m" => 60.0,
-        "h" => 3600.0,
-        _ => return None,
-    };
-    Some(Duration::try_from_secs_f64(number * unit_s).unwrap_or(DURATION_MAX).min(DURATION_MAX))
-}
-
-/// Parses a size, and returns bytes. A number alone could be meant as pages, like SQLite's pragma.
-fn size(text: &str) -> Option<u64> {
-    let (number, unit) = quantity(text)?;
-    let factor: u64 = match &*unit {
-        "" if number == 0.0 => 0,
-        "b" => 1,
-        "kb" => 1000,
-        "mb" => 1_000_000,
-        "gb" => 1_000_000_000,
-        "k" | "ki" | "kib" => 1 << 10,
-        "m" | "mi" | "mib" => 1 << 20,
-        "g" | "gi" | "gib" => 1 << 30,
-        _ => return None,
-    };
-    Some((number * factor as f64) as u64)
 }
 
 #[cfg(test)]
