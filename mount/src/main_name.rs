@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 /// Relation of a connection to the turn at its name.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub enum Turn {
+pub enum NameTurn {
     #[default]
     Unneeded,
     Needed,

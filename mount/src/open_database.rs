@@ -26,7 +26,7 @@ use super::gate::{Gate, Position};
 use super::index::Index;
 use super::inodes::file_inode;
 use super::log;
-use super::main_name::{MainName, Turn};
+use super::main_name::{MainName, NameTurn};
 use super::migration::OldCommit;
 use super::open_files::{Handle, Identity, MainLock, OpenFiles, Record};
 use super::records::{Cell, Inherited, Kind, Records, StreamName};
@@ -155,7 +155,7 @@ impl OpenDatabase {
         self.name = name.clone();
         name.show(self.identity.serial, self.identity.shown_inode);
         name.end_comparison();
-        if self.main_lock().turn == Turn::Held {
+        if self.main_lock().turn == NameTurn::Held {
             name.take_turn(self.identity.serial, Duration::ZERO);
         }
     }

@@ -16,7 +16,7 @@ use super::flocks::Flock;
 use super::fuse::{Device, Request};
 use super::index::farewell_header;
 use super::inodes::file_inode;
-use super::main_name::Turn;
+use super::main_name::NameTurn;
 use super::migration::OldConnection;
 use super::records::{Cell, Kind, Records};
 
@@ -56,7 +56,7 @@ impl Handle {
 pub struct MainLock {
     pub holder: Option<Owner>,
     pub is_exclusive: bool,
-    pub turn: Turn,
+    pub turn: NameTurn,
 }
 
 /// Content of the record.

@@ -88,9 +88,9 @@ fn settle(account: Option<Arc<Account>>) {
 }
 
 /// Ends the turn of a session on this thread when it is dropped.
-struct Turn;
+struct Charging;
 
-impl Drop for Turn {
+impl Drop for Charging {
     fn drop(&mut self) {
         settle(CURRENT.take());
     }
@@ -130,7 +130,7 @@ impl Account {
             self.waker.get_or_init(|| context.waker().clone());
             UNSETTLED.set(0);
             CURRENT.set(Some(self.clone()));
-            let _turn = Turn;
+            let _charging = Charging;
             session.as_mut().poll(context)
         })
         .await

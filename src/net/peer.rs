@@ -103,7 +103,7 @@ pub type Events = Arc<dyn Fn(PeerEvent) + Send + Sync>;
 
 /// Outgoing connections of a node. They end when this is dropped.
 pub struct Peers {
-    links: BTreeMap<ServerId, Link>,
+    outgoing: BTreeMap<ServerId, Outgoing>,
     /// Ids of the servers in the cluster.
     members: BTreeSet<ServerId>,
     /// Address in the configuration and current address of each server that has moved.
@@ -129,7 +129,7 @@ struct Shared {
 type Problem = Arc<Mutex<Option<String>>>;
 
 /// Connection to one server at one address.
-struct Link {
+struct Outgoing {
     address: String,
     outbox: Arc<Outbox>,
     heard: Arc<Notify>,
@@ -138,7 +138,7 @@ struct Link {
     last_send: u64,
 }
 
-impl Drop for Link {
+impl Drop for Outgoing {
     fn drop(&mut self) {
         self.task.abort();
         self.outbox.close();
@@ -180,7 +180,7 @@ impl Peers {
         let kept = watch::Sender::default();
         let shared = Arc::new(Shared { greeting, connect, connecting: runtime.clone(), events, kept });
         Peers {
-            links: BTreeMap::new(),
+            outgoing: BTreeMap::new(),
             members: BTreeSet::new(),
             moved: BTreeMap::new(),
             shared,
@@ -201,14 +201,14 @@ impl Peers {
 
     /// Queues an encoded message, which must not be a snapshot.
     pub fn send_encoded(&mut self, to: ServerId, address: &str, encoded: Encoded) {
-        let pushed = self.link(to, address).outbox.push(encoded);
+        let pushed = self.outgoing_to(to, address).outbox.push(encoded);
         self.shared.note(to, pushed);
     }
 
     /// Returns access to the connection to a server. It is valid until the server is removed or has another
     /// address.
     pub fn recipient(&mut self, to: ServerId, address: &str) -> Recipient {
-        let outbox = self.link(to, address).outbox.clone();
+        let outbox = self.outgoing_to(to, address).outbox.clone();
         Recipient { to, outbox, shared: self.shared.clone() }
     }
 
@@ -217,7 +217,7 @@ impl Peers {
     pub fn send_snapshot(&mut self, to: ServerId, address: &str, message: InstallSnapshot) {
         let ticket = SnapshotTicket { to, sent: false, answerer: None, shared: self.shared.clone() };
         let encoded = encode(Message::InstallSnapshot(message));
-        self.link(to, address).outbox.push_snapshot(encoded, Box::new(ticket));
+        self.outgoing_to(to, address).outbox.push_snapshot(encoded, Box::new(ticket));
     }
 
     /// Does the same for a snapshot that the message `head` offers as a difference.
@@ -225,7 +225,7 @@ impl Peers {
         let ticket =
             SnapshotTicket { to, sent: false, answerer: Some(answerer), shared: self.shared.clone() };
         let encoded = Encoded { head, payloads: Vec::new(), snapshot: None };
-        self.link(to, address).outbox.push_snapshot(encoded, Box::new(ticket));
+        self.outgoing_to(to, address).outbox.push_snapshot(encoded, Box::new(ticket));
     }
 
     /// Sets the runtime for the tasks of new connections. Existing tasks stay in theirs.
@@ -235,19 +235,19 @@ impl Peers {
 
     /// Must be called when a server has connected to this one or has sent a message.
     pub fn note_contact(&self, id: ServerId) {
-        if let Some(link) = self.links.get(&id) {
-            link.heard.notify_waiters();
+        if let Some(peer) = self.outgoing.get(&id) {
+            peer.heard.notify_waiters();
         }
     }
 
     /// Returns why there is no connection to some servers.
     pub fn problems(&self) -> Vec<(ServerId, String)> {
-        self.links.iter().filter_map(|(id, link)| Some((*id, link.problem.lock().clone()?))).collect()
+        self.outgoing.iter().filter_map(|(id, peer)| Some((*id, peer.problem.lock().clone()?))).collect()
     }
 
     /// Sets the servers of the cluster and ends the connections to all others.
     pub fn set_members(&mut self, members: BTreeSet<ServerId>) {
-        self.links.retain(|id, _| members.contains(id));
+        self.outgoing.retain(|id, _| members.contains(id));
         self.members = members;
     }
 
@@ -265,33 +265,33 @@ impl Peers {
 
     fn open_kept(&mut self) {
         let kept = self.shared.kept.borrow().clone();
-        if let Some(Peer { id, address }) = kept.filter(|kept| !self.links.contains_key(&kept.id)) {
-            self.link(id, &address);
+        if let Some(Peer { id, address }) = kept.filter(|kept| !self.outgoing.contains_key(&kept.id)) {
+            self.outgoing_to(id, &address);
         }
     }
 
     /// Closes the connections on which a long message is on its way. Must be called when this server leads
     /// no more: each part of such a message would keep its receiver from electing another leader.
     pub fn abandon_long_messages(&mut self) {
-        self.links.retain(|_, link| !link.outbox.is_stalled.load(Ordering::Relaxed));
+        self.outgoing.retain(|_, peer| !peer.outbox.is_stalled.load(Ordering::Relaxed));
         self.open_kept();
     }
 
-    fn link(&mut self, to: ServerId, address: &str) -> &mut Link {
+    fn outgoing_to(&mut self, to: ServerId, address: &str) -> &mut Outgoing {
         let moved = self.moved.get(&to).filter(|(listed, _)| listed == address);
         let address = moved.map_or(address, |(_, current)| current);
-        if self.links.get(&to).is_some_and(|link| link.address != address) {
-            self.links.remove(&to);
+        if self.outgoing.get(&to).is_some_and(|peer| peer.address != address) {
+            self.outgoing.remove(&to);
             (self.shared.events)(PeerEvent::Unreachable { id: to });
         }
-        if !self.links.contains_key(&to) && self.links.len() >= PEERS_MAX {
+        if !self.outgoing.contains_key(&to) && self.outgoing.len() >= PEERS_MAX {
             // Servers outside the cluster are removed first, because one server can connect with many ids.
-            let rank = |(id, link): &(&ServerId, &Link)| (self.members.contains(id), link.last_send);
-            let oldest = self.links.iter().min_by_key(rank).map(|(id, _)| *id);
-            oldest.map(|id| self.links.remove(&id));
+            let rank = |(id, peer): &(&ServerId, &Outgoing)| (self.members.contains(id), peer.last_send);
+            let oldest = self.outgoing.iter().min_by_key(rank).map(|(id, _)| *id);
+            oldest.map(|id| self.outgoing.remove(&id));
         }
         self.sends += 1;
-        let link = self.links.entry(to).or_insert_with(|| {
+        let peer = self.outgoing.entry(to).or_insert_with(|| {
             let outbox = Arc::new(Outbox::default());
             let heard = Arc::new(Notify::new());
             let address = address.to_owned();
@@ -304,10 +304,10 @@ impl Peers {
                 heard: heard.clone(),
                 problem: problem.clone(),
             };
-            Link { address, outbox, heard, problem, task: self.runtime.spawn(task.run()), last_send: 0 }
+            Outgoing { address, outbox, heard, problem, task: self.runtime.spawn(task.run()), last_send: 0 }
         });
-        link.last_send = self.sends;
-        link
+        peer.last_send = self.sends;
+        peer
     }
 }
 
@@ -350,7 +350,7 @@ impl Drop for SnapshotTicket {
 
 /// Reason why a connection ended or could not be opened.
 #[derive(Debug, thiserror::Error)]
-enum LinkError {
+enum PeerError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error("closed by the peer")]
@@ -395,7 +395,7 @@ impl Task {
                     let error = tokio::select! {
                         biased;
                         error = self.converse(&stream) => error,
-                        () = self.renamed(&stream), if is_name => LinkError::Renamed,
+                        () = self.renamed(&stream), if is_name => PeerError::Renamed,
                     };
                     if since.elapsed() >= longest {
                         delay = shortest;
@@ -420,7 +420,7 @@ impl Task {
             delay = longest.min(delay * 2);
             // No proxy is in front of a server that plain TCP reaches.
             let is_plain = matches!(self.shared.connect, Connect::Tcp | Connect::TcpWithNames);
-            if matches!(error, LinkError::Closed) && !(is_kept && is_plain) {
+            if matches!(error, PeerError::Closed) && !(is_kept && is_plain) {
                 let _ = tokio::time::timeout(longest, self.heard.notified()).await;
             }
         }
@@ -441,8 +441,8 @@ impl Task {
 
     /// Returns the delay after an attempt to open the kept connection, if it is not the usual one. A function
     /// of the application does not tell why it failed, so the delay grows with the time that it took.
-    fn pause_if_kept(&self, error: &LinkError, took: Duration) -> Option<Duration> {
-        let LinkError::Connect(ConnectError::Io(error)) = error else { return None };
+    fn pause_if_kept(&self, error: &PeerError, took: Duration) -> Option<Duration> {
+        let PeerError::Connect(ConnectError::Io(error)) = error else { return None };
         match error.kind() {
             io::ErrorKind::ConnectionRefused => Some(KEPT_RECONNECT),
             _ if self.shared.connect.is_built_in() => None,
@@ -450,7 +450,7 @@ impl Task {
         }
     }
 
-    async fn open(&self) -> Result<Stream, LinkError> {
+    async fn open(&self) -> Result<Stream, PeerError> {
         let connect = self.shared.connect.clone();
         let address = self.address.clone();
         let open = async move {
@@ -461,7 +461,7 @@ impl Task {
         // If this task is aborted, the set aborts the task in it.
         let mut opening = JoinSet::new();
         opening.spawn_on(open, &self.shared.connecting);
-        let opened: Option<Result<Result<Detached, LinkError>, JoinError>> = opening.join_next().await;
+        let opened: Option<Result<Result<Detached, PeerError>, JoinError>> = opening.join_next().await;
         let opened = opened.expect("one task is in the set").map_err(io::Error::other)?;
         Ok(opened?.attach()?)
     }
@@ -505,7 +505,7 @@ impl Task {
     }
 
     /// Writes messages from the queue until the connection ends.
-    async fn converse(&self, stream: &Arc<Stream>) -> LinkError {
+    async fn converse(&self, stream: &Arc<Stream>) -> PeerError {
         let mut ended = pin!(end(stream));
         let mut writing = Writing::greeting(self.shared.greeting.lock().clone());
         let mut attached = false;
@@ -519,7 +519,7 @@ impl Task {
                 if let Err(error) = self.send_difference(stream, difference, answerer).await {
                     tracing::warn!(to = %self.to, %error, "a difference cannot be sent");
                     return if error.kind() == io::ErrorKind::UnexpectedEof {
-                        LinkError::Closed
+                        PeerError::Closed
                     } else {
                         error.into()
                     };
@@ -545,7 +545,7 @@ impl Task {
             if let Err(error) = refilled {
                 tracing::warn!(to = %self.to, %error, "a snapshot cannot be sent");
                 (self.shared.events)(PeerEvent::SnapshotDamaged);
-                return LinkError::Snapshot(error);
+                return PeerError::Snapshot(error);
             }
             let slices = writing.slices();
             let size_max: usize = slices.iter().map(|slice| slice.len()).sum();
@@ -571,7 +571,7 @@ impl Task {
 }
 
 /// Waits for the end of the connection. The other server writes on it only during a difference.
-async fn end(stream: &Stream) -> LinkError {
+async fn end(stream: &Stream) -> PeerError {
     let mut bytes = [0; 1];
     loop {
         let read = match stream.readable().await {
@@ -579,9 +579,9 @@ async fn end(stream: &Stream) -> LinkError {
             Err(error) => return error.into(),
         };
         match read {
-            Ok(0) => return LinkError::Closed,
-            Ok(_) if bytes == [TLS_ALERT] => return LinkError::NeedsTls,
-            Ok(_) => return LinkError::Wrote,
+            Ok(0) => return PeerError::Closed,
+            Ok(_) if bytes == [TLS_ALERT] => return PeerError::NeedsTls,
+            Ok(_) => return PeerError::Wrote,
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
             Err(error) => return error.into(),
         }

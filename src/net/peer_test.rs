@@ -194,7 +194,7 @@ async fn a_peer_that_does_not_read_costs_a_bounded_amount_of_memory() {
     for _ in 0..100 {
         peers.send(TWO, &other.address, append(0, MIB));
     }
-    let bytes = peers.links[&TWO].outbox.bytes();
+    let bytes = peers.outgoing[&TWO].outbox.bytes();
     assert!(bytes < PEER_QUEUE_BYTES_MAX + MIB + 100, "{bytes} bytes");
     sent.pop();
     assert_eq!(accepted.receive(sent.len()).await.0, sent, "what was queued is not lost");
@@ -238,7 +238,7 @@ async fn connections_end_with_membership_and_with_their_owner() {
     let three = three.accept().await;
     peers.set_members([ServerId(3)].into());
     assert!(matches!(two.receive(9).await.1, Ended::Closed));
-    assert!(peers.links.contains_key(&ServerId(3)));
+    assert!(peers.outgoing.contains_key(&ServerId(3)));
     drop(peers);
     assert!(matches!(three.receive(9).await.1, Ended::Closed));
 }
@@ -253,7 +253,7 @@ async fn a_server_that_leads_no_more_ends_its_long_messages_and_no_others() {
     let address = three.address.clone();
     let two = two.accept().await;
     let three = three.accept().await;
-    let is_stalled = |peers: &Peers| peers.links[&TWO].outbox.is_stalled.load(Ordering::Relaxed);
+    let is_stalled = |peers: &Peers| peers.outgoing[&TWO].outbox.is_stalled.load(Ordering::Relaxed);
     soon(async {
         while !is_stalled(&peers) {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -349,7 +349,7 @@ async fn a_server_that_takes_a_long_message_piece_by_piece_is_reported_and_one_t
     let accepted = other.accept().await;
     let period = Duration::from_millis(CONTACT_PERIOD_MS);
     soon(async {
-        while !peers.links[&TWO].outbox.is_stalled.load(Ordering::Relaxed) {
+        while !peers.outgoing[&TWO].outbox.is_stalled.load(Ordering::Relaxed) {
             tokio::time::sleep(period).await;
         }
         // The kernel enlarges its buffers for a while, but then the reports end.
@@ -392,9 +392,9 @@ async fn strangers_cannot_make_us_keep_any_number_of_queues() {
         peers.send(ServerId(id), "nowhere", message(1));
         peers.send(TWO, "nowhere", message(1));
     }
-    assert_eq!(peers.links.len(), PEERS_MAX);
-    assert!(peers.links.contains_key(&TWO), "the one that was longest not sent to goes first");
-    assert!(!peers.links.contains_key(&ServerId(3)));
+    assert_eq!(peers.outgoing.len(), PEERS_MAX);
+    assert!(peers.outgoing.contains_key(&TWO), "the one that was longest not sent to goes first");
+    assert!(!peers.outgoing.contains_key(&ServerId(3)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -405,8 +405,8 @@ async fn strangers_make_room_before_members_do() {
     for id in 10..=PEERS_MAX as u64 + 20 {
         peers.send(ServerId(id), "nowhere", message(1));
     }
-    assert_eq!(peers.links.len(), PEERS_MAX);
-    assert!(peers.links.contains_key(&TWO));
+    assert_eq!(peers.outgoing.len(), PEERS_MAX);
+    assert!(peers.outgoing.contains_key(&TWO));
 }
 
 /// Connector that returns one end of a pair for each call, or fails.

@@ -13,7 +13,7 @@ use super::follower_reads::Asker;
 use super::loading::{Loading, Opened, listen};
 use super::membership::Membership;
 use super::membership::founder::FounderCheck;
-use super::membership::keeper::Keeper;
+use super::membership::id_task::IdTask;
 use super::membership::lookout::Lookout;
 use super::membership::moves::Moves;
 use super::membership::space::quorum_has_room;
@@ -134,7 +134,7 @@ impl Running {
         warnings.iter().for_each(|warning| tracing::warn!("{}", warning.text));
         clients.spawn(Asker { shared: shared.for_task() }.run());
         clients.spawn(
-            Keeper { shared: shared.for_task(), file: id_file, scrub_period: settings.scrub_period }.run(),
+            IdTask { shared: shared.for_task(), file: id_file, scrub_period: settings.scrub_period }.run(),
         );
         clients.spawn(Moves { shared: shared.for_task(), directory: node.directory.path().to_owned() }.run());
         clients.spawn(Lookout { shared: shared.for_task() }.run(metrics.is_some()));

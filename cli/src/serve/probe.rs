@@ -3,9 +3,8 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use ureq::Agent;
-
 use dqlite::tooling::units::positive_duration;
+use ureq::Agent;
 
 use crate::cluster::arguments::address;
 use crate::output::{Outcome, failed, printable};

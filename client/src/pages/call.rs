@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use rustix::event::PollFlags;
 
+use super::channel::{Channel, Wait, until};
 use super::database::Database;
-use super::link::{Link, Wait, until};
 use super::now;
 use super::route::cause;
 use super::socket::Socket;
@@ -23,7 +23,7 @@ use crate::wire::response::Response;
 const STAND_IN_DELAY: Duration = Duration::from_secs(1);
 /// Time after which such a reader searches for the leader again, which alone has the pages of old versions.
 const STAND_IN_PERIOD: Duration = Duration::from_secs(5);
-/// Silence after which a link with the write lock counts as lost. Closing it gives the lock to another
+/// Silence after which a channel with the write lock counts as lost. Closing it gives the lock to another
 /// writer, so TCP gets the time to repeat a packet six times.
 const LOCK_SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Time limit from which a prolonged call does not double it.
@@ -36,18 +36,18 @@ pub(super) struct Call<'a> {
     database: &'a Database,
     limit: Duration,
     deadline: Duration,
-    /// Time at which a link that is still silent is replaced, although its server leads and can be reached.
-    /// After a network has lost packets for long, TCP waits as long again before it repeats them.
+    /// Time at which a channel that is still silent is replaced, although its server leads and can be
+    /// reached. After a network has lost packets for long, TCP waits as long again before it repeats them.
     renewal: Duration,
-    /// Link of the last attempt, if it can take another request.
-    link: Option<Link>,
-    /// Time before which that link is not closed for its silence, because it has the write lock.
+    /// Channel of the last attempt, if it can take another request.
+    channel: Option<Channel>,
+    /// Time before which that channel is not closed for its silence, because it has the write lock.
     keeps_lock_until: Duration,
-    /// Whether the request is a COMMIT, which needs its link no further once it is sent.
+    /// Whether the request is a COMMIT, which needs its channel no further once it is sent.
     pub(super) is_commit: bool,
-    /// Silent link on which the COMMIT may still arrive, and the time until which it stays open for that.
+    /// Silent channel on which the COMMIT may still arrive, and the time until which it stays open for that.
     /// Its lock makes other writers and later copies wait.
-    replaced: Option<(Link, Duration)>,
+    replaced: Option<(Channel, Duration)>,
     backoff: Backoff,
     /// Error of the previous attempt.
     previous: Option<CallError>,
@@ -60,18 +60,18 @@ pub(super) struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    /// Prepares a request. `link` is the one of this process that holds the write lock, if any does.
-    pub(super) fn new(database: &'a Database, link: Option<Link>, limit: Duration) -> Call<'a> {
+    /// Prepares a request. `channel` is the one of this process that holds the write lock, if any does.
+    pub(super) fn new(database: &'a Database, channel: Option<Channel>, limit: Duration) -> Call<'a> {
         let sent = now();
         Call {
             database,
             limit,
             deadline: sent + limit,
             renewal: sent + limit / 4,
-            keeps_lock_until: if link.is_some() { sent + LOCK_SILENCE_MAX } else { Duration::ZERO },
+            keeps_lock_until: if channel.is_some() { sent + LOCK_SILENCE_MAX } else { Duration::ZERO },
             is_commit: false,
             replaced: None,
-            link,
+            channel,
             backoff: Backoff::PAGES,
             previous: None,
             stand_ins: 0,
@@ -84,19 +84,19 @@ impl<'a> Call<'a> {
     /// server does not know the requests of page clients, and has done nothing.
     pub(super) fn attempt(
         &mut self,
-        send: impl FnOnce(&mut Link, Wait<'_>) -> Result<(), CallError>,
+        send: impl FnOnce(&mut Channel, Wait<'_>) -> Result<(), CallError>,
     ) -> Result<Response, CallError> {
-        let may_list = self.link.is_none() && !self.is_commit;
-        let mut link = self.link().map_err(CallError::NotSent)?;
+        let may_list = self.channel.is_none() && !self.is_commit;
+        let mut channel = self.channel().map_err(CallError::NotSent)?;
         self.sent = now();
-        let lists = may_list && self.add_list_request(&mut link);
-        let address = link.address.clone();
+        let lists = may_list && self.add_list_request(&mut channel);
+        let address = channel.address.clone();
         self.replaced.take_if(|(_, until)| *until <= self.sent);
         let late_renewal = self.renewal.max(self.keeps_lock_until);
-        let sent = send(&mut link, &mut self.supervision(&address, late_renewal));
+        let sent = send(&mut channel, &mut self.supervision(&address, late_renewal));
         let renewal = if self.is_commit { self.renewal } else { late_renewal };
-        let sent = sent.and_then(|()| if lists { self.receive_list(&mut link, renewal) } else { Ok(()) });
-        let answer = match sent.and_then(|()| link.receive(&mut self.supervision(&address, renewal))) {
+        let sent = sent.and_then(|()| if lists { self.receive_list(&mut channel, renewal) } else { Ok(()) });
+        let answer = match sent.and_then(|()| channel.receive(&mut self.supervision(&address, renewal))) {
             Ok(Response::Servers(_)) => Err(unsupported(&address)),
             Err(error) if error.is_unknown_format() => Err(unsupported(&address)),
             Ok(
@@ -113,13 +113,13 @@ impl<'a> Call<'a> {
             Err(error) => Err(error),
         };
         match &answer {
-            Ok(_) => self.link = Some(link),
-            Err(CallError::Refused(error)) if !error.ends_connection() => self.link = Some(link),
+            Ok(_) => self.channel = Some(channel),
+            Err(CallError::Refused(error)) if !error.ends_connection() => self.channel = Some(channel),
             Err(error) => {
                 self.database.with_entry(|entry| entry.forget_leader(&address));
                 let until = std::mem::take(&mut self.keeps_lock_until);
                 if self.is_commit && matches!(error, CallError::Lost(_)) && now() < until {
-                    self.replaced = Some((link, until));
+                    self.replaced = Some((channel, until));
                 }
             }
         }
@@ -150,30 +150,30 @@ impl<'a> Call<'a> {
 
     /// Whether the last attempt was answered by a server in place of the leader.
     pub(super) fn has_stand_in(&self) -> bool {
-        self.link.as_ref().is_some_and(|link| link.stands_in_until.is_some())
+        self.channel.as_ref().is_some_and(|channel| channel.stands_in_until.is_some())
     }
 
     /// Connects without a request. Returns whether the server stands in for the leader.
     pub(super) fn reaches_stand_in(&mut self) -> bool {
-        self.link = self.link().ok();
+        self.channel = self.channel().ok();
         self.has_stand_in()
     }
 
-    /// Takes the link of the last attempt, which the process otherwise keeps for any request.
-    pub(super) fn take_link(&mut self) -> Option<Link> {
-        self.link.take()
+    /// Takes the channel of the last attempt, which the process otherwise keeps for any request.
+    pub(super) fn take_channel(&mut self) -> Option<Channel> {
+        self.channel.take()
     }
 
-    /// Returns a link to the server that is believed to lead.
-    fn link(&mut self) -> Result<Link, Cause> {
+    /// Returns a channel to the server that is believed to lead.
+    fn channel(&mut self) -> Result<Channel, Cause> {
         self.has_searched = false;
-        if let Some(link) = self.link.take() {
-            return Ok(link);
+        if let Some(channel) = self.channel.take() {
+            return Ok(channel);
         }
         let (idle, needs_list) =
-            self.database.with_entry(|entry| (entry.take_link(self.sent), entry.needs_list(self.sent)));
-        let (link, listed) = match idle {
-            Some(link) => return Ok(link),
+            self.database.with_entry(|entry| (entry.take_channel(self.sent), entry.needs_list(self.sent)));
+        let (channel, listed) = match idle {
+            Some(channel) => return Ok(channel),
             None if self.database.identity.max_age.is_none() => self.connect(self.deadline, needs_list)?,
             None => {
                 let half = now() + self.deadline.saturating_sub(now()) / 2;
@@ -184,36 +184,36 @@ impl<'a> Call<'a> {
                 }
             }
         };
-        self.note_list(&link, listed)?;
-        Ok(link)
+        self.note_list(&channel, listed)?;
+        Ok(channel)
     }
 
     /// Puts a request for the list of servers before the next one, if it is time. Returns whether it has.
-    fn add_list_request(&self, link: &mut Link) -> bool {
+    fn add_list_request(&self, channel: &mut Channel) -> bool {
         let is_due = self.database.with_entry(|entry| {
-            let is_due = link.stands_in_until.is_none() && entry.needs_list(self.sent);
+            let is_due = channel.stands_in_until.is_none() && entry.needs_list(self.sent);
             if is_due {
                 // Other threads need not ask meanwhile.
                 entry.listed_at = self.sent;
             }
             is_due
         });
-        is_due && Request::Members.encode(&mut link.out).is_ok()
+        is_due && Request::Members.encode(&mut channel.out).is_ok()
     }
 
-    /// Takes the answer to that request. Any failure ends the link, on which another answer follows.
-    fn receive_list(&self, link: &mut Link, renewal: Duration) -> Result<(), CallError> {
-        let address = link.address.clone();
-        let listed = link.receive(&mut self.supervision(&address, renewal)).and_then(listing);
-        listed.map_err(cause).and_then(|listed| self.note_list(link, listed)).map_err(CallError::Lost)
+    /// Takes the answer to that request. Any failure ends the channel, on which another answer follows.
+    fn receive_list(&self, channel: &mut Channel, renewal: Duration) -> Result<(), CallError> {
+        let address = channel.address.clone();
+        let listed = channel.receive(&mut self.supervision(&address, renewal)).and_then(listing);
+        listed.map_err(cause).and_then(|listed| self.note_list(channel, listed)).map_err(CallError::Lost)
     }
 
     /// Takes the list of the leader.
-    fn note_list(&self, link: &Link, listed: Listing) -> Result<(), Cause> {
-        self.meet(link, &listed)?;
+    fn note_list(&self, channel: &Channel, listed: Listing) -> Result<(), Cause> {
+        self.meet(channel, &listed)?;
         self.database.with_entry(|entry| {
-            entry.idle.retain(|idle| idle.address == link.address);
-            entry.known.leader = Some(link.address.clone());
+            entry.idle.retain(|idle| idle.address == channel.address);
+            entry.known.leader = Some(channel.address.clone());
             // A new cluster is about to get its id.
             entry.listed_at = if listed.is_new { Duration::ZERO } else { now() };
             if !listed.servers.is_empty() {
@@ -224,21 +224,21 @@ impl<'a> Call<'a> {
     }
 
     /// Takes the id that a server has told. Gives the server up if it belongs to another cluster.
-    fn meet(&self, link: &Link, listed: &Listing) -> Result<(), Cause> {
+    fn meet(&self, channel: &Channel, listed: &Listing) -> Result<(), Cause> {
         let refusal = self.database.with_entry(|entry| {
             let refusal = listed.check(entry.known.cluster).err();
             match refusal {
-                Some(_) => entry.forget_leader(&link.address),
+                Some(_) => entry.forget_leader(&channel.address),
                 None => entry.known.cluster = listed.cluster().or(entry.known.cluster),
             }
             refusal
         });
-        refusal.map_or(Ok(()), |problem| Err(Cause::Connection(format!("{} {problem}", link.address))))
+        refusal.map_or(Ok(()), |problem| Err(Cause::Connection(format!("{} {problem}", channel.address))))
     }
 
     /// Connects to the leader. If the list `is_old`, a recovery may have left out the known one since, which
     /// only a search finds out.
-    fn connect(&mut self, deadline: Duration, is_old: bool) -> Result<(Link, Listing), Cause> {
+    fn connect(&mut self, deadline: Duration, is_old: bool) -> Result<(Channel, Listing), Cause> {
         let mut known = self.database.with_entry(|entry| entry.known.clone());
         let leader = known.leader.clone().unwrap_or_default();
         if is_old && known.cluster.is_some() && known.servers.len() > 1 {
@@ -250,18 +250,18 @@ impl<'a> Call<'a> {
     }
 
     /// Connects to the next server that can be reached.
-    fn stand_in(&mut self) -> Option<Link> {
+    fn stand_in(&mut self) -> Option<Channel> {
         let route = &self.database.route;
         let known = self.database.with_entry(|entry| entry.known.clone());
         let addresses = route.addresses(&known);
-        let (mut link, listed) = (0..addresses.len()).find_map(|_| {
+        let (mut channel, listed) = (0..addresses.len()).find_map(|_| {
             let address = &addresses[self.stand_ins % addresses.len()];
             self.stand_ins += 1;
             route.stand_in(address, &known, self.deadline.min(now() + STAND_IN_DELAY))
         })?;
-        self.meet(&link, &listed).ok()?;
-        link.stands_in_until = Some(now() + STAND_IN_PERIOD);
-        Some(link)
+        self.meet(&channel, &listed).ok()?;
+        channel.stands_in_until = Some(now() + STAND_IN_PERIOD);
+        Some(channel)
     }
 
     /// Returns the wait for the server with this address. It ends at the deadline, as soon as the cluster
@@ -295,8 +295,8 @@ impl<'a> Call<'a> {
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        if let Some(link) = self.link.take() {
-            self.database.with_entry(|entry| entry.keep(link));
+        if let Some(channel) = self.channel.take() {
+            self.database.with_entry(|entry| entry.keep(channel));
         }
     }
 }
@@ -310,7 +310,7 @@ fn more_telling(earlier: Option<CallError>, later: CallError) -> CallError {
     }
 }
 
-/// Whether the time limit has ended an attempt that had a link.
+/// Whether the time limit has ended an attempt that had a channel.
 fn is_cut_off(error: &CallError) -> bool {
     let (CallError::NotSent(cause) | CallError::Lost(cause)) = error else { return false };
     matches!(cause, Cause::Connection(text) if text.ends_with(TOO_LATE))

@@ -1,36 +1,36 @@
-//! Links and servers of one database, which its sessions share under the lock of the registry.
+//! Channels and servers of one database, which its sessions share under the lock of the registry.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use super::channel::Channel;
 use super::core::{Demand, Misses};
 use super::database::Database;
 use super::leases::{Leases, Renewal};
-use super::link::Link;
 use super::now;
 use super::route::Known;
 use super::writer::Writer;
 
 /// Age of the list of servers at which a client asks for it with a request.
 const LIST_REFRESH_PERIOD: Duration = Duration::from_secs(2);
-/// Number of idle links beyond one for each session.
-const SPARE_LINKS: usize = 2;
-/// Number of times that requests take the link of the lease before the process opens another one. Each time
-/// costs the next transaction a round trip, and a new link costs three.
+/// Number of idle channels beyond one for each session.
+const SPARE_CHANNELS: usize = 2;
+/// Number of times that requests take the channel of the lease before the process opens another one. Each
+/// time costs the next transaction a round trip, and a new channel costs three.
 const BORROWINGS_MAX: u32 = 3;
 
-/// Link to a follower that is nearer than the leader. One session uses it at a time.
+/// Channel to a follower that is nearer than the leader. One session uses it at a time.
 #[derive(Default)]
 pub(super) struct Nearby {
-    pub(super) link: Option<Link>,
+    pub(super) channel: Option<Channel>,
     pub(super) next_read_at: Duration,
     pub(super) next_connect_at: Duration,
 }
 
 impl Nearby {
-    /// Takes the link, unless the follower has just refused.
-    pub(super) fn take_link(&mut self) -> Option<Link> {
-        self.link.take_if(|_| now() >= self.next_read_at)
+    /// Takes the channel, unless the follower has just refused.
+    pub(super) fn take_channel(&mut self) -> Option<Channel> {
+        self.channel.take_if(|_| now() >= self.next_read_at)
     }
 }
 
@@ -40,14 +40,14 @@ pub(super) struct Entry {
     sessions: usize,
     /// Time at which a session was last closed.
     pub(super) closed_at: Duration,
-    /// Time until which the links of closed sessions stay open.
+    /// Time until which the channels of closed sessions stay open.
     lingers_until: Option<Duration>,
-    /// Whether links have outlived the last session before.
+    /// Whether channels have outlived the last session before.
     pub(super) has_lingered: bool,
-    /// Links to the leader that have no request under way, and hold nothing.
-    pub(super) idle: Vec<Link>,
+    /// Channels to the leader that have no request under way, and hold nothing.
+    pub(super) idle: Vec<Channel>,
     idle_max: usize,
-    /// Number of times that a request has taken the link of the lease.
+    /// Number of times that a request has taken the channel of the lease.
     borrowings: u32,
     pub(super) nearby: Nearby,
     pub(super) misses: Misses,
@@ -85,10 +85,10 @@ impl Entry {
     /// Adds a session.
     pub(super) fn open(&mut self) {
         self.sessions += 1;
-        self.idle_max = self.idle_max.max(self.sessions + SPARE_LINKS);
+        self.idle_max = self.idle_max.max(self.sessions + SPARE_CHANNELS);
     }
 
-    /// Removes a session, whose links stay for this time.
+    /// Removes a session, whose channels stay for this time.
     pub(super) fn close(&mut self, linger: Duration) {
         self.sessions -= 1;
         self.closed_at = now();
@@ -98,10 +98,10 @@ impl Entry {
         }
     }
 
-    /// Closes the links that the open sessions do not need. Without any, gives up the lease too.
+    /// Closes the channels that the open sessions do not need. Without any, gives up the lease too.
     pub(super) fn stop_lingering(&mut self) {
         self.lingers_until = None;
-        self.idle_max = if self.is_open() { self.sessions + SPARE_LINKS } else { 0 };
+        self.idle_max = if self.is_open() { self.sessions + SPARE_CHANNELS } else { 0 };
         self.idle.truncate(self.idle_max);
         if !self.is_open() {
             self.borrowings = 0;
@@ -121,13 +121,13 @@ impl Entry {
     }
 
     /// Whether the database is open or lingers.
-    pub(super) fn keeps_links(&self) -> bool {
+    pub(super) fn keeps_channels(&self) -> bool {
         self.is_open() || self.lingers_until.is_some()
     }
 
-    /// Whether there are links to the leader that no session is using.
-    pub(super) fn has_links(&self) -> bool {
-        !self.idle.is_empty() || self.leases.has_links()
+    /// Whether there are channels to the leader that no session is using.
+    pub(super) fn has_channels(&self) -> bool {
+        !self.idle.is_empty() || self.leases.has_channels()
     }
 
     /// Whether the list of servers is so old that the next request should ask for it. Leases end then,
@@ -136,20 +136,21 @@ impl Entry {
         now >= self.listed_at + LIST_REFRESH_PERIOD
     }
 
-    /// Takes a link for a request, unless the caller should connect.
-    pub(super) fn take_link(&mut self, now: Duration) -> Option<Link> {
-        self.idle.retain(|link| link.stands_in_until.is_none_or(|until| now < until));
+    /// Takes a channel for a request, unless the caller should connect.
+    pub(super) fn take_channel(&mut self, now: Duration) -> Option<Channel> {
+        self.idle.retain(|channel| channel.stands_in_until.is_none_or(|until| now < until));
         if !self.idle.is_empty() || self.borrowings >= BORROWINGS_MAX || self.known.leader.is_none() {
             return self.idle.pop();
         }
         self.leases.take_holder(&self.database).inspect(|_| self.borrowings += 1)
     }
 
-    /// Keeps a link for the next request, unless there are enough or the leader is another server.
-    pub(super) fn keep(&mut self, link: Link) {
-        let is_useful = link.stands_in_until.is_some() || self.known.leader.as_ref() == Some(&link.address);
+    /// Keeps a channel for the next request, unless there are enough or the leader is another server.
+    pub(super) fn keep(&mut self, channel: Channel) {
+        let is_useful =
+            channel.stands_in_until.is_some() || self.known.leader.as_ref() == Some(&channel.address);
         if is_useful && self.idle.len() < self.idle_max {
-            self.idle.push(link);
+            self.idle.push(channel);
         }
     }
 
@@ -157,7 +158,7 @@ impl Entry {
     pub(super) fn forget_leader(&mut self, address: &str) {
         self.known.leader.take_if(|leader| **leader == *address);
         self.leases.demand.forget_round_trip();
-        self.idle.retain(|link| *link.address != *address);
+        self.idle.retain(|channel| *channel.address != *address);
     }
 
     /// Does the work of the lease thread.
@@ -170,10 +171,10 @@ impl Entry {
             true => Renewal::LeaseAndLock,
             false => Renewal::Lease,
         };
-        self.leases.proceed(&self.database, renewal).into_iter().for_each(|link| self.keep(link));
+        self.leases.proceed(&self.database, renewal).into_iter().for_each(|channel| self.keep(channel));
     }
 
-    /// Drops the links of the parent, in a child of `fork`.
+    /// Drops the channels of the parent, in a child of `fork`.
     pub(super) fn forget_parent(&mut self) {
         self.idle.clear();
         self.nearby = Nearby::default();

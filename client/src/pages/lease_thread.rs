@@ -1,8 +1,8 @@
 //! Thread that renews the read leases of a process, and returns them when the leader recalls them. It also
-//! closes the links that have lingered, and ends with the last of them.
+//! closes the channels that have lingered, and ends with the last of them.
 //!
 //! The thread never connects and never waits for one server, which would delay the recalls of other
-//! databases. Sessions hand it links that have just worked, and may take them back at any time.
+//! databases. Sessions hand it channels that have just worked, and may take them back at any time.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ const STACK_SIZE: usize = 512 << 10;
 
 /// Function that handles what has arrived, and is told whether the sockets of the thread still work. Returns
 /// the sockets to watch, or `None` to end the thread.
-type Turn = fn(bool) -> Option<Vec<Arc<Socket>>>;
+type Step = fn(bool) -> Option<Vec<Arc<Socket>>>;
 
 /// Handle of the thread.
 pub(super) struct LeaseThread {
@@ -31,10 +31,10 @@ pub(super) struct LeaseThread {
 
 impl LeaseThread {
     /// Starts the thread. Without one there are no leases.
-    pub(super) fn start(turn: Turn) -> Option<LeaseThread> {
+    pub(super) fn start(step: Step) -> Option<LeaseThread> {
         let [bell, ear] = Socket::pair().ok()?;
         let builder = std::thread::Builder::new().name("dqlite/leases".into()).stack_size(STACK_SIZE);
-        let thread = crate::host::without_signals(|| builder.spawn(move || run(&ear, turn))).ok()?;
+        let thread = crate::host::without_signals(|| builder.spawn(move || run(&ear, step))).ok()?;
         Some(LeaseThread { bell, thread })
     }
 
@@ -43,7 +43,7 @@ impl LeaseThread {
         self.bell.is_ours()
     }
 
-    /// Makes the thread look at the links of all databases.
+    /// Makes the thread look at the channels of all databases.
     pub(super) fn wake(&self) {
         // If the socket is full, the thread has enough reasons to wake up.
         if self.is_intact() {
@@ -68,9 +68,9 @@ impl LeaseThread {
     }
 }
 
-fn run(mut ear: &Socket, turn: Turn) {
+fn run(mut ear: &Socket, step: Step) {
     let mut is_intact = true;
-    while let Some(sockets) = turn(is_intact) {
+    while let Some(sockets) = step(is_intact) {
         let all = [ear].into_iter().chain(sockets.iter().map(|socket| &**socket));
         let mut polled: Vec<_> = all.map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
         let is_ready = wait_for_any(&mut polled, now() + TICK);

@@ -1,22 +1,23 @@
-//! Read leases of one database, and the links on which the process holds them.
+//! Read leases of one database, and the channels on which the process holds them.
 //!
 //! ```text
 //! VERSION, WATCH, COMMIT -> lease -> EMPTY, at a recall or at half of it -> WATCH, if the lease is used
 //!                             |                                          -> UNLOCK, which only returns it
-//!                             +----> LOCK: a session takes the link, and begins with the idle lock
+//!                             +----> LOCK: a session takes the channel, and begins with the idle lock
 //! ```
 //!
-//! The cache never uses a lease that is returned. So the lease of the cache ends before a wanted link sends a
-//! request, and when a link stops being wanted. At most one link is wanted, and only that one takes leases.
+//! The cache never uses a lease that is returned. So the lease of the cache ends before a wanted channel
+//! sends a request, and when a channel stops being wanted. At most one channel is wanted, and only that one
+//! takes leases.
 //!
 //! All of this runs under the lock of the registry, and nothing waits for a server.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::channel::{Channel, until};
 use super::core::{Cache, Demand, Snapshot};
 use super::database::Database;
-use super::link::{Link, until};
 use super::now;
 use super::socket::Socket;
 use crate::routing::search::ANSWER_TIMEOUT;
@@ -92,9 +93,9 @@ pub(super) enum Renewal {
     LeaseAndLock,
 }
 
-/// Link with a lease, or with a request for one.
+/// Channel with a lease, or with a request for one.
 struct Watch {
-    link: Link,
+    channel: Channel,
     awaited: Awaited,
     /// Time at which the last request was sent.
     sent: Duration,
@@ -114,22 +115,22 @@ enum Awaited {
 }
 
 impl Leases {
-    /// Whether any link has a lease, or a request under way.
-    pub(super) fn has_links(&self) -> bool {
+    /// Whether any channel has a lease, or a request under way.
+    pub(super) fn has_channels(&self) -> bool {
         !self.watches.is_empty()
     }
 
     /// Returns the sockets on which an answer or a recall is due.
     pub(super) fn sockets(&self) -> impl Iterator<Item = Arc<Socket>> {
-        self.watches.iter().map(|watch| watch.link.socket.clone())
+        self.watches.iter().map(|watch| watch.channel.socket.clone())
     }
 
     /// Whether a read that must ask the leader should ask for a lease too.
     pub(super) fn is_wanted_with_read(&self) -> bool {
-        !self.is_asking && !self.has_wanted_link() && self.demand.wants_lease_with_read()
+        !self.is_asking && !self.has_wanted_channel() && self.demand.wants_lease_with_read()
     }
 
-    fn has_wanted_link(&self) -> bool {
+    fn has_wanted_channel(&self) -> bool {
         self.watches.iter().any(|watch| watch.is_wanted)
     }
 
@@ -147,59 +148,59 @@ impl Leases {
         let now = now();
         self.round_trip = now.saturating_sub(sent).min(ROUND_TRIP_MAX);
         self.demand.note_round_trip(self.round_trip);
-        self.demand.note_read(found_change, now) && !self.has_wanted_link()
+        self.demand.note_read(found_change, now) && !self.has_wanted_channel()
     }
 
-    /// Adds a link on which the lease thread is to ask for a lease.
-    pub(super) fn watch(&mut self, link: Link) {
-        self.watches.push(Watch { link, awaited: Awaited::Nothing, sent: now(), is_wanted: true });
+    /// Adds a channel on which the lease thread is to ask for a lease.
+    pub(super) fn watch(&mut self, channel: Channel) {
+        self.watches.push(Watch { channel, awaited: Awaited::Nothing, sent: now(), is_wanted: true });
     }
 
-    /// Takes the lease that an answer has brought on this link, in the place of any other.
-    pub(super) fn adopt(&mut self, database: &Database, link: Link, grant: &Grant) {
+    /// Takes the lease that an answer has brought on this channel, in the place of any other.
+    pub(super) fn adopt(&mut self, database: &Database, channel: Channel, grant: &Grant) {
         self.give_up(database);
         self.demand.note_answer(true, now());
-        self.watches.push(Watch { link, awaited: take(database, grant), sent: now(), is_wanted: true });
+        self.watches.push(Watch { channel, awaited: take(database, grant), sent: now(), is_wanted: true });
     }
 
     /// Stops using the lease. The lease thread returns it.
     pub(super) fn give_up(&mut self, database: &Database) {
-        if self.has_wanted_link() {
+        if self.has_wanted_channel() {
             self.stop_using(database);
         }
         self.watches.iter_mut().for_each(|watch| watch.is_wanted = false);
         self.end_pause(database);
     }
 
-    /// Stops using the lease, and closes the links without returning it.
+    /// Stops using the lease, and closes the channels without returning it.
     pub(super) fn abandon(&mut self, database: &Database) {
         self.give_up(database);
         self.watches.clear();
     }
 
-    /// Takes the link that has the idle lock on the state with this digest. The lease continues.
-    pub(super) fn take_idle_lock(&mut self, digest: u64) -> Option<(Link, IdleLock)> {
+    /// Takes the channel that has the idle lock on the state with this digest. The lease continues.
+    pub(super) fn take_idle_lock(&mut self, digest: u64) -> Option<(Channel, IdleLock)> {
         let position = self.holder()?;
         let Awaited::Recall(Some(lock)) = self.watches[position].awaited else { return None };
-        (lock.version.digest == digest && now() < lock.end).then(|| (self.take_link(position), lock))
+        (lock.version.digest == digest && now() < lock.end).then(|| (self.take_channel(position), lock))
     }
 
-    /// Stops using the lease, and takes its link for a request that returns it.
-    pub(super) fn take_holder(&mut self, database: &Database) -> Option<Link> {
+    /// Stops using the lease, and takes its channel for a request that returns it.
+    pub(super) fn take_holder(&mut self, database: &Database) -> Option<Channel> {
         let position = self.holder()?;
         self.stop_using(database);
-        Some(self.take_link(position))
+        Some(self.take_channel(position))
     }
 
     fn holder(&self) -> Option<usize> {
         self.watches.iter().position(|watch| watch.is_wanted && matches!(watch.awaited, Awaited::Recall(_)))
     }
 
-    fn take_link(&mut self, position: usize) -> Link {
-        let mut link = self.watches.swap_remove(position).link;
+    fn take_channel(&mut self, position: usize) -> Channel {
+        let mut channel = self.watches.swap_remove(position).channel;
         // EMPTY precedes the next answer.
-        link.skip_answer();
-        link
+        channel.skip_answer();
+        channel
     }
 
     /// Lets readers wait for the next lease for a moment.
@@ -223,8 +224,8 @@ impl Leases {
         self.pause_end.checked_sub(now())
     }
 
-    /// Handles what has arrived. Returns the links that are free for other requests now.
-    pub(super) fn proceed(&mut self, database: &Database, renewal: Renewal) -> Vec<Link> {
+    /// Handles what has arrived. Returns the channels that are free for other requests now.
+    pub(super) fn proceed(&mut self, database: &Database, renewal: Renewal) -> Vec<Channel> {
         let mut free = Vec::new();
         for mut watch in std::mem::take(&mut self.watches) {
             let is_waiting = self.exchange(database, &mut watch, renewal);
@@ -237,14 +238,14 @@ impl Leases {
                 self.end_pause(database);
             }
             match is_waiting {
-                Ok(false) => free.push(watch.link),
+                Ok(false) => free.push(watch.channel),
                 _ => self.demand.note_answer(false, now()),
             }
         }
         free
     }
 
-    /// Answers the frames that have arrived on a link. Returns whether another one is due.
+    /// Answers the frames that have arrived on a channel. Returns whether another one is due.
     fn exchange(
         &mut self,
         database: &Database,
@@ -254,7 +255,7 @@ impl Leases {
         if let Awaited::Nothing = watch.awaited {
             watch.ask(database, Wants::default())?;
         }
-        while let Some(response) = watch.link.try_receive()? {
+        while let Some(response) = watch.channel.try_receive()? {
             match (watch.awaited, response) {
                 (Awaited::Lease(held), Response::Version(current)) => {
                     let is_applied = database.change_cache(|cache| cache.apply(&held, &current).is_some());
@@ -283,18 +284,18 @@ impl Leases {
                         .ask(database, Wants { idle_lock: lock.is_some(), firm_lock, ..Wants::default() })?;
                 }
                 (Awaited::Receipt, Response::Empty) => return Ok(false),
-                _ => return Err(watch.link.invalid("it does not follow WATCH")),
+                _ => return Err(watch.channel.invalid("it does not follow WATCH")),
             }
         }
         if !watch.is_wanted && matches!(watch.awaited, Awaited::Recall(_)) {
-            watch.link.skip_answer();
+            watch.channel.skip_answer();
             watch.ask(database, Wants::default())?;
         }
         Ok(true)
     }
 }
 
-/// Lets the cache use a lease. Returns what its link waits for.
+/// Lets the cache use a lease. Returns what its channel waits for.
 fn take(database: &Database, grant: &Grant) -> Awaited {
     let end = database.change_cache(|cache| {
         cache.take_lease(grant.version, Duration::from_micros(grant.lease_us), grant.sent, now())
@@ -315,6 +316,6 @@ impl Watch {
         self.awaited = awaited;
         self.sent = now();
         // The socket has room for a small request, because the last one has been answered.
-        self.link.send(&database.request_with(operation, wants), &mut until(Duration::ZERO))
+        self.channel.send(&database.request_with(operation, wants), &mut until(Duration::ZERO))
     }
 }

@@ -4,13 +4,14 @@
 //! ```text
 //! Session             transactions of one SQLite connection
 //!   Call              one request until its time limit: leader, retries
-//!     Link, Socket    frames and TLS on one connection
+//!     Channel, Socket frames and TLS on one connection
+//!   WriteLock         the lock in the cluster, and the wish to keep it
 //!   ReadAhead         the next READ of a scan
 //!   Database          the cache that the sessions of a process share
 //!     core            cache and lease, without input and output
-//!   Registry, Entry   all else that they share: idle links, servers
-//!     Nearby          link to a follower that is nearer than the leader
-//!     Leases          links with a read lease or the idle lock, and the pause between two leases
+//!   Registry, Entry   all else that they share: idle channels, servers
+//!     Nearby          channel to a follower that is nearer than the leader
+//!     Leases          channels with a read lease or the idle lock, and the pause between two leases
 //!     Writer          the open write transaction, which outlives a lost lock
 //!   LeaseThread       answers recalls while the program does something else
 //!   OpenView          has the servers keep the version of a long transaction
@@ -18,6 +19,7 @@
 //! ```
 
 mod call;
+mod channel;
 pub mod core;
 mod database;
 mod entry;
@@ -25,7 +27,6 @@ mod error;
 mod fork;
 mod lease_thread;
 mod leases;
-mod link;
 mod nearby;
 mod options;
 mod process;

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use super::channel::{Channel, until};
 use super::database::Database;
-use super::link::{Link, until};
 use super::now;
 use crate::values::CallError;
 use crate::wire::program::Program;
@@ -31,10 +31,10 @@ impl Database {
         request: &Request,
         recent_misses: u32,
     ) -> Option<Response> {
-        let open = self.with_entry(|entry| entry.nearby.take_link());
-        let mut link = open.or_else(|| self.connect_nearby(recent_misses))?;
+        let open = self.with_entry(|entry| entry.nearby.take_channel());
+        let mut channel = open.or_else(|| self.connect_nearby(recent_misses))?;
         let wait = &mut until(now() + TIMEOUT);
-        let answer = link.send_for(program, request, wait).and_then(|()| link.receive(wait));
+        let answer = channel.send_for(program, request, wait).and_then(|()| channel.receive(wait));
         self.with_entry(|entry| {
             let nearby = &mut entry.nearby;
             nearby.next_connect_at = now() + RETRY_BACKOFF;
@@ -42,13 +42,13 @@ impl Database {
                 nearby.next_read_at = now() + LAG_BACKOFF;
             }
             if matches!(answer, Ok(_) | Err(CallError::Refused(_))) {
-                nearby.link = Some(link);
+                nearby.channel = Some(channel);
             }
         });
         answer.ok()
     }
 
-    fn connect_nearby(&self, recent_misses: u32) -> Option<Link> {
+    fn connect_nearby(&self, recent_misses: u32) -> Option<Channel> {
         let (known, round_trip) = self.with_entry(|entry| {
             let round_trip = entry.leases.demand.far_round_trip()?;
             if recent_misses < MISSES_MIN || now() < entry.nearby.next_connect_at {

@@ -1,11 +1,11 @@
-//! Databases of a process with their sessions, links and leases.
+//! Databases of a process with their sessions, channels and leases.
 //!
 //! Many programs open a connection for each request, so all this belongs to the process:
 //!
 //! | after the last session | stays |
 //! |---|---|
 //! | cache, leader and servers | while the database is among the last ones that were closed |
-//! | links and the lease thread | for the time `linger` |
+//! | channels and the lease thread | for the time `linger` |
 //! | lease | like any other while it is used, but not after the first close |
 //!
 //! After its first close a process often calls `exec` or `_exit`, which cannot return a lease.
@@ -14,20 +14,20 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use super::channel::Channel;
 use super::core::Cache;
 use super::database::{Caches, Database, caches_mut};
 use super::entry::Entry;
 use super::error::{CANTOPEN, Error};
 use super::lease_thread::LeaseThread;
 use super::leases::Grant;
-use super::link::Link;
 use super::now;
 use super::options::{Identity, Options};
 use super::route::Route;
 use super::socket::Socket;
 use crate::wire::pages::Wants;
 
-/// Number of databases without a session whose caches and links a process keeps.
+/// Number of databases without a session whose caches and channels a process keeps.
 const CLOSED_DATABASES_MAX: usize = 16;
 /// Longest wait of a process that closes a database or ends, until its leases are returned.
 const RETURN_TIMEOUT: Duration = Duration::from_millis(50);
@@ -39,7 +39,7 @@ static REGISTRY: Mutex<Registry> = Mutex::new(Registry::new());
 pub(super) struct Registry {
     entries: BTreeMap<u64, Entry>,
     last_id: u64,
-    /// Lease thread, while it runs. Without it no database has links for leases.
+    /// Lease thread, while it runs. Without it no database has channels for leases.
     lease_thread: Option<LeaseThread>,
 }
 
@@ -62,11 +62,11 @@ impl Database {
         Ok(registry.join(options).expect("the entry exists"))
     }
 
-    /// Notes the end of a session, whose links may linger for this time.
+    /// Notes the end of a session, whose channels may linger for this time.
     pub(super) fn close(&self, linger: Duration) {
         let mut registry = registry();
-        let has_links = registry.entry(self).is_some_and(|entry| entry.has_links());
-        let lingers = has_links && !linger.is_zero() && registry.start_lease_thread();
+        let has_channels = registry.entry(self).is_some_and(|entry| entry.has_channels());
+        let lingers = has_channels && !linger.is_zero() && registry.start_lease_thread();
         let Some(entry) = registry.entry(self) else { return };
         entry.close(if lingers { linger } else { Duration::ZERO });
         if entry.is_open() {
@@ -113,17 +113,17 @@ impl Database {
 
     /// Notes a read that has asked the leader at the time `sent`. Takes the lease that it has brought, or
     /// asks for one if it is time.
-    pub(super) fn note_read(&self, found_change: bool, sent: Duration, lease: Option<(Link, Grant)>) {
+    pub(super) fn note_read(&self, found_change: bool, sent: Duration, lease: Option<(Channel, Grant)>) {
         let mut registry = registry();
         let is_due = registry.entry(self).is_some_and(|entry| entry.leases.note_read(found_change, sent));
-        if let Some((link, grant)) = lease {
+        if let Some((channel, grant)) = lease {
             registry.hand_over(self, |entry| {
-                entry.leases.adopt(self, link, &grant);
+                entry.leases.adopt(self, channel, &grant);
                 entry.leases.demand.note_lease_with_read();
             });
         } else if is_due {
             registry.hand_over(self, |entry| {
-                entry.idle.pop().into_iter().for_each(|link| entry.leases.watch(link))
+                entry.idle.pop().into_iter().for_each(|channel| entry.leases.watch(channel))
             });
         }
     }
@@ -138,9 +138,9 @@ impl Database {
         }
     }
 
-    /// Takes the lease that a commit has brought on this link.
-    pub(super) fn adopt_lease(&self, link: Link, grant: &Grant) {
-        registry().hand_over(self, |entry| entry.leases.adopt(self, link, grant));
+    /// Takes the lease that a commit has brought on this channel.
+    pub(super) fn adopt_lease(&self, channel: Channel, grant: &Grant) {
+        registry().hand_over(self, |entry| entry.leases.adopt(self, channel, grant));
     }
 }
 
@@ -160,7 +160,7 @@ fn return_leases(is_chosen: impl Fn(&Database) -> bool) {
                 std::thread::yield_now();
                 continue;
             };
-            let is_watched = |entry: &&mut Entry| entry.leases.has_links() && is_chosen(&entry.database);
+            let is_watched = |entry: &&mut Entry| entry.leases.has_channels() && is_chosen(&entry.database);
             let mut watched = registry.entries.values_mut().filter(is_watched).peekable();
             if watched.peek().is_none() {
                 return;
@@ -172,7 +172,7 @@ fn return_leases(is_chosen: impl Fn(&Database) -> bool) {
     }
 }
 
-/// Does one turn of the lease thread. Returns the sockets that it must watch, or `None` if it must end.
+/// Does one step of the lease thread. Returns the sockets that it must watch, or `None` if it must end.
 fn proceed_with_leases(is_intact: bool) -> Option<Vec<Arc<Socket>>> {
     let mut registry = registry();
     if !registry.lease_thread.as_ref().is_some_and(LeaseThread::is_current) {
@@ -182,7 +182,7 @@ fn proceed_with_leases(is_intact: bool) -> Option<Vec<Arc<Socket>>> {
         let now = now();
         registry.entries.values_mut().for_each(|entry| entry.proceed(now));
     }
-    let is_needed = registry.is_in_use() || registry.entries.values().any(Entry::has_links);
+    let is_needed = registry.is_in_use() || registry.entries.values().any(Entry::has_channels);
     if !is_intact || !is_needed {
         registry.take_lease_thread();
         return None;
@@ -201,7 +201,7 @@ impl Registry {
 
     /// Whether any database is open or lingers.
     fn is_in_use(&self) -> bool {
-        self.entries.values().any(Entry::keeps_links)
+        self.entries.values().any(Entry::keeps_channels)
     }
 
     /// Drops the databases that were closed first, if there are too many. One with a lease returns that
@@ -212,7 +212,7 @@ impl Registry {
         let mut evicted = Vec::new();
         for entry in closed.into_iter().rev().skip(CLOSED_DATABASES_MAX) {
             entry.stop_lingering();
-            match entry.has_links() {
+            match entry.has_channels() {
                 true => self.lease_thread.iter().for_each(LeaseThread::wake),
                 false => evicted.push(entry.database.id),
             }
@@ -232,7 +232,7 @@ impl Registry {
         self.lease_thread.is_some()
     }
 
-    /// Runs a function that gives a link of a database to the lease thread, if there can be one.
+    /// Runs a function that gives a channel of a database to the lease thread, if there can be one.
     fn hand_over(&mut self, database: &Database, give: impl FnOnce(&mut Entry)) {
         let has_thread = self.start_lease_thread();
         match self.entry(database) {
@@ -243,7 +243,7 @@ impl Registry {
         self.lease_thread.iter().for_each(LeaseThread::wake);
     }
 
-    /// Takes the handle of the lease thread, and closes its links.
+    /// Takes the handle of the lease thread, and closes its channels.
     fn take_lease_thread(&mut self) -> Option<LeaseThread> {
         for entry in self.entries.values_mut() {
             entry.leases.abandon(&entry.database);

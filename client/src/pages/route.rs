@@ -1,7 +1,8 @@
-//! Way from a page client to the leader: what it knows about the servers, the search, and new links.
+//! Way from a page client to the leader: what it knows about the servers, the search, and new channels.
 //!
 //! The search is that of the SQL clients, on a thread and a runtime that live as long as it does. So neither
-//! exists between calls, which would not survive `fork`. Its connection to the leader becomes the first link.
+//! exists between calls, which would not survive `fork`. Its connection to the leader becomes the first
+//! channel.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::link::{Link, until};
+use super::channel::{Channel, until};
 use super::now;
 use super::options::{Identity, Source};
 use crate::cluster_id::guess::may_serve_reads;
@@ -91,12 +92,12 @@ impl Route {
 
     /// Connects to the leader, and returns its list of servers too. Searches if the leader is unknown, cannot
     /// be reached, or has another id or lacks a known server: then another cluster may have its address.
-    pub(super) fn connect(&self, known: &Known, deadline: Duration) -> Result<(Link, Listing), Cause> {
+    pub(super) fn connect(&self, known: &Known, deadline: Duration) -> Result<(Channel, Listing), Cause> {
         if let Some(leader) = &known.leader {
             // The search also asks a server that is only slow.
             let dial_end = now() + CHECK_AFTER.min(deadline.saturating_sub(now()) / 2);
             let is_unchanged =
-                |(_, listing): &(Link, Listing)| listing.is_unchanged(known.cluster, &known.servers);
+                |(_, listing): &(Channel, Listing)| listing.is_unchanged(known.cluster, &known.servers);
             if let Some(found) = self.dial(leader, dial_end).ok().filter(is_unchanged) {
                 return Ok(found);
             }
@@ -113,8 +114,8 @@ impl Route {
                     listing,
                 ))
             })?;
-        match stream.and_then(|stream| Link::adopt(stream, &address, children)) {
-            Some(link) => Ok((link, listing)),
+        match stream.and_then(|stream| Channel::adopt(stream, &address, children)) {
+            Some(channel) => Ok((channel, listing)),
             None => self.dial(&address, deadline),
         }
     }
@@ -125,18 +126,18 @@ impl Route {
         round_trip: Duration,
         known: &Known,
         deadline: Duration,
-    ) -> Option<Link> {
+    ) -> Option<Channel> {
         let leader = known.leader.as_deref()?;
         let dial = |server: &Server| {
             let end = deadline.min(now() + round_trip);
-            let link = Link::dial(&Arc::from(&*server.address), end).ok()?;
+            let channel = Channel::dial(&Arc::from(&*server.address), end).ok()?;
             // A thread that wakes up late finds a far server connected too.
-            (now() < end).then_some(link)
+            (now() < end).then_some(channel)
         };
         let is_follower = |server: &&Server| server.role != Role::Spare && server.address != leader;
-        let link = known.servers.iter().filter(is_follower).find_map(dial)?;
-        let (link, listing) = self.greet(link, deadline).ok()?;
-        listing.is_unchanged(known.cluster, &known.servers).then_some(link)
+        let channel = known.servers.iter().filter(is_follower).find_map(dial)?;
+        let (channel, listing) = self.greet(channel, deadline).ok()?;
+        listing.is_unchanged(known.cluster, &known.servers).then_some(channel)
     }
 
     /// Returns the addresses of all servers that may have data, first those that the URI names.
@@ -152,8 +153,8 @@ impl Route {
         address: &Arc<str>,
         known: &Known,
         deadline: Duration,
-    ) -> Option<(Link, Listing)> {
-        let (link, listing) = self.dial(address, deadline).ok()?;
+    ) -> Option<(Channel, Listing)> {
+        let (channel, listing) = self.dial(address, deadline).ok()?;
         let kinship = compare(known.cluster, listing.lineage.as_ref());
         if !kinship.is_same_or(|| may_serve_reads(entries(&known.servers), entries(&listing.servers))) {
             return None;
@@ -165,21 +166,21 @@ impl Route {
             })
             .ok()?;
         }
-        Some((link, listing))
+        Some((channel, listing))
     }
 
-    fn dial(&self, address: &Arc<str>, deadline: Duration) -> Result<(Link, Listing), Cause> {
+    fn dial(&self, address: &Arc<str>, deadline: Duration) -> Result<(Channel, Listing), Cause> {
         let deadline = deadline.min(now() + ANSWER_TIMEOUT);
-        self.greet(Link::dial(address, deadline)?, deadline)
+        self.greet(Channel::dial(address, deadline)?, deadline)
     }
 
-    fn greet(&self, mut link: Link, deadline: Duration) -> Result<(Link, Listing), Cause> {
+    fn greet(&self, mut channel: Channel, deadline: Duration) -> Result<(Channel, Listing), Cause> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            link.encrypt(tls, &mut until(deadline))?;
+            channel.encrypt(tls, &mut until(deadline))?;
         }
-        let listed = link.call(&Request::Members, &mut until(deadline)).and_then(listing);
-        Ok((link, listed.map_err(cause)?))
+        let listed = channel.call(&Request::Members, &mut until(deadline)).and_then(listing);
+        Ok((channel, listed.map_err(cause)?))
     }
 
     /// Asks the servers, and returns the address of the leader. Gives up as soon as it `is_needless`.

@@ -2,9 +2,9 @@
 //! their pages however much is written.
 //!
 //! A transaction only stores its version in a slot. The thread looks at all slots at each [`TICK`], and sends
-//! KEEP for the transactions that it sees for the second time. So short ones cause no message. It has links
-//! of its own while there are long transactions, and ends when there are none at all. KEEP also carries the
-//! claim of a sole user on the write lock.
+//! KEEP for the transactions that it sees for the second time. So short ones cause no message. It has
+//! channels of its own while there are long transactions, and ends when there are none at all. KEEP also
+//! carries the claim of a sole user on the write lock.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::channel::{Channel, until};
 use super::database::Database;
-use super::link::{Link, until};
 use super::now;
 use super::route::Known;
 use crate::values::CallError;
@@ -26,7 +26,8 @@ use crate::wire::request::Request;
 const TICK: Duration = Duration::from_millis(250);
 /// Longest wait for a connection, and for an answer. Other servers wait meanwhile.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Interval at which KEEP is repeated, which finds links that are lost, and at which a server is tried again.
+/// Interval at which KEEP is repeated, which finds channels that are lost, and at which a server is tried
+/// again.
 const REPEAT_PERIOD: Duration = Duration::from_secs(4);
 /// Such an interval with a claim, which a server that has just restarted needs before it leads.
 const CLAIM_REPEAT_PERIOD: Duration = Duration::from_secs(1);
@@ -188,9 +189,9 @@ struct Needs {
     claims_lock: bool,
 }
 
-/// Link to a server, with its last KEEP.
+/// Channel to a server, with its last KEEP.
 struct Told {
-    link: Link,
+    channel: Channel,
     needs: Needs,
     at: Duration,
 }
@@ -224,9 +225,9 @@ impl Announcer {
         let mut addresses = self.database.route.addresses(&known);
         addresses.sort_by_key(|address| known.leader.as_ref() != Some(address));
         let mut earlier = std::mem::take(&mut self.told);
-        earlier.retain_mut(|told| told.link.socket.is_ours() && told.link.is_open());
+        earlier.retain_mut(|told| told.channel.socket.is_ours() && told.channel.is_open());
         for address in addresses {
-            let position = earlier.iter().position(|told| told.link.address == address);
+            let position = earlier.iter().position(|told| told.channel.address == address);
             let told = position.map(|position| earlier.swap_remove(position));
             // By the end of a backoff, the leader would have dropped the version.
             let is_backed_off = failed.get(&address).is_some_and(|at| now() < *at + self.repeat_period())
@@ -244,19 +245,19 @@ impl Announcer {
 
     /// Sends KEEP to a server if that is due. Returns `None` if it does not answer.
     fn tell(&self, told: Option<Told>, address: &Arc<str>, known: &Known) -> Option<Told> {
-        let mut link = match told {
+        let mut channel = match told {
             Some(told) if told.needs == self.needs && now() < told.at + self.repeat_period() => {
                 return Some(told);
             }
-            Some(told) => told.link,
+            Some(told) => told.channel,
             None => self.database.route.stand_in(address, known, now() + ATTEMPT_TIMEOUT)?.0,
         };
         let Needs { versions, claims_lock } = self.needs.clone();
         let keep = Keep { name: Bytes::copy_from_slice(self.database.name()), versions, claims_lock };
-        let answer = link.call(&Request::Keep(keep), &mut until(now() + ATTEMPT_TIMEOUT));
+        let answer = channel.call(&Request::Keep(keep), &mut until(now() + ATTEMPT_TIMEOUT));
         // An older server refuses the request, and only has its history.
         matches!(answer, Ok(_) | Err(CallError::Refused(_))).then(|| Told {
-            link,
+            channel,
             needs: self.needs.clone(),
             at: now(),
         })

@@ -17,7 +17,7 @@ use crate::gate::{Gate, Position};
 use crate::index::Change;
 use crate::inodes::file_inode;
 use crate::log;
-use crate::main_name::Turn;
+use crate::main_name::NameTurn;
 use crate::open_files::{MainLock, Record};
 
 /// Longest wait for the turn at a name. Only a program that is stopped keeps its turn for so long.
@@ -42,7 +42,7 @@ impl OpenDatabase {
             _ if before.holder.is_some() => MainLock { is_exclusive, ..before },
             _ => {
                 let is_free = self.name.take_turn(self.identity.serial, Duration::ZERO);
-                let turn = if is_free { Turn::Held } else { Turn::Needed };
+                let turn = if is_free { NameTurn::Held } else { NameTurn::Needed };
                 MainLock { holder: Some(lock.owner), is_exclusive, turn }
             }
         };
@@ -97,35 +97,35 @@ impl OpenDatabase {
         if lock != self.main_lock() {
             self.files.update(|record| record.main_lock = lock);
         }
-        if lock.turn != Turn::Held {
+        if lock.turn != NameTurn::Held {
             self.name.end_turn(self.identity.serial);
         }
     }
 
     /// Waits for the turn at the name, if SQLite is about to open its WAL.
     pub fn await_turn(&self) -> Result<(), Errno> {
-        if self.main_lock().turn != Turn::Needed {
+        if self.main_lock().turn != NameTurn::Needed {
             return Ok(());
         }
         let _state = self.state.lock();
-        let lock @ MainLock { turn: Turn::Needed, .. } = self.main_lock() else { return Ok(()) };
+        let lock @ MainLock { turn: NameTurn::Needed, .. } = self.main_lock() else { return Ok(()) };
         if !self.name.take_turn(self.identity.serial, TURN_TIMEOUT) {
             log::refused(&self.database.name, "another program has stopped while it opened this very path");
             return Err(Errno::TIMEDOUT);
         }
-        self.set_main_lock(MainLock { turn: Turn::Held, ..lock });
+        self.set_main_lock(MainLock { turn: NameTurn::Held, ..lock });
         Ok(())
     }
 
     pub(super) fn end_turn(&self) {
-        if let lock @ MainLock { turn: Turn::Held, .. } = self.main_lock() {
-            self.set_main_lock(MainLock { turn: Turn::Unneeded, ..lock });
+        if let lock @ MainLock { turn: NameTurn::Held, .. } = self.main_lock() {
+            self.set_main_lock(MainLock { turn: NameTurn::Unneeded, ..lock });
         }
     }
 
     /// Changes a lock on the index.
     pub fn lock_index(&self, request: &Request<'_>, gate: &Gate, lock: &Lock) -> Result<(), Errno> {
-        if request.device.id != self.identity.device && self.main_lock().turn == Turn::Held {
+        if request.device.id != self.identity.device && self.main_lock().turn == NameTurn::Held {
             self.files.update(|record| record.holder_alias = Some(lock.owner));
         }
         self.end_turn();

@@ -10,7 +10,7 @@
 //! The budget is that of a request. A request with many short statements counts like one long statement, and
 //! other sessions run between two of its statements ([`Budget::pause`]).
 
-use super::turns::{CompilationPlace, Place, Stopped, Turn, Turns, blocking_runtime};
+use super::turns::{CompilationPlace, Place, Stopped, TimeSlice, Turns, blocking_runtime};
 use crate::config::{CLIENT_CHECK_INTERVAL_MS, STATEMENT_BUDGET_US, STATEMENT_STACK_SIZE};
 use crate::db::replication::leadership::Leadership;
 use crate::sqlite::Interrupter;
@@ -97,7 +97,7 @@ struct BudgetState {
     /// Time at which a long statement yields the processor.
     next_yield: Instant,
     /// Turn of a long statement while it runs.
-    turn: Option<Turn>,
+    turn: Option<TimeSlice>,
     /// Place of a long statement among those that may run at the same time.
     place: Option<Place>,
     /// Place of a prepared statement that SQLite compiles again in its first step.
@@ -319,7 +319,7 @@ impl Budget {
         self.turns.are_stopped() || self.leadership_ended()
     }
 
-    fn next_turn(&self, turn: Option<Turn>) -> Result<Option<Turn>, Stopped> {
+    fn next_turn(&self, turn: Option<TimeSlice>) -> Result<Option<TimeSlice>, Stopped> {
         if self.urgent.load(Ordering::Relaxed) {
             return Ok(None);
         }

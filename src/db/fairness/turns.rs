@@ -51,7 +51,7 @@ pub struct Turns {
 
 /// Turn of a long statement. Ends when dropped.
 #[derive(Debug)]
-pub struct Turn {
+pub struct TimeSlice {
     _permit: OwnedSemaphorePermit,
     ends: Instant,
 }
@@ -96,13 +96,17 @@ impl Turns {
 
     /// Waits for a turn. If `turn` has time left, returns it immediately. Calls `stop` periodically and fails
     /// if it returns true. Blocks the thread, so another thread must serve its other sessions.
-    pub fn take(&self, turn: Option<Turn>, stop: impl FnMut() -> bool) -> Result<Option<Turn>, Stopped> {
-        if turn.as_ref().is_some_and(Turn::goes_on) {
+    pub fn take(
+        &self,
+        turn: Option<TimeSlice>,
+        stop: impl FnMut() -> bool,
+    ) -> Result<Option<TimeSlice>, Stopped> {
+        if turn.as_ref().is_some_and(TimeSlice::goes_on) {
             return Ok(turn);
         }
         drop(turn);
         if let Ok(permit) = self.free.clone().try_acquire_owned() {
-            return Ok(Some(Turn::begin(permit)));
+            return Ok(Some(TimeSlice::begin(permit)));
         }
         // If SQLite is in single-thread mode, this thread holds the lock for all SQLite calls of the process.
         // The statement that has the turn could then not run.
@@ -114,14 +118,14 @@ impl Turns {
 
     /// Waits without a timer of the runtime, because a client thread that is blocked may be the one that
     /// drives the timers.
-    fn wait(&self, mut stop: impl FnMut() -> bool) -> Result<Option<Turn>, Stopped> {
+    fn wait(&self, mut stop: impl FnMut() -> bool) -> Result<Option<TimeSlice>, Stopped> {
         let mut permit = pin!(tokio::task::unconstrained(self.free.clone().acquire_owned()));
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         let waiting = self.waiting.fetch_add(1, Ordering::Relaxed);
         let mut next_look = Instant::now() + look_interval(waiting);
         let outcome = loop {
             if let Poll::Ready(permit) = permit.as_mut().poll(&mut Context::from_waker(&waker)) {
-                break Ok(permit.ok().map(Turn::begin));
+                break Ok(permit.ok().map(TimeSlice::begin));
             }
             let now = Instant::now();
             if now >= next_look {
@@ -160,7 +164,7 @@ impl Turns {
 
     /// Waits for a turn like [`Turns::take`], but without blocking the thread. For sessions between two
     /// statements.
-    pub async fn take_async(&self, turn: Option<Turn>) -> Option<Turn> {
+    pub async fn take_async(&self, turn: Option<TimeSlice>) -> Option<TimeSlice> {
         match turn {
             Some(turn) if turn.goes_on() => {
                 tokio::task::yield_now().await;
@@ -168,7 +172,7 @@ impl Turns {
             }
             ended => {
                 drop(ended);
-                self.free.clone().acquire_owned().await.ok().map(Turn::begin)
+                self.free.clone().acquire_owned().await.ok().map(TimeSlice::begin)
             }
         }
     }
@@ -197,9 +201,9 @@ impl Wake for Unpark {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stopped;
 
-impl Turn {
-    fn begin(permit: OwnedSemaphorePermit) -> Turn {
-        Turn { _permit: permit, ends: Instant::now() + Duration::from_millis(LONG_TURN_MS) }
+impl TimeSlice {
+    fn begin(permit: OwnedSemaphorePermit) -> TimeSlice {
+        TimeSlice { _permit: permit, ends: Instant::now() + Duration::from_millis(LONG_TURN_MS) }
     }
 
     fn goes_on(&self) -> bool {

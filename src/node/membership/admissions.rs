@@ -1,6 +1,6 @@
 //! Whose messages this node reads: the id of its cluster, the addresses from which it accepts other servers
 //! beside those of the configuration, and whether it may take part itself. The Raft thread applies these
-//! decisions, and the tasks of [`super::keeper`] and [`super::moves`] make them.
+//! decisions, and the tasks of [`super::id_task`] and [`super::moves`] make them.
 //!
 //! A server tells the id of its cluster when it connects, and a connection with another id is closed unread.
 //! If either side has none, as C, the lists of servers decide.

@@ -1,5 +1,5 @@
 //! Rules by which the servers of a cluster agree on its id. They depend on nothing but the answers of one
-//! round of questions; [`super::keeper`] asks and stores.
+//! round of questions; [`super::id_task`] asks and stores.
 //!
 //! ```text
 //! none ──▶ proposed in term T ──a majority has stored it, and the leader still leads in T──▶ settled

@@ -2,7 +2,7 @@
 //!
 //! | module | question |
 //! |---|---|
-//! | [`agreement`], [`keeper`] | which id does the cluster have? |
+//! | [`agreement`], [`id_task`] | which id does the cluster have? |
 //! | [`admissions`] | whose messages are read? |
 //! | [`moves`] | has a server moved, or is it a copy? |
 //! | [`founder`] | has this server founded its cluster a second time? |
@@ -17,8 +17,8 @@
 pub mod admissions;
 pub mod agreement;
 pub mod founder;
+pub mod id_task;
 pub mod identity;
-pub mod keeper;
 pub mod lookout;
 pub mod moves;
 pub mod planted;
@@ -49,7 +49,7 @@ pub struct Membership {
     hints: Hints,
     /// Servers that are accepted at other addresses than those of the configuration.
     pub admissions: Admissions,
-    /// Prompts the [`keeper`] to ask the other servers.
+    /// Prompts the [`id_task`] to ask the other servers.
     id_news: Notify,
     /// Last term in which this node has become the leader.
     leading_term: AtomicU64,

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 /// Definition with a name, which others can use.
 #[derive(Debug, Default)]
-pub(super) struct Link {
+pub(super) struct ChainLink {
     /// Hash of the name.
     pub(super) name: u64,
     /// Stack in bytes that the definition needs without those that it uses.
@@ -18,7 +18,7 @@ pub(super) struct Link {
 
 /// Returns the stack in bytes that the deepest chain needs at most. A result up to `enough` may be far too
 /// high, which saves the search for nearly all statements and schemas.
-pub(super) fn deepest<'a>(links: impl Iterator<Item = &'a Link> + Clone, enough: usize) -> usize {
+pub(super) fn deepest<'a>(links: impl Iterator<Item = &'a ChainLink> + Clone, enough: usize) -> usize {
     let sum = links.clone().fold(0, |sum: usize, link| sum.saturating_add(link.stack));
     if sum <= enough || links.clone().any(|link| link.may_use_all) {
         return sum;
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     fn of(links: &[(u64, usize, &[u64])]) -> usize {
-        let link = |&(name, stack, uses): &(u64, usize, &[u64])| Link {
+        let link = |&(name, stack, uses): &(u64, usize, &[u64])| ChainLink {
             name,
             stack,
             uses: uses.to_vec(),

@@ -8,7 +8,7 @@
 //!
 //! The sizes are the largest that were measured with SQLite 3.34, 3.40 and 3.54 on x86-64, rounded up.
 
-use super::chain::{self, Link};
+use super::chain::{self, ChainLink};
 use crate::config::{EXPRESSION_DEPTH_MAX, STATEMENT_STACK_RESERVE};
 use crate::sqlite::tokens::{Token, Tokens, name_hash};
 
@@ -45,9 +45,9 @@ pub fn has_definitions(sql: &[u8]) -> bool {
 }
 
 /// Returns name, stack and used names of a statement in a schema. These are sorted.
-pub(super) fn link(sql: &[u8]) -> Link {
+pub(super) fn link(sql: &[u8]) -> ChainLink {
     let nesting = Nesting::of(sql, true);
-    let mut link = Link { name: nesting.parts[0].name, stack: nesting.stack(), ..Link::default() };
+    let mut link = ChainLink { name: nesting.parts[0].name, stack: nesting.stack(), ..ChainLink::default() };
     for part in nesting.parts {
         link.uses.extend(part.uses);
         link.may_use_all |= part.may_use_all;
@@ -121,7 +121,7 @@ impl Level<'_> {
 #[derive(Default)]
 struct Nesting<'a> {
     /// The statement without its definitions, followed by these.
-    parts: Vec<Link>,
+    parts: Vec<ChainLink>,
     /// Innermost open level.
     level: Level<'a>,
     /// Levels around it.
@@ -138,7 +138,8 @@ struct Nesting<'a> {
 
 impl<'a> Nesting<'a> {
     fn of(sql: &'a [u8], keeps_all_names: bool) -> Nesting<'a> {
-        let mut nesting = Nesting { parts: vec![Link::default()], keeps_all_names, ..Nesting::default() };
+        let mut nesting =
+            Nesting { parts: vec![ChainLink::default()], keeps_all_names, ..Nesting::default() };
         let mut tokens = Tokens::of(sql);
         let mut words = 0;
         let mut is_trigger = false;
@@ -232,7 +233,10 @@ impl<'a> Nesting<'a> {
         let mut part = self.level.part;
         if kind == Kind::Definition {
             part = self.parts.len();
-            self.parts.push(Link { name: name_hash(self.level.name.unwrap_or_default()), ..Link::default() });
+            self.parts.push(ChainLink {
+                name: name_hash(self.level.name.unwrap_or_default()),
+                ..ChainLink::default()
+            });
         }
         self.expects_columns = false;
         self.outer.push(std::mem::replace(&mut self.level, Level { kind, part, ..Level::default() }));

@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use twox_hash::XxHash3_64;
 
-use super::chain::{self, Link};
+use super::chain::{self, ChainLink};
 use super::nesting::{self, STACK_MAX};
 use crate::sqlite::tokens::{Tokens, name_hash};
 use crate::sqlite::{Connection, Error, Step, Value, ffi};
@@ -22,7 +22,7 @@ const RAW_PAGES: &str = "a schema may not contain a table of the module sqlite_d
 const SPARE_DEFINITIONS: usize = 1000;
 
 /// Definitions by the hash of their text. Only views and virtual tables are links of chains.
-type Definitions = HashMap<u64, Option<Link>>;
+type Definitions = HashMap<u64, Option<ChainLink>>;
 
 /// Definitions that a connection has checked.
 ///
@@ -114,7 +114,7 @@ pub fn check_definitions(statements: impl Iterator<Item = impl AsRef<[u8]>>) -> 
     if stack_of(links.iter()) <= STACK_MAX { Ok(()) } else { Err(Error::new(ffi::SQLITE_ERROR, TOO_DEEP)) }
 }
 
-fn stack_of<'a>(definitions: impl Iterator<Item = &'a Option<Link>> + Clone) -> usize {
+fn stack_of<'a>(definitions: impl Iterator<Item = &'a Option<ChainLink>> + Clone) -> usize {
     chain::deepest(definitions.flatten(), STACK_MAX / 64)
 }
 
@@ -123,7 +123,7 @@ fn stack_of<'a>(definitions: impl Iterator<Item = &'a Option<Link>> + Clone) -> 
 fn stack_on_top(old: &Definitions, old_stack: usize, new: &Definitions) -> Option<usize> {
     let mut links = new.values().flatten();
     let Some(link) = links.next() else { return Some(old_stack) };
-    let uses_it = |other: &Link| other.may_use_all || other.uses.binary_search(&link.name).is_ok();
+    let uses_it = |other: &ChainLink| other.may_use_all || other.uses.binary_search(&link.name).is_ok();
     let is_on_top = links.next().is_none() && !old.values().flatten().any(uses_it);
     old_stack.checked_add(link.stack).filter(|stack| is_on_top && *stack <= STACK_MAX)
 }
@@ -142,7 +142,7 @@ pub(super) fn is_link(sql: &[u8]) -> bool {
 }
 
 /// Checks a statement of a schema by itself. Returns its link if it has one.
-fn check_definition(sql: &[u8]) -> Result<Option<Link>, Error> {
+fn check_definition(sql: &[u8]) -> Result<Option<ChainLink>, Error> {
     if !is_link(sql) {
         return if nesting::fits(sql) { Ok(None) } else { Err(Error::new(ffi::SQLITE_ERROR, TOO_DEEP)) };
     }

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use parking_lot::Mutex;
 
 use super::authorizer::bytes;
-use super::chain::{self, Link};
+use super::chain::{self, ChainLink};
 use super::nesting::{self, STACK_MAX};
 use super::schema_check::{TOO_DEEP, is_link};
 use crate::sqlite::conn::Inner;
@@ -51,7 +51,7 @@ pub struct LoadGuard {
 #[derive(Debug, Default)]
 struct Chains {
     hasher: RandomState,
-    links: HashMap<u64, Link>,
+    links: HashMap<u64, ChainLink>,
     /// Sum of the stacks of all links: now, after the first statement, and at the last search.
     stack: usize,
     first_stack: Option<usize>,

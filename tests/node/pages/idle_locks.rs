@@ -32,7 +32,7 @@ fn node_with_table() -> TestNode {
 }
 
 /// Client that has the idle lock.
-struct Keeper {
+struct Holder {
     client: RawClient,
     version: Version,
     /// Time before which the leader does not take the lock away.
@@ -40,7 +40,7 @@ struct Keeper {
 }
 
 /// Commits until the answer has the idle lock.
-fn keep(node: &TestNode, wants: Wants) -> Keeper {
+fn keep(node: &TestNode, wants: Wants) -> Holder {
     let mut client = node.connect();
     let (version, end) = wait_until("an idle lock", || {
         let base = current_of(client.call(lock_wanting(Version::NONE, LONG_WAIT_US, wants))).version;
@@ -53,12 +53,12 @@ fn keep(node: &TestNode, wants: Wants) -> Keeper {
         let end = sent + Duration::from_micros(committed.lease_us);
         committed.has_idle_lock.then(|| (committed.version().unwrap(), end))
     });
-    Keeper { client, version, end }
+    Holder { client, version, end }
 }
 
 /// None of these writers would wait for an open transaction.
 #[test]
-fn a_silent_keeper_delays_writers_of_every_kind_until_its_lease_ends_and_fails_none() {
+fn a_silent_holder_delays_writers_of_every_kind_until_its_lease_ends_and_fails_none() {
     let writers: [fn(&TestNode, Version); 4] = [
         |node, _| _ = node.open(NAME).exec(INSERT).unwrap(),
         |node, _| {
@@ -71,16 +71,16 @@ fn a_silent_keeper_delays_writers_of_every_kind_until_its_lease_ends_and_fails_n
     ];
     for write in writers {
         let node = node_with_table();
-        let keeper = keep(&node, KEEPING);
-        write(&node, keeper.version);
-        assert_eq!(keeper.end.checked_duration_since(Instant::now()), None, "so much was left of the lease");
+        let holder = keep(&node, KEEPING);
+        write(&node, holder.version);
+        assert_eq!(holder.end.checked_duration_since(Instant::now()), None, "so much was left of the lease");
     }
 }
 
 #[test]
 fn a_transaction_with_the_idle_lock_keeps_it_beyond_the_lease_and_passes_it_on_at_its_commit() {
     let node = node_with_table();
-    let Keeper { mut client, version, end } = keep(&node, KEEPING);
+    let Holder { mut client, version, end } = keep(&node, KEEPING);
     client.send(lock_wanting(version, 0, KEEPING)).unwrap();
     assert!(matches!(client.receive(), Ok(Response::Empty)));
     current_of(client.receive());
@@ -116,7 +116,7 @@ fn a_lock_brings_the_changed_pages_and_a_wait_in_vain_the_version() {
 #[test]
 fn a_firm_lock_waits_for_a_request_that_arrives_long_after_the_lease() {
     let node = node_with_table();
-    let Keeper { mut client, version, end } = keep(&node, FIRM);
+    let Holder { mut client, version, end } = keep(&node, FIRM);
     let mut other = node.open(NAME);
     other.send(exec_sql(INSERT)).unwrap();
     std::thread::sleep(end.saturating_duration_since(Instant::now()) + Duration::from_millis(700));
@@ -131,7 +131,7 @@ fn a_firm_lock_waits_for_a_request_that_arrives_long_after_the_lease() {
 fn a_silent_client_loses_a_firm_lock_at_the_transaction_timeout_and_fails_no_writer() {
     let node = lone_node_with(|raw| raw.set_transaction_timeout(600));
     node.open(NAME).exec("CREATE TABLE t (n)").unwrap();
-    let keeper = keep(&node, FIRM);
-    node.connect().lock(keeper.version, 0).unwrap();
-    assert!(keeper.end.elapsed() >= Duration::from_millis(600));
+    let holder = keep(&node, FIRM);
+    node.connect().lock(holder.version, 0).unwrap();
+    assert!(holder.end.elapsed() >= Duration::from_millis(600));
 }

@@ -1,4 +1,4 @@
-//! Rounds of questions, which a real node asks in the tasks `Keeper` and `Moves`.
+//! Rounds of questions, which a real node asks in the tasks `IdTask` and `Moves`.
 
 use dqlite::internals::cluster_id::ClusterId;
 use dqlite::internals::cluster_id::record::IdRecord;

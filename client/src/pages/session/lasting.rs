@@ -64,28 +64,31 @@ impl Session {
     pub fn assume_lock(&mut self) {
         let writer = Arc::new(Writer::new(self.snapshot.version.digest, self.failures.is_lasting));
         self.database.with_entry(|entry| entry.writer = Arc::downgrade(&writer));
-        self.writer = Some(writer);
-        self.renewed_at = now();
-        self.set_claim(self.keeps_lock);
+        self.lock.writer = Some(writer);
+        self.lock.renewed_at = now();
+        self.set_claim(true);
     }
 
-    /// Says whether the servers are to reserve the lock for this session when it has lost it.
+    /// Says whether the servers are to reserve a kept lock for this session when it has lost it.
     pub(super) fn set_claim(&mut self, claims_lock: bool) {
-        self.claims_lock = claims_lock && self.failures.is_lasting;
-        self.open_view.claim_lock(self.claims_lock);
+        self.lock.set_claimed(claims_lock && self.failures.is_lasting);
+        self.open_view.claim_lock(self.lock.is_claimed());
     }
 
     /// Takes the write lock again if it is lost. Fails with `BUSY_SNAPSHOT`, once, if the database has
     /// changed or the leader has taken the lock on purpose. Any other failure is left to the next call.
     pub fn renew_lock(&mut self) -> Result<(), Error> {
-        let Some(writer) = self.writer.clone().filter(|writer| writer.is_renewed()) else { return Ok(()) };
-        let is_lost = writer.has_lost_lock() || !self.lane.as_mut().is_some_and(|lane| lane.link.is_open());
-        let is_due = is_lost || self.keeps_lock && now() >= self.renewed_at + RENEWAL_PERIOD;
+        let Some(writer) = self.lock.writer.clone().filter(|writer| writer.is_renewed()) else {
+            return Ok(());
+        };
+        let is_lost =
+            writer.has_lost_lock() || !self.lock.held.as_mut().is_some_and(|held| held.channel.is_open());
+        let is_due = is_lost || self.lock.is_kept() && now() >= self.lock.renewed_at + RENEWAL_PERIOD;
         // The inherited commit may be what has changed the database.
         if !is_due || self.inherited_commit.is_some() {
             return Ok(());
         }
-        self.renewed_at = now();
+        self.lock.renewed_at = now();
         match self.lock_again() {
             Err(error) if error.code == BUSY_SNAPSHOT => {
                 writer.stop_renewing();
@@ -101,13 +104,13 @@ impl Session {
         let held = self.database.with_cache(Cache::snapshot);
         let wait_us = RENEWAL_WAIT.as_micros() as u64;
         let operation = |_| Operation::Lock { held: held.version, wait_us };
-        let wants = Wants { images_max: IMAGES_MAX, kept_lock: self.keeps_lock, ..Wants::default() };
+        let wants = Wants { images_max: IMAGES_MAX, kept_lock: self.lock.is_kept(), ..Wants::default() };
         let wants = Wants { is_renewal: true, ..wants };
         let answer = self.ask(Stage::Lock, RENEWAL_TIMEOUT, operation, wants, current);
         self.failures.end_outage();
-        let (current, _) = answer.inspect_err(|_| self.release_lane())?;
+        let (current, _) = answer.inspect_err(|_| self.release_in_cluster())?;
         if current.version.digest != self.snapshot.version.digest {
-            self.release_lane();
+            self.release_in_cluster();
             return Err(self.error(BUSY_SNAPSHOT, "another client has written while the write lock was lost"));
         }
         // With the stamp of the cache, a resumed transaction can prefetch.

@@ -16,21 +16,21 @@ mod read;
 mod ticket;
 mod upload;
 mod write;
+mod write_lock;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::call::Call;
+use super::channel::Channel;
 use super::core::{Cache, Snapshot};
 use super::database::Database;
 use super::error::{BUSY_RECOVERY, Error};
 use super::leases::Grant;
-use super::link::Link;
 use super::now;
 use super::options::{MaxAge, Options};
 use super::read_ahead::ReadAhead;
 use super::slow_readers::OpenView;
-use super::writer::Writer;
 use crate::cluster_id::ClusterId;
 use crate::values::CallError;
 use crate::wire::pages::{Current, Operation, Version, Wants};
@@ -40,6 +40,7 @@ use failure::{Failures, Stage};
 use fetched::Fetched;
 pub use lasting::Bookmark;
 pub use ticket::CommitTicket;
+use write_lock::{Held, WriteLock};
 
 /// Largest number of changed pages that a reader without a lease wants with a version. It may need none.
 const VERSION_IMAGES_MAX: u32 = 8;
@@ -63,12 +64,6 @@ pub struct View {
     pub version: Version,
 }
 
-/// Write lock that the leader has granted. It may have ended since, which only makes the commit fail.
-struct Lane {
-    link: Link,
-    version: Version,
-}
-
 /// Function that is told of each commit before it is sent.
 type CommitHook = Box<dyn FnMut(CommitTicket) + Send>;
 /// Function that is told why an outcome is still unknown.
@@ -87,26 +82,11 @@ pub struct Session {
     is_overtaken: bool,
     fetched: Fetched,
     ahead: Option<Box<ReadAhead>>,
-    /// Link on which the last answer has brought a lease, until that answer is applied.
-    leased_link: Option<Link>,
-    lane: Option<Lane>,
-    /// State that a wait for the write lock has returned, and the time of that.
-    granted: Option<(Snapshot, Duration)>,
-    /// Time at which that wait has ended without the lock.
-    refused_at: Option<Duration>,
-    /// Whether the lease of the process rests on the link of the lane, so that COMMIT and UNLOCK return it.
-    has_lease_of_lane: bool,
+    /// Channel on which the last answer has brought a lease, until that answer is applied.
+    leased_channel: Option<Channel>,
+    lock: WriteLock,
     /// Time at which the last transaction began.
     begun_at: Duration,
-    /// Open write transaction.
-    writer: Option<Arc<Writer>>,
-    /// Whether the write lock stays between transactions.
-    keeps_lock: bool,
-    /// Whether it ever did, so that the leader may not release it at a commit.
-    has_kept_lock: bool,
-    /// Whether the servers reserve that lock for the session, and the time of its last renewal.
-    claims_lock: bool,
-    renewed_at: Duration,
     /// Commit of another process that the next one repeats.
     inherited_commit: Option<CommitTicket>,
     /// Longest wait for the outcome of a commit that may have been sent.
@@ -130,17 +110,9 @@ impl Session {
             is_overtaken: false,
             fetched: Fetched::default(),
             ahead: None,
-            leased_link: None,
-            lane: None,
-            granted: None,
-            refused_at: None,
-            has_lease_of_lane: false,
+            leased_channel: None,
+            lock: WriteLock::default(),
             begun_at: Duration::ZERO,
-            writer: None,
-            keeps_lock: false,
-            has_kept_lock: false,
-            claims_lock: false,
-            renewed_at: Duration::ZERO,
             inherited_commit: None,
             commit_timeout: options.timeout,
             before_commit: None,
@@ -185,7 +157,7 @@ impl Session {
     pub fn begin_read(&mut self) -> Result<View, Error> {
         let begin = now();
         let previous = std::mem::replace(&mut self.begun_at, begin);
-        let snapshot = match self.take_granted(begin).or_else(|| self.leased(begin)) {
+        let snapshot = match self.lock.take_granted(begin).or_else(|| self.leased(begin)) {
             Some(snapshot) => snapshot,
             None => self.snapshot_without_lease(begin.saturating_sub(previous))?,
         };
@@ -247,7 +219,7 @@ impl Session {
             let wants = Wants {
                 images_max: VERSION_IMAGES_MAX,
                 first_pages: self.options.cache_pages > 0,
-                lease: uses_leases && self.lane.is_none() && self.database.begin_asking_for_lease(),
+                lease: uses_leases && !self.lock.is_held() && self.database.begin_asking_for_lease(),
                 ..Wants::default()
             };
             let answer = self.ask(Stage::Begin, deadline.saturating_sub(now()), operation, wants, current);
@@ -268,10 +240,10 @@ impl Session {
                 }
                 Some(snapshot)
             });
-            let leased_link = self.leased_link.take();
+            let leased_channel = self.leased_channel.take();
             if let Some(sent) = sent.filter(|_| uses_leases) {
-                let lease =
-                    leased_link.map(|link| (link, Grant::of_version(&current, applied.is_some(), sent)));
+                let lease = leased_channel
+                    .map(|channel| (channel, Grant::of_version(&current, applied.is_some(), sent)));
                 self.database.note_read(
                     applied.is_none_or(|applied| applied.stamp != held.stamp),
                     sent,
@@ -323,18 +295,22 @@ impl Session {
     ) -> Result<(T, Option<Duration>), Error> {
         let database = self.database.clone();
         let limit = self.failures.limit_in_outage(stage, limit)?;
-        let lane = self.lane.take().filter(|lane| !lane.link.socket.is_inherited());
-        let mut locked = lane.as_ref().map(|lane| lane.version);
-        let mut call = Call::new(&database, lane.map(|lane| lane.link), limit);
+        let held = self.lock.held.take();
+        let has_lease = held.as_ref().is_some_and(|held| held.has_lease);
+        let held = held.filter(|held| !held.channel.socket.is_inherited());
+        let mut locked = held.as_ref().map(|held| held.version);
+        let mut call = Call::new(&database, held.map(|held| held.channel), limit);
         let outcome = loop {
-            let request =
-                |link: &Link| database.request_with(operation(link.stands_in_until.is_some()), wants);
-            let answer = call.attempt(|link, wait| link.send_for(self.program, &request(link), wait));
+            let request = |channel: &Channel| {
+                database.request_with(operation(channel.stands_in_until.is_some()), wants)
+            };
+            let answer =
+                call.attempt(|channel, wait| channel.send_for(self.program, &request(channel), wait));
             if let (Stage::Lock, Ok(Response::Version(current))) = (stage, &answer) {
                 locked = (!current.is_lock_refused).then_some(current.version);
             }
             if let Ok(Response::Version(Current { lease_us: 1.., .. })) = &answer {
-                self.leased_link = call.take_link();
+                self.leased_channel = call.take_channel();
             }
             let error = match answer.and_then(&decode) {
                 Ok(answer) => break Ok((answer, (!call.has_stand_in()).then_some(call.sent))),
@@ -347,10 +323,11 @@ impl Session {
                 break Err(self.failures.give_up(stage, &error));
             }
         };
-        // A lock that was lost with its link is only asked for again by the commit.
-        self.lane = locked.and_then(|version| Some(Lane { link: call.take_link()?, version }));
-        if self.lane.is_none() {
-            self.end_lease_of_lane();
+        // A lock that was lost with its channel is only asked for again by the commit.
+        self.lock.held =
+            locked.and_then(|version| Some(Held { channel: call.take_channel()?, version, has_lease }));
+        if has_lease && !self.lock.is_held() {
+            self.database.end_lease();
         }
         if outcome.is_ok() {
             self.failures.end_outage();

@@ -116,7 +116,7 @@ impl Session {
         }
         // No connection has the first id 0, so the leader ends none.
         let request = Request::Outcome(Ticket { first_id: 0, id, index: base.index });
-        match call.attempt(|link, wait| link.send(&request, wait)) {
+        match call.attempt(|channel, wait| channel.send(&request, wait)) {
             Ok(Response::Outcome(Outcome::Committed(_))) => Ok(Some(true)),
             Ok(Response::Outcome(Outcome::NotCommitted)) => Ok(Some(false)),
             Ok(Response::Outcome(Outcome::Forgotten)) => Ok(None),
@@ -139,7 +139,7 @@ impl Session {
     }
 
     fn attempt(&self, call: &mut Call, operation: Operation) -> Result<Response, CallError> {
-        call.attempt(|link, wait| link.send_for(self.program, &self.database.request(operation), wait))
+        call.attempt(|channel, wait| channel.send_for(self.program, &self.database.request(operation), wait))
     }
 }
 

@@ -52,7 +52,7 @@ impl Session {
             Some(fetched) => fetched,
             None => self.fetch_now(&miss)?,
         };
-        if let Some(next) = miss.next_of_scan(&self.fetched.numbers).filter(|_| self.may_use_any_link()) {
+        if let Some(next) = miss.next_of_scan(&self.fetched.numbers).filter(|_| self.may_use_any_channel()) {
             let numbers = self.database.pages_to_fetch(&self.snapshot, &next);
             self.ahead = ReadAhead::send(&self.database, self.snapshot, numbers).map(Box::new);
         }
@@ -60,9 +60,9 @@ impl Session {
         Ok(())
     }
 
-    /// Whether no write lock is held. A leader takes that from a link that is silent for too long.
-    fn may_use_any_link(&self) -> bool {
-        self.lane.is_none()
+    /// Whether no write lock is held. A leader takes that from a channel that is silent for too long.
+    fn may_use_any_channel(&self) -> bool {
+        !self.lock.is_held()
     }
 
     fn add_to_cache(&self, snapshot: &Snapshot, fetched: &Fetched) {
@@ -87,7 +87,7 @@ impl Session {
 
     fn fetch_now(&mut self, miss: &Miss) -> Result<Fetched, Error> {
         let numbers = self.database.pages_to_fetch(&self.snapshot, miss);
-        if self.may_use_any_link() {
+        if self.may_use_any_channel() {
             let request = self.database.request(Operation::read(self.snapshot.version, &numbers));
             let answer = self.database.read_nearby(self.program, &request, miss.recent_misses);
             if let Some(Ok(fetched)) = answer.map(|answer| Fetched::decode(answer, &numbers, miss.number)) {

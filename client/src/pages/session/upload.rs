@@ -2,15 +2,15 @@
 //! one.
 
 use crate::pages::Page;
-use crate::pages::link::{Link, Wait};
+use crate::pages::channel::{Channel, Wait};
 use crate::rules::page_commit::{AfterPart, after_part};
 use crate::values::CallError;
 use crate::wire::commit_parts::CommitPart;
 use crate::wire::pages::{Checksum, Commit};
 
-/// Sends a commit. The next answer on the link is that to the whole commit.
+/// Sends a commit. The next answer on the channel is that to the whole commit.
 pub(super) fn send_commit(
-    link: &mut Link,
+    channel: &mut Channel,
     name: &[u8],
     commit: &Commit,
     pages: &[(u32, &Page)],
@@ -19,37 +19,37 @@ pub(super) fn send_commit(
     let parts = commit.parts();
     let mut next = 0;
     while let Some(part) = parts.get(next) {
-        send_part(link, name, part, pages, wait)?;
+        send_part(channel, name, part, pages, wait)?;
         if part.is_last() {
             return Ok(());
         }
-        match after_part(part, link.receive(wait))? {
+        match after_part(part, channel.receive(wait))? {
             AfterPart::Next => next += 1,
             AfterPart::Last => next = parts.len() - 1,
             AfterPart::Whole => break,
         }
     }
-    let checksum = commit.encode_head(name, &mut link.out).expect("the size is checked");
-    send_images(link, checksum, pages, wait)
+    let checksum = commit.encode_head(name, &mut channel.out).expect("the size is checked");
+    send_images(channel, checksum, pages, wait)
 }
 
 fn send_part(
-    link: &mut Link,
+    channel: &mut Channel,
     name: &[u8],
     part: &CommitPart,
     pages: &[(u32, &Page)],
     wait: Wait<'_>,
 ) -> Result<(), CallError> {
-    let checksum = part.encode_head(name, &mut link.out).expect("a part is small");
-    send_images(link, checksum, &pages[part.offset as usize..][..part.commit.numbers.len()], wait)
+    let checksum = part.encode_head(name, &mut channel.out).expect("a part is small");
+    send_images(channel, checksum, &pages[part.offset as usize..][..part.commit.numbers.len()], wait)
 }
 
 fn send_images(
-    link: &mut Link,
+    channel: &mut Channel,
     mut checksum: Checksum,
     pages: &[(u32, &Page)],
     wait: Wait<'_>,
 ) -> Result<(), CallError> {
     pages.iter().for_each(|(_, page)| checksum.add(page));
-    link.send_pages(pages, &checksum.finish(), wait)
+    channel.send_pages(pages, &checksum.finish(), wait)
 }

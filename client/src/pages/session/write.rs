@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use super::failure::Stage;
 use super::upload::send_commit;
-use super::{CommitTicket, Lane, Session, View, current};
+use super::{CommitTicket, Held, Session, View, current};
 use crate::pages::call::Call;
-use crate::pages::core::{Cache, Snapshot};
+use crate::pages::channel::{Channel, until};
+use crate::pages::core::Cache;
 use crate::pages::error::{
     AUTH, BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT, Error, FULL, IOERR_WRITE, NOMEM, READONLY,
 };
 use crate::pages::leases::{Grant, IMAGES_MAX};
-use crate::pages::link::{Link, until};
 use crate::pages::{Page, now};
 use crate::rules::page_commit::{Attempt, CommitRetry, Decision, new_commit};
 use crate::rules::silence::CHECK_AFTER;
@@ -20,10 +20,6 @@ use crate::wire::failure::{CODE_FORGOTTEN, DATABASE_LOCKED, TOO_LARGE_FOR_OLD_SE
 use crate::wire::pages::{Commit, Committed, Operation, Version, Wants};
 use crate::wire::response::Response;
 
-/// Time for which the answer to a wait for the write lock counts as fresh. SQLite begins again at once.
-const GRANT_FRESHNESS: Duration = Duration::from_millis(50);
-/// Time for which a wait in vain also answers the next attempt, which SQLite makes at once.
-const REFUSAL_FRESHNESS: Duration = Duration::from_millis(1);
 /// Longest wait after a commit for the lock that the session keeps.
 const RELOCK_WAIT: Duration = Duration::from_secs(1);
 /// Time by which each page extends the time limit of its commit: that of a network with 8 MB/s.
@@ -32,8 +28,8 @@ const TIME_PER_PAGE: Duration = Duration::from_micros(500);
 const CONFLICT: &str = "nothing was committed, because the write lock was lost and the database has changed: \
     repeat the transaction";
 
-/// Answer to a commit that is stored, and the lease that it has brought, with its link.
-type Stored = (Committed, Option<(Link, Grant)>);
+/// Answer to a commit that is stored, and the lease that it has brought, with its channel.
+type Stored = (Committed, Option<(Channel, Grant)>);
 
 impl Session {
     /// Takes the write lock for the open transaction. Fails at once if another client has it, or if the
@@ -43,16 +39,16 @@ impl Session {
         if self.is_overtaken {
             return Err(self.error(BUSY_SNAPSHOT, "finish the open statements before the next write"));
         }
-        if self.refused_at.take().is_some_and(|at| now() < at + REFUSAL_FRESHNESS) {
+        if self.lock.take_refusal(now()) {
             return Err(self.error(BUSY, DATABASE_LOCKED.text));
         }
         let held = self.snapshot.version;
-        let lane = self.lane.as_ref().filter(|lane| !lane.link.socket.is_inherited());
-        self.snapshot.version = match lane.filter(|lane| lane.version.digest == held.digest) {
-            Some(lane) => lane.version,
+        let lock = self.lock.held.as_ref().filter(|lock| !lock.channel.socket.is_inherited());
+        self.snapshot.version = match lock.filter(|lock| lock.version.digest == held.digest) {
+            Some(lock) => lock.version,
             None => self.get_lock(held).inspect_err(|_| self.release_lock())?,
         };
-        self.writer = None;
+        self.lock.writer = None;
         self.yield_to_open_writer(held.digest)?;
         self.assume_lock();
         Ok(())
@@ -62,7 +58,7 @@ impl Session {
     fn get_lock(&mut self, held: Version) -> Result<Version, Error> {
         let wants = self.wants_for_commit(held);
         let operation = Operation::Lock { held, wait_us: 0 };
-        if wants.lease && self.lane.is_none() {
+        if wants.lease && !self.lock.is_held() {
             if let Some(version) = self.use_idle_lock(held, wants) {
                 return Ok(version);
             }
@@ -78,39 +74,42 @@ impl Session {
     }
 
     fn wants_for_commit(&self, held: Version) -> Wants {
-        match self.options.uses_leases && !self.keeps_lock {
+        match self.options.uses_leases && !self.lock.is_kept() {
             true => self.database.wants_for_commit(held.digest),
-            false => Wants { kept_lock: self.keeps_lock, is_renewal: self.claims_lock, ..Wants::default() },
+            false => Wants {
+                kept_lock: self.lock.is_kept(),
+                is_renewal: self.lock.is_claimed(),
+                ..Wants::default()
+            },
         }
     }
 
-    /// Makes the link with the idle lock that of the transaction. If the lock is firm, tells the leader and
-    /// returns the version. Otherwise the caller must wait for a LOCK, which may arrive too late.
+    /// Makes the channel with the idle lock that of the transaction. If the lock is firm, tells the leader
+    /// and returns the version. Otherwise the caller must wait for a LOCK, which may arrive too late.
     fn use_idle_lock(&mut self, held: Version, wants: Wants) -> Option<Version> {
         let database = &self.database;
-        let (mut link, lock) = database.with_entry(|entry| {
+        let (mut channel, lock) = database.with_entry(|entry| {
             let idle_lock =
                 if entry.needs_list(now()) { None } else { entry.leases.take_idle_lock(held.digest) };
-            // Nobody else needs the lease now. On its own link, LOCK returns it without a recall.
+            // Nobody else needs the lease now. On its own channel, LOCK returns it without a recall.
             if idle_lock.is_none() && entry.has_one_session() {
-                entry.leases.take_holder(database).into_iter().for_each(|link| entry.keep(link));
+                entry.leases.take_holder(database).into_iter().for_each(|channel| entry.keep(channel));
             }
             idle_lock
         })?;
         if lock.is_firm {
             let request = database.request_with(Operation::Lock { held: lock.version, wait_us: 0 }, wants);
-            link.send_for(self.program, &request, &mut until(Duration::ZERO)).ok()?;
-            link.skip_answer();
+            channel.send_for(self.program, &request, &mut until(Duration::ZERO)).ok()?;
+            channel.skip_answer();
         }
-        self.lane = Some(Lane { link, version: lock.version });
-        self.has_lease_of_lane = true;
+        self.lock.held = Some(Held { channel, version: lock.version, has_lease: true });
         // A thread that was stopped before it could send must wait for an answer.
         (lock.is_firm && now() < lock.end).then_some(lock.version)
     }
 
     /// Stops using the lease if the next COMMIT or UNLOCK returns it. Returns whether it has.
-    pub(super) fn end_lease_of_lane(&mut self) -> bool {
-        let had_lease = std::mem::take(&mut self.has_lease_of_lane);
+    pub(super) fn end_lease_of_lock(&mut self) -> bool {
+        let had_lease = self.lock.held.as_mut().is_some_and(|held| std::mem::take(&mut held.has_lease));
         if had_lease {
             self.database.end_lease();
         }
@@ -149,8 +148,7 @@ impl Session {
         match answer {
             Ok(current) => {
                 let snapshot = self.database.change_cache(|cache| cache.apply(&held, &current));
-                self.granted = snapshot.map(|snapshot| (snapshot, now()));
-                self.refused_at = current.is_lock_refused.then(now);
+                self.lock.note_wait(snapshot, current.is_lock_refused, now());
                 Ok(!current.is_lock_refused)
             }
             Err(error) if error.code == BUSY => {
@@ -159,13 +157,6 @@ impl Session {
             }
             Err(error) => Err(error),
         }
-    }
-
-    /// Returns the state that the last wait for the write lock has just brought.
-    #[inline]
-    pub(super) fn take_granted(&mut self, now: Duration) -> Option<Snapshot> {
-        let (snapshot, at) = self.granted.take()?;
-        (now < at + GRANT_FRESHNESS).then_some(snapshot)
     }
 
     pub(super) fn check_writable(&self) -> Result<(), Error> {
@@ -178,43 +169,39 @@ impl Session {
     /// Says whether the write lock stays between transactions. A leader that ignores this wish releases it at
     /// each commit, so another client that is waiting just then still gets it.
     pub fn keep_lock(&mut self, keeps: bool) {
-        self.keeps_lock = keeps;
-        self.has_kept_lock |= keeps;
-        self.set_claim(self.claims_lock && keeps);
-        if !keeps && self.writer.is_none() {
+        self.lock.set_kept(keeps);
+        self.open_view.claim_lock(self.lock.is_claimed());
+        if !keeps && self.lock.writer.is_none() {
             self.release_lock();
         }
     }
 
     /// Ends the write transaction, and releases the write lock unless the session keeps it.
     pub fn unlock(&mut self) {
-        self.writer = None;
+        self.lock.end_transaction();
         self.inherited_commit = None;
-        self.granted = None;
-        self.refused_at = None;
-        if !self.keeps_lock {
-            self.release_lock();
+        if !self.lock.is_kept() {
+            self.release_in_cluster();
         }
     }
 
     pub(super) fn release_lock(&mut self) {
-        self.writer = None;
-        self.granted = None;
-        self.release_lane();
+        self.lock.end_transaction();
+        self.release_in_cluster();
     }
 
     /// Releases the lock in the cluster, and leaves the transaction open.
-    pub(super) fn release_lane(&mut self) {
-        self.end_lease_of_lane();
-        let Some(Lane { mut link, .. }) = self.lane.take() else { return };
-        if link.socket.is_inherited() {
+    pub(super) fn release_in_cluster(&mut self) {
+        self.end_lease_of_lock();
+        let Some(Held { mut channel, .. }) = self.lock.held.take() else { return };
+        if channel.socket.is_inherited() {
             return;
         }
         // Without the answer, the next writer of this program could still find the lock taken. If the
-        // leader is silent, closing the link has the same effect.
+        // leader is silent, closing the channel has the same effect.
         let mut wait = until(now() + CHECK_AFTER.min(self.options.timeout));
-        if let Ok(Response::Empty) = link.call(&self.database.request(Operation::Unlock), &mut wait) {
-            self.database.with_entry(|entry| entry.keep(link));
+        if let Ok(Response::Empty) = channel.call(&self.database.request(Operation::Unlock), &mut wait) {
+            self.database.with_entry(|entry| entry.keep(channel));
         }
     }
 
@@ -227,7 +214,7 @@ impl Session {
         pages.sort_by_key(|(number, _)| *number);
         pages.dedup_by_key(|(number, _)| *number);
         let commit = self.prepare(size, &pages).inspect_err(|_| self.release_lock())?;
-        let is_paused = self.end_lease_of_lane();
+        let is_paused = self.end_lease_of_lock();
         if is_paused {
             self.database.with_entry(|entry| entry.leases.begin_pause());
         }
@@ -241,22 +228,21 @@ impl Session {
         }
         let view = answer.map(|(committed, lease)| {
             let view = self.continue_after(&committed, size, pages);
-            lease.into_iter().for_each(|(link, grant)| self.database.adopt_lease(link, &grant));
+            lease.into_iter().for_each(|(channel, grant)| self.database.adopt_lease(channel, &grant));
             view
         });
         if is_paused {
             self.database.with_entry(|entry| entry.leases.end_pause(&self.database));
         }
         let view = view?;
-        if self.claims_lock && !self.is_overtaken {
+        if self.lock.is_claimed() && !self.is_overtaken {
             self.assume_lock();
             // The commit stands either way, and the next renewal asks for the lock again.
             let _ = self.lock_again();
-        } else if self.keeps_lock {
+        } else if self.lock.is_kept() {
             // The commit stands either way, and the next write asks for the lock again.
             let _ = self.wait_for_lock(RELOCK_WAIT);
-            self.granted = None;
-            self.refused_at = None;
+            self.lock.forget_wait();
         }
         Ok(view)
     }
@@ -283,7 +269,7 @@ impl Session {
 
     fn prepare(&self, size: u32, pages: &[(u32, &Page)]) -> Result<Commit, Error> {
         self.check_writable()?;
-        match &self.writer {
+        match &self.lock.writer {
             Some(writer) if !writer.is_inherited() => {}
             Some(_) => {
                 let problem = "the transaction began before fork() and belongs to the parent: repeat it";
@@ -329,21 +315,22 @@ impl Session {
     ) -> Result<Option<Stored>, Error> {
         let ticket = CommitTicket::of(commit);
         self.before_commit.iter_mut().for_each(|hook| hook(ticket));
-        // A copy on a link that is known to be broken would raise a needless doubt.
-        let link = self.lane.take().and_then(|mut lane| lane.link.is_open().then_some(lane.link));
+        // A copy on a channel that is known to be broken would raise a needless doubt.
+        let channel =
+            self.lock.held.take().and_then(|mut held| held.channel.is_open().then_some(held.channel));
         let transfer = TIME_PER_PAGE * pages.len() as u32;
         let end = (now() + transfer).saturating_add(self.commit_timeout);
         let database = self.database.clone();
-        let mut call = Call::new(&database, link, self.options.timeout.min(self.commit_timeout) + transfer);
+        let mut call =
+            Call::new(&database, channel, self.options.timeout.min(self.commit_timeout) + transfer);
         call.is_commit = true;
         loop {
             let error = match self.send_copy(&mut call, commit, pages) {
                 Ok(committed) => {
                     let grant = Grant::of_commit(&committed, call.sent);
-                    let lease = grant.and_then(|grant| Some((call.take_link()?, grant)));
-                    if self.has_kept_lock {
-                        // Only the next LOCK tells whether the link still has the lock.
-                        self.lane = call.take_link().map(|link| Lane { link, version: Version::NONE });
+                    let lease = grant.and_then(|grant| Some((call.take_channel()?, grant)));
+                    if self.lock.was_ever_kept() {
+                        self.lock.may_be_on(call.take_channel());
                     }
                     return Ok(Some((committed, lease)));
                 }
@@ -358,7 +345,7 @@ impl Session {
                 Decision::Refused => {
                     if error.says(TOO_LARGE_FOR_OLD_SERVER) {
                         // A leader that knows no parts has kept the lock.
-                        self.lane = call.take_link().map(|link| Lane { link, version: Version::NONE });
+                        self.lock.may_be_on(call.take_channel());
                         self.release_lock();
                     }
                     return Err(self.refusal_error(&error));
@@ -380,7 +367,8 @@ impl Session {
         commit: &Commit,
         pages: &[(u32, &Page)],
     ) -> Result<Committed, CallError> {
-        let answer = call.attempt(|link, wait| send_commit(link, self.database.name(), commit, pages, wait));
+        let answer =
+            call.attempt(|channel, wait| send_commit(channel, self.database.name(), commit, pages, wait));
         match answer? {
             Response::Committed(committed) => Ok(committed),
             other => Err(CallError::unexpected(&other)),

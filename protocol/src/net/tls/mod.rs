@@ -56,7 +56,7 @@ const TLS_HANDSHAKE_MS: u64 = 5000;
 
 /// Longest time for which a refused connection stays open, so that the other side can read why, in
 /// milliseconds.
-const REFUSAL_LINGER_MS: u64 = 1000;
+const REFUSAL_DRAIN_MS: u64 = 1000;
 
 /// Time before the expiry of a certificate from which a node warns: enough to get a new one over holidays.
 const EXPIRY_NOTICE_S: i64 = 14 * 86_400;
@@ -233,7 +233,7 @@ impl Tls {
             while socket.read(&mut [0; 512]).await? > 0 {}
             io::Result::Ok(())
         };
-        let _ = timeout(Duration::from_millis(REFUSAL_LINGER_MS), discard).await;
+        let _ = timeout(Duration::from_millis(REFUSAL_DRAIN_MS), discard).await;
         error
     }
 

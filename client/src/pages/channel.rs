@@ -1,4 +1,4 @@
-//! Connection of a page client to a server: frames over a [`Socket`], with or without TLS.
+//! Channel, the connection of a page client to a server: frames over a [`Socket`], with or without TLS.
 
 use std::io::{self, ErrorKind, Write};
 use std::sync::Arc;
@@ -47,8 +47,8 @@ pub(super) fn until(deadline: Duration) -> impl FnMut(&Socket, PollFlags) -> Res
 }
 
 /// Connection that waits for at most one answer.
-pub(super) struct Link {
-    /// Socket, on which the lease thread may still sleep after a session has taken the link.
+pub(super) struct Channel {
+    /// Socket, on which the lease thread may still sleep after a session has taken the channel.
     pub(super) socket: Arc<Socket>,
     pub(super) address: Arc<str>,
     /// Time until which the server is asked instead of a leader that was not found, by readers that accept
@@ -66,38 +66,38 @@ pub(super) struct Link {
     was_quick: bool,
     /// Number of answers that are dropped when they arrive.
     skipped_answers: u8,
-    /// Program that the server knows as the user of this link.
+    /// Program that the server knows as the user of this channel.
     program: Option<Program>,
 }
 
-impl Link {
+impl Channel {
     /// Connects to a server. The version of the protocol is sent with the first request.
-    pub(super) fn dial(address: &Arc<str>, deadline: Duration) -> Result<Link, Cause> {
+    pub(super) fn dial(address: &Arc<str>, deadline: Duration) -> Result<Channel, Cause> {
         let socket = connect(address, deadline)
             .map_err(|error| Cause::Connection(format!("cannot connect to {address}: {error}")))?;
-        let mut link = Link::over(socket, address);
-        link.out.extend_from_slice(&Protocol::Current.encode());
-        Ok(link)
+        let mut channel = Channel::over(socket, address);
+        channel.out.extend_from_slice(&Protocol::Current.encode());
+        Ok(channel)
     }
 
     /// Continues a connection of the search. `children` is for [`Socket::adopt`].
-    pub(super) fn adopt(stream: Detached, address: &Arc<str>, children: u64) -> Option<Link> {
-        let over = |descriptor| Some(Link::over(Socket::adopt(descriptor, children)?, address));
+    pub(super) fn adopt(stream: Detached, address: &Arc<str>, children: u64) -> Option<Channel> {
+        let over = |descriptor| Some(Channel::over(Socket::adopt(descriptor, children)?, address));
         match stream {
             Detached::Tcp(socket) => over(socket.into()),
             Detached::Unix(socket) => over(socket.into()),
             #[cfg(feature = "tls")]
             Detached::Tls(stream) => {
                 let (socket, connection) = stream.into_parts()?;
-                let mut link = over(socket.into())?;
-                link.tls = Some(Box::new(connection));
-                Some(link)
+                let mut channel = over(socket.into())?;
+                channel.tls = Some(Box::new(connection));
+                Some(channel)
             }
         }
     }
 
-    fn over(socket: Socket, address: &Arc<str>) -> Link {
-        Link {
+    fn over(socket: Socket, address: &Arc<str>) -> Channel {
+        Channel {
             socket: Arc::new(socket),
             address: address.clone(),
             stands_in_until: None,
@@ -171,7 +171,7 @@ impl Link {
         self.send_pages(&[], &[], wait)
     }
 
-    /// Sends [`Link::out`], pages and `tail`. After an error the server lacks at least the last byte.
+    /// Sends [`Channel::out`], pages and `tail`. After an error the server lacks at least the last byte.
     pub(super) fn send_pages(
         &mut self,
         pages: &[(u32, &Page)],
@@ -322,7 +322,7 @@ impl Link {
     }
 }
 
-impl Drop for Link {
+impl Drop for Channel {
     fn drop(&mut self) {
         // The server must see the end at once, because it releases the write lock. This also wakes the
         // thread.

@@ -23,7 +23,7 @@ const MIXED_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Task that keeps the id of the cluster.
-pub struct Keeper {
+pub struct IdTask {
     /// Parts of the node.
     pub shared: Shared,
     /// File of the record.
@@ -43,7 +43,7 @@ struct Memory {
     is_mixed: bool,
 }
 
-impl Keeper {
+impl IdTask {
     /// Runs until the node stops.
     pub async fn run(self) {
         // Both write the file, so they take turns.
