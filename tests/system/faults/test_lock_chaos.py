@@ -59,6 +59,7 @@ class Chaos:
         begin = time.monotonic()
         successor = self.current[wait_for("a successor", lambda: self.running(holder))]
         self.delays_s[kind].append(successor.times()[0] - begin)
+        print(f"  {successor.name} ran after {self.delays_s[kind][-1]:.2f} s", flush=True)
 
     def spare_leader_killed(self, _holder):
         self.cluster.leader().restart()
@@ -162,6 +163,7 @@ def test_lock_chaos(work, stage, run, setting, seed):
 
         chaos = Chaos(cluster, switch, start, chance)
         faults = [name for name in dir(chaos) if name.startswith(("spare_", "move_"))]
+        faults = setting("LOCK_FAULTS", "").split() or faults
         count = 0
         while time.monotonic() < end:
             if count % len(faults) == 0:
