@@ -589,12 +589,55 @@ static void a_reader_sees_the_writes_of_its_client_and_writes_nothing(void)
     end();
 }
 
+static void a_transaction_in_one_request_has_the_results_of_its_statements(void)
+{
+    dqlite_client_batch_item items[2];
+    dqlite_client_stmt *select;
+    int failed;
+    begin_with("commit");
+    memset(items, 0, sizeof items);
+    items[0].stmt = prepare(db, "INSERT OR IGNORE INTO t VALUES (?, 'a')");
+    items[0].has_expected_changes = 1;
+    items[0].expected_changes = 1;
+    items[1].stmt = select = prepare(db, "SELECT max(id) FROM t");
+    CHECK(dqlite_client_bind_int64(items[0].stmt, 1, 7), DQLITE_OK);
+    CHECK(dqlite_client_commit(db, items, 2, &failed), DQLITE_OK);
+    CHECK(failed, -1);
+    CHECK(items[0].changes == 1 && items[0].last_insert_rowid == 7 && items[1].changes == 0, 1);
+    CHECK(dqlite_client_last_insert_rowid(db), 7);
+    CHECK(dqlite_client_step(select), DQLITE_CLIENT_ROW);
+    CHECK(dqlite_client_column_int64(select, 0), 7);
+    CHECK(dqlite_client_step(items[0].stmt), DQLITE_CLIENT_DONE);
+    FAILS(db, dqlite_client_commit(db, items, 2, NULL), DQLITE_MISUSE);
+    dqlite_client_reset(items[0].stmt);
+    dqlite_client_reset(select);
+    FAILS(db, dqlite_client_commit(db, items, 2, &failed), DQLITE_ERROR);
+    CHECK(failed == 0 && dqlite_client_errcode(db) == 19, 1);
+
+    CHECK(dqlite_client_bind_int64(items[0].stmt, 1, 8), DQLITE_OK);
+    CHECK(dqlite_client_exec(db, "BEGIN"), DQLITE_OK);
+    FAILS(db, dqlite_client_commit(db, items, 2, &failed), DQLITE_MISUSE);
+    CHECK(dqlite_client_exec(db, "COMMIT"), DQLITE_OK);
+    items[1].stmt = items[0].stmt;
+    FAILS(db, dqlite_client_commit(db, items, 2, &failed), DQLITE_MISUSE);
+    items[1].stmt = NULL;
+    FAILS(db, dqlite_client_commit(db, items, 2, &failed), DQLITE_MISUSE);
+    CHECK(failed, 1);
+    FAILS(db, dqlite_client_commit(db, NULL, 2, &failed), DQLITE_MISUSE);
+    FAILS(db, dqlite_client_commit(db, items, -1, &failed), DQLITE_MISUSE);
+    CHECK(number(db, "SELECT count(*) FROM t"), 1);
+    dqlite_client_finalize(items[0].stmt);
+    dqlite_client_finalize(select);
+    end();
+}
+
 static void *run_all(void *with_tls)
 {
     RUN(values_of_all_types_return_as_they_were_bound);
     RUN(the_tables_about_the_node_can_be_read);
     RUN(a_statement_serves_again_after_a_reset);
     RUN(a_transaction_counts_as_a_whole_or_not_at_all);
+    RUN(a_transaction_in_one_request_has_the_results_of_its_statements);
     RUN(a_reader_sees_the_writes_of_its_client_and_writes_nothing);
     RUN(several_statements_are_open_on_one_connection);
     RUN(values_are_not_changed_on_their_way);

@@ -101,6 +101,29 @@ typedef struct dqlite_client dqlite_client;
  */
 typedef struct dqlite_client_stmt dqlite_client_stmt;
 
+/**
+ * One statement of dqlite_client_commit.
+ */
+typedef struct dqlite_client_batch_item {
+    /**
+     * Statement with its parameters bound. It must be new or reset, and may occur only once.
+     */
+    struct dqlite_client_stmt *stmt;
+    /**
+     * Unless this is 0, the transaction fails if the statement does not change `expected_changes` rows.
+     */
+    int has_expected_changes;
+    uint64_t expected_changes;
+    /**
+     * Set by the call: the number of rows that the statement has changed.
+     */
+    int64_t changes;
+    /**
+     * Set by the call: the row id of the last INSERT after the statement.
+     */
+    int64_t last_insert_rowid;
+} dqlite_client_batch_item;
+
 #ifdef __cplusplus
 extern "C" {
 #endif // __cplusplus
@@ -385,6 +408,24 @@ const void *dqlite_client_column_blob(struct dqlite_client_stmt *stmt,
  * Returns the size of a blob or text in bytes, without the NUL at its end.
  */
 DQLITE_API size_t dqlite_client_column_bytes(struct dqlite_client_stmt *stmt, int index);
+
+/**
+ * Executes `count` statements as one transaction, in one round trip, and commits it. Other writers wait only
+ * while the leader executes them. The client must have no open transaction. A leader that runs the C library
+ * or a release up to 0.1.2 gets the statements one by one, with the same result.
+ *
+ * After DQLITE_OK, the transaction is committed, and dqlite_client_step returns the rows of each statement.
+ * Reset the statements before their next use. If the answer was lost and the next leader has confirmed the
+ * commit, all `changes` are -1, and dqlite_client_step returns DQLITE_ERROR.
+ *
+ * Other results are described at the top of this file; a wrong number of changes has the SQLite code 19.
+ * Unless `failed` is NULL, `*failed` is set to the position of the statement that has failed, or to -1.
+ */
+DQLITE_API
+int dqlite_client_commit(struct dqlite_client *client,
+                         struct dqlite_client_batch_item *items,
+                         int count,
+                         int *failed);
 
 #ifdef __cplusplus
 }  // extern "C"

@@ -82,10 +82,10 @@ use dqlite_protocol::{cluster_id, codec, digest, host, sql_tokens, terminal, wal
 pub use client::Json;
 #[cfg(feature = "client")]
 pub use client::{
-    Cause, Change, Changes, Client, ClientBuilder, ColumnIndex, Connection, Database, Dialer, Dump,
-    DumpPiece, Error, Executed, MemoryStore, Metadata, MigrationError, NamedParams, Params, Position,
-    ReadMode, Role, Row, RowStream, Server, ServerStore, ServerView, SqlError, ToValue, Transaction,
-    Transport, Value, Watch, YamlStore,
+    Batch, BatchError, BatchResult, Cause, Change, Changes, Client, ClientBuilder, ColumnIndex, Connection,
+    Database, Dialer, Dump, DumpPiece, Error, Executed, MemoryStore, Metadata, MigrationError, NamedParams,
+    Params, Position, ReadMode, Role, Row, RowStream, Server, ServerStore, ServerView, SqlError, ToValue,
+    Transaction, Transport, Value, Watch, YamlStore,
 };
 #[cfg(feature = "client")]
 pub use client::{blocking, named_params, params};

@@ -23,7 +23,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tokio::runtime::{Builder, Runtime};
 
-use super::{Error, Executed, Params, Row, Watch};
+use super::{Batch, BatchError, BatchResult, Error, Executed, Params, Row, Watch};
 use crate::rules::retry::Retry;
 use crate::values::BEGIN;
 
@@ -79,6 +79,11 @@ impl Database {
     /// Executes several statements as one transaction, or as a script with its own transactions.
     pub fn execute_batch(&self, sql: &str) -> Result<(), Error> {
         self.runtime.block_on(self.database.execute_batch(sql))
+    }
+
+    /// Executes the statements of a batch as one transaction, in one round trip.
+    pub fn commit(&self, batch: &Batch) -> Result<Option<Vec<BatchResult>>, BatchError> {
+        self.runtime.block_on(self.database.commit(batch))
     }
 
     /// Executes one statement and returns all its rows.

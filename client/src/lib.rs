@@ -51,8 +51,8 @@ pub use transport::{Dialer, Transport};
 #[cfg(feature = "serde_json")]
 pub use values::Json;
 pub use values::{
-    Cause, ColumnIndex, Error, Executed, MigrationError, NamedParams, Params, Row, Server, SqlError, ToValue,
-    Value,
+    Batch, BatchError, BatchResult, Cause, ColumnIndex, Error, Executed, MigrationError, NamedParams, Params,
+    Row, Server, SqlError, ToValue, Value,
 };
 pub use wire::changes::{Change, Position};
 pub use wire::role::Role;

@@ -21,9 +21,12 @@ mod writing;
 
 pub use blockers::{Blocker, WriteTransaction};
 pub use connection::DatabaseConnection;
+pub use connection::batch::BatchAnswer;
+pub use connection::progress::Text as RequestText;
 pub use connection::progress::{Latency, Progress, ReportSlow, RunningRequest, Stage};
 pub use connection::query::{Fill, Query};
 pub use connection::timeouts::Timeouts;
+pub use connection::totals::{ClientName, Totals};
 pub use connection::wait_pragma::WaitPragma;
 pub use fairness::budget::{ClientState, WatchedClient};
 pub use fairness::reserve::Reserve;

@@ -16,6 +16,7 @@
 
 #![allow(clippy::missing_safety_doc)]
 
+mod batch;
 mod client;
 mod connect;
 mod log;

@@ -230,7 +230,7 @@ fn answer_http(clients: &Runtime, socket: Option<&BoundSocket>, monitor: Monitor
 fn add_tables(node: &RawNode, shared: &Shared) -> Monitor {
     let Shared { resources, membership, records, fence, .. } = shared;
     let slow = report::SlowRequests::new(records.clone());
-    let report_slow: db::ReportSlow = Box::new(move |request| slow.report(&request, Instant::now()));
+    let report_slow: db::ReportSlow = Box::new(move |request| slow.report(request));
     resources.latency.report_slow.get_or_init(|| report_slow);
     records.loss_alarm.begin(node.directory.path(), &records.journal);
     let sources = report::Sources {
@@ -241,6 +241,7 @@ fn add_tables(node: &RawNode, shared: &Shared) -> Monitor {
         page_commits: resources.page_commits.clone(),
         disk_space: resources.disk_space.clone(),
         latency: resources.latency.clone(),
+        timeouts: resources.timeouts.clone(),
         leases: resources.leases.clone(),
         fence: fence.clone(),
     };

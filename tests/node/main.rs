@@ -6,6 +6,7 @@
 mod abuse;
 mod addresses;
 mod app;
+mod batches;
 mod blockers;
 mod changes;
 mod clients;
@@ -43,6 +44,7 @@ mod status;
 mod stopping;
 mod strangers;
 mod support;
+mod totals;
 mod types;
 mod uninterruptible;
 mod waiting;

@@ -122,7 +122,7 @@ fn in_batch(db: Database, value: i64, batch: &str) -> Result<i64, Error> {
     Ok(connection.last_insert_id())
 }
 
-const PATHS: [(&str, Path); 10] = [
+const PATHS: [(&str, Path); 11] = [
     ("pool", |db, value| blocking::Database::new(db).unwrap().execute(INSERT, params![value]).map(counted)),
     ("returning", |db, value| {
         let sql = format!("{INSERT} RETURNING rowid");
@@ -157,6 +157,13 @@ const PATHS: [(&str, Path); 10] = [
     ("BEGIN", |db, value| in_transaction(db, value, "BEGIN IMMEDIATE", "COMMIT")),
     ("SAVEPOINT", |db, value| in_transaction(db, value, "SAVEPOINT s", "RELEASE s")),
     ("batch", |db, value| in_batch(db, value, "INSERT INTO t VALUES (?1); INSERT INTO t VALUES (?1)")),
+    ("one request", |db, value| {
+        let db = blocking::Database::new(db).unwrap();
+        match db.commit(dqlite::Batch::new().statement_changing(2, INSERT, params![value]))? {
+            Some(results) => Ok(results[0].last_insert_id),
+            None => db.query_one("SELECT max(rowid) FROM t", params![]),
+        }
+    }),
     ("script", |db, value| {
         in_batch(db, value, "INSERT INTO t VALUES (?1) RETURNING n; BEGIN; INSERT INTO t VALUES (?1); END")
     }),

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::{Bytes, BytesMut};
 use dqlite::internals::wire::frame::HEADER_SIZE;
+use dqlite::internals::wire::options::Options;
 use dqlite::internals::wire::pages::{Operation, PageRequest};
 
 /// Fate of a request. Each one leaves the client without an answer, and all but `Silence` disconnect it.
@@ -41,6 +42,7 @@ struct Trap {
 /// Whether a request executes SQL.
 pub fn executes(request: &Request) -> bool {
     matches!(request, Request::Exec(_) | Request::ExecSql(_) | Request::Query(_) | Request::QuerySql(_))
+        || matches!(request, Request::Batch(_))
 }
 
 /// Returns a condition for the request of a kind with this number, counted from 1.
@@ -72,6 +74,8 @@ pub struct State {
     /// Number of further COMMITs that get a line of text into their last page.
     pub stray_lines: usize,
     pub old: Option<Old>,
+    /// Whether the node seems to take no batches.
+    pub hides_batches: bool,
     /// Whether every connection ends at its next request.
     pub is_down: bool,
     /// Whether the next request of a page client is dropped, and its connection stays open.
@@ -271,6 +275,10 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, relay: &Relay) -> io::R
         let answered = decoded.as_ref().ok().filter(|request| !matches!(request, Request::Patience { .. }));
         if let Some(trap) = state.traps.pop_front_if(|trap| answered.is_some_and(&mut trap.is_for)) {
             break (trap.cut, request, Some(trap));
+        }
+        if state.hides_batches && matches!(decoded, Ok(Request::Options { .. })) {
+            // The flags are the second word of the body.
+            request[16] &= !Options { runs_batches: true, ..Options::default() }.bits() as u8;
         }
         let mut is_delayed = false;
         let mut lateness = None;

@@ -147,6 +147,7 @@ fn requests_about_others(ticket: Ticket) -> Vec<(Request, Answer)> {
         Query(_) => Query(prepared(0)), NoDatabase;
         Finalize { .. } => Finalize { db: 0, statement: 0 }, NoDatabase;
         ExecSql(_) => exec_sql("DELETE FROM t"), NoDatabase;
+        Batch(_) => Batch(dqlite::internals::wire::batch::Batch::of(&[])), NoDatabase;
         QuerySql(_) => query_sql("SELECT a FROM t"), NoDatabase;
         Dump { .. } => Dump { name: name() }, needs("dump");
         Digest { .. } => Digest { index: 3, name: name() }, needs("dump");

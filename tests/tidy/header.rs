@@ -20,7 +20,7 @@ const HEADERS: [Header; 2] = [
     Header {
         path: "include/dqlite_client.h",
         description: "cbindgen-client.toml",
-        sources: &["client.rs", "statement.rs"],
+        sources: &["client.rs", "statement.rs", "batch.rs"],
     },
 ];
 

@@ -10,7 +10,7 @@ use crate::output::table::aligned;
 use crate::output::{Outcome, print_json, printable};
 
 /// Names of the tables as arguments, without the prefix that they have in SQL.
-pub const TABLES: [&str; 9] = [
+pub const TABLES: [&str; 10] = [
     "status",
     "servers",
     "connections",
@@ -20,6 +20,7 @@ pub const TABLES: [&str; 9] = [
     "latency",
     "events",
     "blockers",
+    "totals",
 ];
 
 /// Number of servers that are asked at the same time.

@@ -25,7 +25,8 @@ use crate::routing::{Database, PooledConnection};
 use crate::transport::deadline_after;
 use crate::values::sql::{Kind, Outline, is_plain_begin};
 use crate::values::{
-    BEGIN, CallError, Cause, Error, Executed, Origin, Row, RowBatch, Statement, Value, Want,
+    BEGIN, Batch, BatchError, CallError, Cause, Error, Executed, Origin, Row, RowBatch, Statement, Value,
+    Want,
 };
 
 /// Longest time that closing a C client waits for a connect function, in milliseconds.
@@ -117,6 +118,8 @@ enum Rows {
     None,
     /// Received rows, with an id if more follow.
     Open(RowBatch, Option<Arc<ResultId>>),
+    /// The statement is committed with a batch whose answer was lost.
+    Lost,
     /// The statement has ended, and must be reset before it is executed again.
     Ended,
 }
@@ -241,6 +244,34 @@ impl CSession {
         Ok(PreparedStatement { sql: sql.to_owned(), outline, parameters, rows: Rows::None })
     }
 
+    /// Executes statements, each perhaps with its expected changes, as one transaction. Each then has its
+    /// rows. Returns their counters, unless the answer was lost.
+    pub fn commit(
+        &mut self,
+        statements: &mut [(&mut PreparedStatement, Option<u64>)],
+        interruption: Interruption<'_>,
+    ) -> Result<Option<Vec<Executed>>, BatchError> {
+        let mut batch = Batch::new();
+        for (position, (statement, expected_changes)) in statements.iter().enumerate() {
+            if !matches!(statement.rows, Rows::None) {
+                let error = Error::Misuse("the statement is executed: reset it first".into());
+                return Err(BatchError { statement: Some(position), error });
+            }
+            batch.push(&statement.sql, &statement.parameters, *expected_changes);
+        }
+        let called = self.call(interruption, async |call| Ok(call.commit(&batch).await));
+        let Some(received) = called.map_err(|error| batch.error(None, error))?? else {
+            statements.iter_mut().for_each(|(statement, _)| statement.rows = Rows::Lost);
+            return Ok(None);
+        };
+        let mut counters = Vec::new();
+        for ((statement, _), result) in statements.iter_mut().zip(received) {
+            statement.rows = Rows::Open(result.rows, None);
+            counters.push(batch.executed(counters.len(), result.counters));
+        }
+        Ok(Some(counters))
+    }
+
     /// Executes a statement, or continues it. Returns the next row, or `None` at the end.
     pub fn step(
         &mut self,
@@ -263,13 +294,18 @@ impl CSession {
         let PreparedStatement { sql, outline, parameters, rows } = statement;
         if let Rows::None = rows {
             let origin = Origin::Program;
-            let text = Statement { sql, outline: *outline, params: parameters, want: Want::Nothing, origin };
+            let text = Statement { params: parameters, origin, ..Statement::piece((sql, *outline)) };
             let batch = self.statement(text.for_stream(), interruption)?;
             let id = (!batch.is_complete()).then(|| Arc::new(ResultId));
             if let Some(id) = &id {
                 self.streaming = Some(Arc::downgrade(id));
             }
             *rows = Rows::Open(batch, id);
+        }
+        if let Rows::Lost = rows {
+            return Err(Error::Decode(
+                "the transaction is committed, but its rows were lost with the answer".into(),
+            ));
         }
         let Rows::Open(batch, id) = rows else {
             return Err(Error::Misuse("the statement has ended: reset it first".into()));

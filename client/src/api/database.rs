@@ -9,7 +9,8 @@ use crate::routing::Database;
 use crate::rules::retry::Retry;
 use crate::values::sql::{Control, Kind, Outline, Pragma, statements};
 use crate::values::{
-    BEGIN, CallError, Error, Executed, Params, Row, RowBatch, Statement, Value, Want, at_most_one,
+    BEGIN, Batch, BatchError, BatchResult, CallError, Error, Executed, Params, Row, RowBatch, Statement,
+    Value, Want, at_most_one,
 };
 
 impl Database {
@@ -179,6 +180,34 @@ impl Database {
             return Err(would_be_forgotten(TEMPORARY));
         }
         Call::new(self, &mut Session::new(User::Batch)).batch(sql).await
+    }
+
+    /// Executes the statements of a batch as one transaction, in one round trip. Other writers wait only
+    /// while the leader executes them, so this is the fastest form of a transaction. A leader that runs C
+    /// dqlite or a release up to 0.1.2 gets the statements one by one, with the same result.
+    ///
+    /// Returns the result of each statement. `None` means that the transaction is committed, but that its
+    /// answer was lost with the leader or the connection.
+    ///
+    /// ```
+    /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
+    /// use dqlite::{Batch, params};
+    ///
+    /// let debit = "UPDATE account SET balance = balance - ?1 WHERE id = ?2 AND balance >= ?1";
+    /// let mut batch = Batch::new();
+    /// batch.statement_changing(1, debit, params![5, 1]);
+    /// batch.statement_changing(1, "UPDATE account SET balance = balance + ? WHERE id = ?", params![5, 2]);
+    /// db.commit(&batch).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The error names the statement that has failed, if any. Nothing is committed, except perhaps after
+    /// [`Error::Unknown`].
+    pub async fn commit(&self, batch: &Batch) -> Result<Option<Vec<BatchResult>>, BatchError> {
+        let received = Call::new(self, &mut Session::new(User::Batch)).commit(batch).await?;
+        received.map(|received| batch.results(received)).transpose()
     }
 
     /// Runs a function as a transaction that may write, and commits it if the function succeeds. If the

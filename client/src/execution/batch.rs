@@ -6,8 +6,12 @@
 //! run outside, and divide the text into parts that are a transaction each.
 
 use super::user::User;
+use crate::sql_tokens::next_token;
 use crate::values::sql::{Control, Kind, pieces, statements};
-use crate::values::{BEGIN, CallError, Statement, Want, refuse_nul};
+use crate::values::{BEGIN, CallError, Origin, Statement, Want, refuse_nul};
+
+/// Longest text whose statements are sent in one request with their transaction, in bytes.
+const ONE_REQUEST_SIZE_MAX: usize = 64 << 10;
 
 /// Returns the statements of a text.
 pub(super) fn plan(sql: &str, is_in_transaction: bool, user: User) -> Result<Vec<Statement<'_>>, CallError> {
@@ -55,6 +59,27 @@ fn script<'a>(pieces: &[Statement<'a>], mut is_in_transaction: bool) -> Vec<Stat
         }
     }
     plan
+}
+
+/// Returns the single statements of a plan that is one short transaction of plain changes, and otherwise
+/// none. In one request, they hold the write lock for no round trip.
+pub(super) fn one_request<'a>(plan: &[Statement<'a>]) -> Vec<Statement<'a>> {
+    let [begin, piece, _] = plan else { return Vec::new() };
+    if begin.origin != Origin::Client || piece.sql.len() > ONE_REQUEST_SIZE_MAX {
+        return Vec::new();
+    }
+    let parts: Vec<_> = statements(piece.sql).map(Statement::piece).collect();
+    let is_plain = |Statement { outline, .. }: &Statement| {
+        outline.kind == Kind::Change
+            && !outline.yields_rows
+            && !outline.reads_row_id
+            && !outline.reads_changes
+    };
+    // In a text they are NULL, but a batch demands values.
+    let mut rest = piece.sql.as_bytes();
+    let has_parameters =
+        std::iter::from_fn(|| next_token(&mut rest)).any(|token| b"?:@$#".contains(&token.text()[0]));
+    if parts.iter().all(is_plain) && !has_parameters { atomically(&parts) } else { Vec::new() }
 }
 
 /// Returns statements with a transaction around them.

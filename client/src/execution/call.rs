@@ -2,11 +2,11 @@
 //! whose answer is lost.
 //!
 //! ```text
-//! statement, batch    what the program asks for
-//!   script            several statements; retries a transaction that begins among them
-//!     run             one statement; retries it
-//!       attempt       connects and sends it once
-//!         settle      asks the leader if it may have committed
+//! statement, batch, commit    what the program asks for
+//!   script                    several statements; retries a transaction that begins among them
+//!     run                     one statement; retries it
+//!       attempt               connects and sends it once
+//!         settle              asks the leader if it may have committed
 //! ```
 //!
 //! `Database`, `Transaction`, `Connection` and the C client share this path; [`super::user`] has what
@@ -23,7 +23,10 @@ use crate::routing::Database;
 use crate::rules::outcome;
 use crate::rules::retry::Retry;
 use crate::values::sql::Kind;
-use crate::values::{BEGIN, CallError, Cause, Error, Origin, RowBatch, SqlError, Statement, Want};
+use crate::values::{
+    BEGIN, Batch, BatchError, CallError, Cause, Error, Origin, Received, RowBatch, SqlError, Statement, Want,
+};
+use crate::wire::failure::{UNEXPECTED_CHANGES, unexpected_changes};
 
 /// Number of statements after which a batch lets its caller look for an interruption. A socket that waits for
 /// its answers itself gives no occasion for that.
@@ -47,6 +50,8 @@ pub(crate) struct Call<'a> {
     progress: Progress,
     /// Whether the open transaction was begun by this call, so that the program does not know it yet.
     owns_transaction: bool,
+    /// Position of the statement that a script has sent last.
+    position: Option<usize>,
 }
 
 impl Drop for Call<'_> {
@@ -78,6 +83,7 @@ impl<'a> Call<'a> {
             retry: Retry::new(database.timeout),
             progress: Progress::Idle,
             owns_transaction: false,
+            position: None,
         }
     }
 
@@ -88,7 +94,8 @@ impl<'a> Call<'a> {
         // also ensures that nothing is committed whose rows do not arrive.
         let result = if statement.outline.returning && !statement.outline.only_reads && self.owns_transaction
         {
-            Box::pin(self.script(&batch::atomically(&[*statement]))).await
+            let results = Box::pin(self.script(&batch::atomically(&[*statement]))).await;
+            results.map(|mut results| results.pop().map(|result| result.rows).unwrap_or_default())
         } else {
             self.run(statement).await
         };
@@ -99,10 +106,45 @@ impl<'a> Call<'a> {
     pub(crate) async fn batch(&mut self, sql: &str) -> Result<(), Error> {
         self.begin().await?;
         let result = match batch::plan(sql, self.session.is_in_transaction(), self.session.user) {
-            Ok(statements) => Box::pin(self.script(&statements)).await.map(drop),
+            Ok(plan) => match Box::pin(self.at_once(&batch::one_request(&plan))).await {
+                Some(result) => result,
+                None => Box::pin(self.script(&plan)).await.map(drop),
+            },
             Err(error) => Err(error.for_read()),
         };
         self.end(result)
+    }
+
+    /// Executes a batch as one transaction. Returns `None` if it is committed, but its results are lost.
+    pub(crate) async fn commit(&mut self, batch: &Batch) -> Result<Option<Vec<Received>>, BatchError> {
+        let parts = batch.statements()?;
+        if self.session.is_in_transaction() {
+            let text = "a batch is a transaction of its own: end the open one first";
+            return Err(batch.error(None, Error::Misuse(text.into())));
+        }
+        self.begin().await.map_err(|error| batch.error(None, error))?;
+        let sent = self.at_once(&parts).await;
+        let socket = self.session.socket.as_mut();
+        let result = match sent {
+            Some(Ok(())) => Ok(socket.and_then(|socket| socket.batch_results.take())),
+            Some(Err(error)) => Err(batch.error(socket.and_then(|socket| socket.failed_at.take()), error)),
+            None => {
+                let results = Box::pin(self.script(&parts)).await;
+                results.map(Some).map_err(|error| batch.error(self.position, error))
+            }
+        };
+        self.end(result)
+    }
+
+    /// Sends the statements of a transaction in one request. Returns `None` if they must be sent one by one:
+    /// to an old server, or because the session has lost something for which it checks each statement.
+    async fn at_once(&mut self, parts: &[Statement<'_>]) -> Option<Result<(), Error>> {
+        if parts.is_empty() || self.session.memory.lacks_changes || self.session.temporary.has_lost() {
+            return None;
+        }
+        let sent = self.run(&Statement::whole(parts)).await;
+        let is_old = self.session.socket.as_ref().is_some_and(|socket| !socket.runs_batches());
+        (!is_old || !matches!(sent, Err(Error::Misuse(_)))).then(|| sent.map(drop))
     }
 
     /// Lets the server check one statement. Returns the number of its parameters.
@@ -179,11 +221,11 @@ impl<'a> Call<'a> {
     }
 
     /// Executes statements until one fails. Retries a transaction that begins among them if it is lost.
-    /// Returns the rows of the statement that wants them.
-    async fn script(&mut self, statements: &[Statement<'_>]) -> Result<RowBatch, Error> {
+    /// Returns the results of the statements that want rows, all of which must be in one transaction.
+    async fn script(&mut self, statements: &[Statement<'_>]) -> Result<Vec<Received>, Error> {
         let mut next = 0;
         let mut start = None;
-        let mut wanted = RowBatch::default();
+        let mut wanted = Vec::new();
         while let Some(statement) = statements.get(next) {
             if !self.session.is_in_transaction() {
                 start = Some((next, self.session.memory.clone()));
@@ -195,9 +237,13 @@ impl<'a> Call<'a> {
             let is_late = next > 0 && Instant::now() >= self.retry.deadline;
             let result =
                 if is_late { Err(Error::NotCommitted(Cause::Timeout)) } else { self.run(statement).await };
-            let error = match result {
+            self.position = Some(next);
+            let counters = self.session.memory.counters;
+            let error = match result
+                .and_then(|rows| check_changes(statement, counters.rows_affected).map(|()| rows))
+            {
                 Ok(rows) => {
-                    wanted = if statement.want == Want::Nothing { wanted } else { rows };
+                    wanted.extend(statement.want.has_rows().then_some(Received { rows, counters }));
                     next += 1;
                     continue;
                 }
@@ -223,6 +269,7 @@ impl<'a> Call<'a> {
                 self.session.memory = memory;
             }
             next = first;
+            wanted.clear();
         }
         if self.session.user.is_pooled() && self.session.is_in_transaction() {
             self.roll_back().await;
@@ -352,4 +399,12 @@ impl<'a> Call<'a> {
         let can_commit = self.end_request();
         Err(self.session.note_failure(error, can_commit, deadline).await)
     }
+}
+
+/// Fails as the server does in a batch, if a statement has changed another number of rows than it demands.
+fn check_changes(statement: &Statement<'_>, found: u64) -> Result<(), Error> {
+    let Some(expected) = statement.expected_changes.filter(|expected| *expected != found) else {
+        return Ok(());
+    };
+    Err(Error::Sql(SqlError::new(UNEXPECTED_CHANGES.code, unexpected_changes(found, expected).as_bytes())))
 }

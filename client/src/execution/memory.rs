@@ -20,7 +20,7 @@ pub(crate) struct Memory {
     /// Counters of the current socket. They differ from the others until it has changed rows.
     on_server: ExecResult,
     /// Whether `changes()` would return the count of an earlier socket.
-    lacks_changes: bool,
+    pub(super) lacks_changes: bool,
 }
 
 impl Memory {
@@ -113,6 +113,11 @@ impl Temporary {
 
     pub(super) fn exists(&self) -> bool {
         self.exists
+    }
+
+    /// Whether an object was lost that has hidden another one.
+    pub(super) fn has_lost(&self) -> bool {
+        !self.lost.is_empty()
     }
 
     pub(super) fn is_outdated(&self) -> bool {

@@ -7,7 +7,7 @@ use super::memory::{Admission, Memory, Temporary};
 use super::user::User;
 use crate::routing::{Database, PooledConnection};
 use crate::values::sql::{Kind, Pragma, outline};
-use crate::values::{CallError, Cause, Error, Row, SqlError, Statement};
+use crate::values::{CallError, Cause, Error, Origin, Row, SqlError, Statement};
 use crate::wire::failure::{ENDED_BY_OPERATOR, EVICTED, TRANSACTION_ENDED};
 use crate::wire::response::ExecResult;
 
@@ -287,7 +287,7 @@ impl Session {
             Some(state) => Some(state.counters),
             None if !changes_rows => None,
             None if !statement.outline.yields_rows => Some(self.last_result),
-            None if self.user.is_pooled() => None,
+            None if self.user.is_pooled() && statement.origin != Origin::List => None,
             None => {
                 let rows = Box::pin(self.ask("SELECT last_insert_rowid(), changes()", deadline)).await;
                 let pair = rows.and_then(|rows| rows.first()?.to().ok());

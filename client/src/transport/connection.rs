@@ -4,6 +4,7 @@
 //! must then be closed.
 
 mod backups;
+mod batches;
 
 use std::io;
 use std::pin::Pin;
@@ -23,7 +24,9 @@ use crate::config::{CACHED_STATEMENTS_MAX, CACHED_TEXT_MAX, COLLECTED_SIZE_MAX, 
 use crate::net::stream::Stream;
 use crate::rules::framing::{Frame, end_of_stream, first_frame, refusal_as_error};
 use crate::rules::retry::answer_margin;
-use crate::values::{CallError, Origin, RowBatch, Statement, Value, Want, refuse_nul, refuse_nul_values};
+use crate::values::{
+    CallError, Origin, Received, RowBatch, Statement, Value, Want, refuse_nul, refuse_nul_values,
+};
 use crate::wire::changes::Position;
 use crate::wire::files::{FilesDecoder, FilesPart};
 use crate::wire::frame::{HEADER_SIZE, Header};
@@ -79,6 +82,10 @@ pub(crate) struct ServerConnection {
     pub(crate) sight: Sight,
     /// Last response to EXEC or EXEC_SQL.
     pub(crate) last_result: ExecResult,
+    /// Results of the last batch, until its caller takes them.
+    pub(crate) batch_results: Option<Vec<Received>>,
+    /// Position of the statement at which the last batch has failed.
+    pub(crate) failed_at: Option<usize>,
     /// Prepared statements with their texts. The first one was used last.
     statements: Vec<(Box<str>, Prepared)>,
     /// Statements that the server can forget. This is sent with the next PREPARE.
@@ -161,6 +168,8 @@ impl ServerConnection {
             sent: Sent::NoStatement,
             sight: Sight::default(),
             last_result: ExecResult::default(),
+            batch_results: None,
+            failed_at: None,
             statements: Vec::new(),
             unneeded: Vec::new(),
             columns: Arc::default(),
@@ -231,6 +240,7 @@ impl ServerConnection {
             limits_waits: true,
             tracks_commits: self.sight.max_staleness_ms.is_none(),
             reports_seen: true,
+            runs_batches: true,
         };
         let open = Request::Open { name, flags: 0, vfs: Bytes::new() };
         let opened = self.call_both(&open, &Request::Options { options, last_insert_id }).await;
@@ -344,7 +354,10 @@ impl ServerConnection {
 
     /// Executes a statement with the request that every server replicates, and returns the wanted rows.
     pub(crate) async fn run(&mut self, statement: &Statement<'_>) -> Result<RowBatch, CallError> {
-        let Statement { sql, outline, params, want, origin } = *statement;
+        let Statement { sql, outline, params, want, origin, parts, .. } = *statement;
+        if !parts.is_empty() {
+            return self.run_batch(parts).await.map(|()| RowBatch::default());
+        }
         let avoids_query = want == Want::Nothing && outline.may_lack_columns && !self.options.reports_state;
         if !outline.yields_rows || avoids_query || want == Want::Counters {
             let response = match origin {
@@ -584,6 +597,7 @@ impl ServerConnection {
             }
             match Response::decode(header, body, ClusterFormat::V1).map_err(invalid)? {
                 Response::State(state) => self.state = state,
+                Response::FailedAt(position) => self.failed_at = position.try_into().ok(),
                 Response::Seen(seen) => self.sight.note(seen),
                 Response::Tracking(tracking) => self.tracking = Some(tracking),
                 response => break response,

@@ -1,5 +1,6 @@
 //! Plain data: values, rows, errors and SQL text. Nothing here knows a server.
 
+mod batch;
 mod decode;
 mod error;
 mod params;
@@ -10,6 +11,7 @@ mod statement;
 mod types;
 mod value;
 
+pub use batch::{Batch, BatchError, BatchResult};
 pub use error::{Cause, Error, MigrationError, SqlError};
 pub use params::{NamedParams, Params};
 pub use row::{ColumnIndex, Executed, Row};
@@ -18,6 +20,7 @@ pub use server::Server;
 pub use types::json::Json;
 pub use value::{Cell, ToValue, Value};
 
+pub(crate) use batch::Received;
 pub(crate) use error::CallError;
 pub(crate) use row::{RowBatch, at_most_one};
 pub(crate) use statement::{BEGIN, Origin, Statement, Want, refuse_nul};

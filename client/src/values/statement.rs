@@ -1,7 +1,7 @@
 //! SQL text on its way to the server, and what the caller wants back.
 
 use super::error::{CallError, Error};
-use super::sql::{Outline, Pragma, outline};
+use super::sql::{Kind, Outline, Pragma, outline};
 use super::value::Value;
 use crate::wire::failure::ROWS_YIELDED;
 
@@ -20,12 +20,20 @@ pub(crate) enum Want {
     Everything,
 }
 
+impl Want {
+    pub(crate) fn has_rows(self) -> bool {
+        matches!(self, Want::FirstFrame | Want::Everything)
+    }
+}
+
 /// Source of a statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     Program,
     /// Piece of a batch, which is not worth preparing.
     Batch,
+    /// Statement of a `Batch`, whose counters the program gets beside its rows.
+    List,
     /// Statement that the client has added by itself.
     Client,
 }
@@ -38,17 +46,42 @@ pub(crate) struct Statement<'a> {
     pub(crate) params: &'a [Value],
     pub(crate) want: Want,
     pub(crate) origin: Origin,
+    /// Number of rows that it must change.
+    pub(crate) expected_changes: Option<u64>,
+    /// Statements of a whole transaction, if this stands for the one request that has them all.
+    pub(crate) parts: &'a [Statement<'a>],
 }
 
 impl<'a> Statement<'a> {
     /// Returns a statement of the program.
     pub(crate) fn new(sql: &'a str, params: &'a [Value], want: Want) -> Statement<'a> {
-        Statement { sql, outline: outline(sql), params, want, origin: Origin::Program }
+        Statement { params, want, origin: Origin::Program, ..Statement::piece((sql, outline(sql))) }
     }
 
     /// Returns a piece of a batch.
     pub(crate) fn piece((sql, outline): (&'a str, Outline)) -> Statement<'a> {
-        Statement { sql, outline, params: &[], want: Want::Nothing, origin: Origin::Batch }
+        let origin = Origin::Batch;
+        Statement {
+            sql,
+            outline,
+            params: &[],
+            want: Want::Nothing,
+            origin,
+            expected_changes: None,
+            parts: &[],
+        }
+    }
+
+    /// Returns the request for a whole transaction. To the session it is one statement, which commits.
+    pub(crate) fn whole(parts: &'a [Statement<'a>]) -> Statement<'a> {
+        let writes = parts.iter().any(|part| part.origin != Origin::Client && !part.outline.only_reads);
+        let outline = Outline {
+            statements: 1,
+            kind: if writes { Kind::Other } else { Kind::Read },
+            changes_rows: parts.iter().any(|part| part.outline.changes_rows),
+            ..Outline::default()
+        };
+        Statement { parts, ..Statement::piece(("", outline)) }
     }
 
     /// Returns a statement that the client adds.

@@ -180,6 +180,14 @@ failures! {
         rows, or ask an administrator to raise it with `dqlite database limit`";
     /// Row, or list of column names, that is too large for a response.
     ROW_TOO_LARGE = TOOBIG, "row too large: select fewer columns, or parts of values with substr()";
+    /// Batch whose response would be too large to be held until its commit.
+    RESULTS_TOO_LARGE = TOOBIG, "the results of a batch may have at most 16 MiB: select less, or use a \
+        transaction of several requests";
+    /// Statement of a batch that demands a number of changed rows, and could not be rolled back.
+    DEMAND_WITHOUT_TRANSACTION = ERROR, "only a statement in a transaction can demand a number of \
+        changed rows";
+    /// Statement of a batch that has changed another number of rows than it demands. The numbers follow.
+    UNEXPECTED_CHANGES = CONSTRAINT, "unexpected number of changed rows";
     /// Request that was cancelled before it ran, because the connection was closed or the node stopped.
     EXEC_FAILED = IOERR, "leader exec failed";
     /// OPEN on a connection that uses one of the last file descriptors.
@@ -295,6 +303,11 @@ pub const TEXT_DUMP_OPEN: &str = "failed to open database";
 pub const TEXT_DUMP_DATABASE: &str = "failed to dump main database file";
 /// Text for a WAL that DUMP cannot read. The code is SQLite's.
 pub const TEXT_DUMP_WAL: &str = "failed to dump WAL file";
+
+/// Returns the text of [`UNEXPECTED_CHANGES`] with its numbers.
+pub fn unexpected_changes(found: u64, expected: u64) -> String {
+    format!("{}: {found} instead of {expected}", UNEXPECTED_CHANGES.text)
+}
 
 #[cfg(test)]
 mod tests {

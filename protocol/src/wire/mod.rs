@@ -10,6 +10,7 @@
 //! checks this. Decoded values are slices of the received frame.
 
 pub mod access;
+pub mod batch;
 pub mod changes;
 pub mod commit_parts;
 pub mod failure;

@@ -30,6 +30,7 @@ const REPORTS_STATE: u64 = 2;
 const LIMITS_WAITS: u64 = 4;
 const TRACKS_COMMITS: u64 = 8;
 const REPORTS_SEEN: u64 = 16;
+const RUNS_BATCHES: u64 = 32;
 const IN_TRANSACTION: u64 = 1;
 
 /// Extensions of the protocol on a connection.
@@ -46,6 +47,8 @@ pub struct Options {
     pub tracks_commits: bool,
     /// Whether responses say how new their state is: see [`super::reads`].
     pub reports_seen: bool,
+    /// Whether the server knows EXEC_SQL with a list of statements: see [`super::batch`].
+    pub runs_batches: bool,
 }
 
 impl Options {
@@ -56,6 +59,7 @@ impl Options {
             + u64::from(self.limits_waits) * LIMITS_WAITS
             + u64::from(self.tracks_commits) * TRACKS_COMMITS
             + u64::from(self.reports_seen) * REPORTS_SEEN
+            + u64::from(self.runs_batches) * RUNS_BATCHES
     }
 
     /// Returns the known options among these flags.
@@ -66,6 +70,7 @@ impl Options {
             limits_waits: flags & LIMITS_WAITS != 0,
             tracks_commits: flags & TRACKS_COMMITS != 0,
             reports_seen: flags & REPORTS_SEEN != 0,
+            runs_batches: flags & RUNS_BATCHES != 0,
         }
     }
 

@@ -48,6 +48,7 @@ fn need(request: &Request) -> Need<'_> {
         | Request::Query(_)
         | Request::Finalize { .. }
         | Request::ExecSql(_)
+        | Request::Batch(_)
         | Request::QuerySql(_) => Need::Somewhere(Right::ReadOnly),
         // A ticket names no database. The search for it checks the one that it finds.
         Request::Outcome(_) => Need::Somewhere(Right::ReadWrite),
@@ -142,9 +143,8 @@ pub fn part_of(table: &str) -> TablePart {
         "dqlite_servers" => TablePart::All,
         "dqlite_status" => TablePart::Columns(POSITION_COLUMNS),
         "dqlite_databases" => TablePart::RowsBy("name"),
-        "dqlite_blockers" | "dqlite_connections" | "dqlite_statements" | "dqlite_digests" => {
-            TablePart::RowsBy("database")
-        }
+        "dqlite_blockers" | "dqlite_connections" | "dqlite_statements" | "dqlite_digests"
+        | "dqlite_totals" => TablePart::RowsBy("database"),
         _ => TablePart::Nothing,
     }
 }

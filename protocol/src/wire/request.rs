@@ -21,14 +21,15 @@
 //! CONNECT may go on with the word [`CLUSTER_ID_WORD`] and a text: the record of the id of the cluster.
 //!
 //! Words after these fields are ignored. Requests 4, 5, 6, 8 and 9 exist in schemas 0 and 1, the others in
-//! schema 0 only. CONNECT is accepted with any schema. HEARTBEAT was removed before 1.18 and is an unknown
-//! type since then.
+//! schema 0 only, but see [`super::batch`]. CONNECT is accepted with any schema. HEARTBEAT was removed before
+//! 1.18 and is an unknown type since then.
 //!
 //! The checks have the same order as in C: type, schema, body, header of the parameters. Checks that need
 //! state (leadership, database, statement, formats) are made in `node/session/gateway/mod.rs`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::batch::{BATCH_SCHEMA, Batch};
 use super::changes::{Extras, Position};
 use super::failure::{self, Failure};
 use super::frame::{self, Header, TooLarge};
@@ -45,7 +46,7 @@ use crate::codec::{Reader, Truncated, Writer};
 
 /// Tables about a node, which CLUSTER returns in the formats from [`STATUS_FORMAT`] on. These formats are an
 /// extension of this library. C answers them with a failure, and up to 1.11 with the list of servers.
-pub const STATUS_TABLES: [&str; 9] = [
+pub const STATUS_TABLES: [&str; 10] = [
     "dqlite_status",
     "dqlite_servers",
     "dqlite_connections",
@@ -55,6 +56,7 @@ pub const STATUS_TABLES: [&str; 9] = [
     "dqlite_latency",
     "dqlite_digests",
     "dqlite_blockers",
+    "dqlite_totals",
 ];
 
 /// Format of CLUSTER for the first of [`STATUS_TABLES`]: "status" in ASCII, and the number of the table in
@@ -205,6 +207,8 @@ pub enum Request {
     },
     /// EXEC_SQL.
     ExecSql(Sql),
+    /// EXEC_SQL with [`BATCH_SCHEMA`].
+    Batch(Batch),
     /// QUERY_SQL.
     QuerySql(Sql),
     /// INTERRUPT.
@@ -427,6 +431,9 @@ impl Request {
             return Err(DecodeError::EmptyBody);
         }
         let kind = RequestType::from_u8(header.kind).ok_or(DecodeError::UnknownType { kind: header.kind })?;
+        if kind == RequestType::ExecSql && header.schema == BATCH_SCHEMA {
+            return Ok(Request::Batch(Batch::decode(&mut Reader::new(body))?));
+        }
         let schema = schema_of(kind, header.schema)?;
         if is_damaged_commit(header, &body) {
             return Err(DecodeError::DamagedCommit);
@@ -445,7 +452,7 @@ impl Request {
             Request::Exec(_) => RequestType::Exec,
             Request::Query(_) => RequestType::Query,
             Request::Finalize { .. } => RequestType::Finalize,
-            Request::ExecSql(_) => RequestType::ExecSql,
+            Request::ExecSql(_) | Request::Batch(_) => RequestType::ExecSql,
             Request::QuerySql(_) => RequestType::QuerySql,
             Request::Interrupt { .. } => RequestType::Interrupt,
             Request::Connect(_) | Request::ConnectWithId(..) => RequestType::Connect,
@@ -482,12 +489,13 @@ impl Request {
         }
     }
 
-    fn schema(&self) -> Schema {
+    fn schema(&self) -> u8 {
         match self {
-            Request::Prepare { schema, .. } => *schema,
-            Request::Exec(statement) | Request::Query(statement) => statement.schema,
-            Request::ExecSql(sql) | Request::QuerySql(sql) => sql.schema,
-            _ => Schema::V0,
+            Request::Prepare { schema, .. } => *schema as u8,
+            Request::Exec(statement) | Request::Query(statement) => statement.schema as u8,
+            Request::ExecSql(sql) | Request::QuerySql(sql) => sql.schema as u8,
+            Request::Batch(_) => BATCH_SCHEMA,
+            _ => 0,
         }
     }
 
@@ -523,6 +531,7 @@ impl Request {
                 out.put_text(&body.sql);
                 body.params.encode(body.schema, out)?;
             }
+            Request::Batch(batch) => batch.encode_body(out),
             Request::Interrupt { db } => out.put_u64_le(*db),
             Request::Connect(server) | Request::Add(server) => encode_server(server, out),
             Request::ConnectWithId(server, record) => encode_connect(server, record, out),
@@ -580,16 +589,15 @@ impl Request {
 }
 
 /// Appends the frame of a request. Leaves `out` unchanged if it returns an error.
-fn encode(
+pub(super) fn encode(
     kind: RequestType,
-    schema: Schema,
+    schema: u8,
     out: &mut BytesMut,
     body: impl FnOnce(&mut BytesMut) -> Result<(), TooManyParams>,
 ) -> Result<(), EncodeError> {
     let start = frame::begin(out);
-    let encoded = body(out)
-        .map_err(EncodeError::from)
-        .and_then(|()| Ok(frame::end(out, start, kind as u8, schema as u8)?));
+    let encoded =
+        body(out).map_err(EncodeError::from).and_then(|()| Ok(frame::end(out, start, kind as u8, schema)?));
     if encoded.is_err() {
         out.truncate(start);
     }
@@ -605,7 +613,7 @@ pub fn encode_execution<B: AsRef<[u8]>>(
     out: &mut BytesMut,
 ) -> Result<(), EncodeError> {
     let schema = if params.len() <= Schema::V0.params_max() { Schema::V0 } else { Schema::V1 };
-    encode(kind, schema, out, |out| {
+    encode(kind, schema as u8, out, |out| {
         out.put_u32_le(0);
         out.put_u32_le(statement);
         tuple::encode_params(schema, params, out)

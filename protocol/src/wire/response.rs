@@ -15,10 +15,12 @@
 //! 140 TRACKING, 141 OUTCOME see [`super::outcome`]
 //! 150 SEEN, 151 INDEX see [`super::reads`]
 //! 160 MEMBERS see [`super::members`]
+//! 170 RESULTS, 171 FAILED_AT see [`super::batch`]
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::batch::{self, StatementResult};
 use super::changes::{self, Changes};
 use super::frame::{self, Header, TooLarge};
 use super::members;
@@ -79,6 +81,10 @@ pub enum ResponseType {
     Index = 151,
     /// Response to MEMBERS, unless that is SERVERS.
     Members = 160,
+    /// Results of the statements of a batch.
+    Results = 170,
+    /// Position of the statement of a batch that has failed.
+    FailedAt = 171,
 }
 
 impl ResponseType {
@@ -88,6 +94,7 @@ impl ResponseType {
         [Failure, Server, Welcome, Servers, Db, Stmt, Result, Rows, Empty, Files, Metadata, Changes]
             .into_iter()
             .chain([Options, State, Version, Pages, Committed, Tracking, Outcome, Seen, Index, Members])
+            .chain([Results, FailedAt])
             .find(|known| *known as u8 == kind)
     }
 }
@@ -348,6 +355,10 @@ pub enum Response {
     Tracking(Tracking),
     /// OUTCOME.
     Outcome(Outcome),
+    /// RESULTS.
+    Results(Vec<StatementResult>),
+    /// FAILED_AT.
+    FailedAt(u64),
 }
 
 /// Reason why a response cannot be decoded.
@@ -407,6 +418,8 @@ impl Response {
             ResponseType::State => Response::State(ConnectionState::decode(&mut body)?),
             ResponseType::Tracking => Response::Tracking(Tracking::decode(&mut body)?),
             ResponseType::Outcome => Response::Outcome(Outcome::decode(&mut body)?),
+            ResponseType::Results => Response::Results(batch::decode_results(&mut body)?),
+            ResponseType::FailedAt => Response::FailedAt(body.u64()?),
             ResponseType::Seen => Response::Seen(Seen::decode(&mut body)?),
             ResponseType::Index => Response::Index(ReadIndex::decode(&mut body)?),
             ResponseType::Version => Response::Version(Current::decode(&mut body)?),

@@ -8,8 +8,9 @@
 //! response depends is committed.
 
 use super::blockers::WriteTransaction;
-use super::connection::progress::{Progress, Stage, shortened};
+use super::connection::progress::{Progress, Stage, Text, shortened};
 use super::connection::query::{Columns, Query};
+use super::connection::totals::{Totals, WriteLockTime};
 use super::connection::undo_point::{Ending, UndoPoint};
 use super::connection::wait_pragma::{STAND_IN, WaitPragma};
 use super::fairness::budget::{Budget, ClientWatch};
@@ -31,13 +32,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
+pub mod batch;
 mod compilation;
 mod local;
 pub mod progress;
 mod proposing;
 pub mod query;
+mod shape;
 mod state;
 pub mod timeouts;
+pub mod totals;
 mod undo_point;
 pub mod wait_pragma;
 mod waiting;
@@ -94,6 +98,7 @@ struct AnswerConditions {
 struct PreparedText {
     /// Shortened text, for operators.
     shown: Box<[u8]>,
+    totals: Option<Arc<Totals>>,
     /// Version of the schema with which SQLite has compiled the statement.
     schema_version: u64,
     /// Arguments of the statement if it is `PRAGMA dqlite_wait`, which the session executes.
@@ -106,10 +111,13 @@ struct PreparedText {
 pub struct DatabaseConnection {
     statements: Vec<Option<Statement>>,
     texts: Vec<PreparedText>,
+    /// Statements of earlier batches. The last one was used last.
+    compiled: Vec<batch::Compiled>,
     sqlite: Option<VfsConnection>,
     lane: Option<LaneGuard>,
     /// Time at which this request got the lane.
     lane_since: Instant,
+    lane_time: Option<WriteLockTime>,
     transaction: Arc<WriteTransaction>,
     database: Arc<ReplicatedDatabase>,
     /// Definitions by which long compilations are recognised.
@@ -135,10 +143,9 @@ impl Drop for DatabaseConnection {
     fn drop(&mut self) {
         // A request without an answer also counts: its client may have given up.
         self.progress.end();
-        self.statements.clear();
         // Closing rolls an open transaction back, which releases SQLite's write lock. The lane may be
         // released only after that.
-        self.sqlite = None;
+        self.close_sqlite();
         // If a statement has committed a transaction, the log must get it, whatever has ended the session.
         self.propose(|| Receipt::PART);
         let operator = self.transaction.finish();
@@ -173,9 +180,11 @@ impl DatabaseConnection {
         let mut connection = DatabaseConnection {
             statements: Vec::new(),
             texts: Vec::new(),
+            compiled: Vec::new(),
             sqlite: None,
             lane: None,
             lane_since: Instant::now(),
+            lane_time: None,
             transaction: WriteTransaction::new(&database.name, &database.lane),
             database: database.clone(),
             definitions: SchemaDefinitions::default(),
@@ -270,7 +279,7 @@ impl DatabaseConnection {
 
     /// Executes PREPARE. If `allow_tail` is false, fails if the text contains a second statement.
     pub async fn prepare(&mut self, sql: &[u8], allow_tail: bool) -> Result<Prepared, Failure> {
-        self.begin_request(sql);
+        self.begin_request(Text::Uncounted(sql));
         if self.local.is_none() {
             self.confirm_read().await?;
         }
@@ -295,8 +304,14 @@ impl DatabaseConnection {
             }
         };
         self.statements[id] = Some(statement);
-        self.texts[id] =
-            PreparedText { shown: shortened(sql).into(), schema_version, wait, columns: Columns::default() };
+        let totals = Some(self.progress.totals_of(&sql[..tail_offset]));
+        self.texts[id] = PreparedText {
+            shown: shortened(sql).into(),
+            totals,
+            schema_version,
+            wait,
+            columns: Columns::default(),
+        };
         Ok(Prepared { id: id as u32, parameters, tail_offset })
     }
 
@@ -317,7 +332,7 @@ impl DatabaseConnection {
 
     /// Executes EXEC_SQL: all statements of the text. Each takes its parameters from the rest of one list.
     pub async fn exec_sql(&mut self, sql: Bytes, params: Params) -> Result<ExecResult, Failure> {
-        self.begin_request(sql.strip_suffix(b"\0").unwrap_or(&sql));
+        self.begin_request(Text::Sql(sql.strip_suffix(b"\0").unwrap_or(&sql)));
         let outcome = self.exec_all(&sql, params).await;
         self.finish(outcome).await
     }
@@ -377,7 +392,7 @@ impl DatabaseConnection {
 
     /// Executes QUERY_SQL, whose text must contain exactly one statement.
     pub async fn query_sql(&mut self, sql: &[u8], params: Params) -> Result<Query, Failure> {
-        self.begin_request(sql);
+        self.begin_request(Text::Sql(sql));
         let (statement, tail_offset) = self.compile_confirmed(sql).await?;
         let statement = statement.ok_or(failure::EMPTY_STATEMENT)?;
         if sqlite::has_statement(&sql[tail_offset..]) {
@@ -436,19 +451,25 @@ impl DatabaseConnection {
     }
 
     async fn close_query(&mut self, mut query: Query, ending: Ending) -> Result<(), Failure> {
-        let undo_point = query.undo_point.take();
-        let has_failed = !self.budget.end_call(|| query.statement.reset());
-        let ending = if has_failed { Ending::Failed } else { ending };
         let has_columns = query.statement.column_count() > 0;
-        query.statement.clear_bindings();
+        let (ending, ended) = self.reset_query(&mut query, ending);
         if let Some(slot) = query.slot {
             self.put_back(slot, query.statement);
             self.texts[slot].columns = query.columns;
         }
-        let ended = undo_point.map_or(Ok(()), |undo_point| self.end_undo_point(undo_point, ending));
         self.propose(|| proposing::code_of_query(ending, has_columns));
         self.leave().await?;
         ended
+    }
+
+    /// Resets the statement of a query, and ends its savepoint. Returns how the statement has really ended.
+    fn reset_query(&mut self, query: &mut Query, ending: Ending) -> (Ending, Result<(), Failure>) {
+        let has_failed = !self.budget.end_call(|| query.statement.reset());
+        let ending = if has_failed { Ending::Failed } else { ending };
+        query.statement.clear_bindings();
+        self.progress.count_rows(query.rows);
+        let undo_point = query.undo_point.take();
+        (ending, undo_point.map_or(Ok(()), |undo_point| self.end_undo_point(undo_point, ending)))
     }
 
     /// Ends the savepoint of a statement that was reset.
@@ -515,11 +536,14 @@ impl DatabaseConnection {
         if !self.begins_locally(statement) {
             self.enter(statement.writes()).await?;
         }
+        let earlier_changes = self.sqlite()?.total_changes();
         let outcome = match UndoPoint::is_needed(statement) {
             true => self.step_with_undo_point(statement),
             false => self.step_to_done(statement),
         };
         statement.clear_bindings();
+        let changes = self.sqlite.as_ref().map_or(0, |sqlite| sqlite.total_changes());
+        self.progress.count_rows(changes.saturating_sub(earlier_changes));
         self.propose(|| proposing::code_of_exec(&outcome, tail));
         outcome
     }
@@ -585,6 +609,7 @@ impl DatabaseConnection {
         lane.resume();
         self.lane = Some(lane);
         self.lane_since = Instant::now();
+        self.lane_time = self.progress.hold_write_lock(self.lane_since);
         self.transaction.begin();
         self.progress.enter(Stage::Execution);
         self.budget.restart();
@@ -619,13 +644,17 @@ impl DatabaseConnection {
 
     fn begin_prepared(&mut self, id: u32) {
         let now = Instant::now();
-        self.progress.begin(self.texts.get(id as usize).map_or(&[], |text| &text.shown), now);
+        let text = match self.texts.get_mut(id as usize) {
+            Some(PreparedText { shown, totals: Some(totals), .. }) => Text::Prepared(shown, totals),
+            _ => Text::Uncounted(b""),
+        };
+        self.progress.begin(text, now);
         self.restart(now);
     }
 
-    fn begin_request(&mut self, sql: &[u8]) {
+    fn begin_request(&mut self, text: Text<'_>) {
         let now = Instant::now();
-        self.progress.begin(sql, now);
+        self.progress.begin(text, now);
         self.restart(now);
     }
 
@@ -685,6 +714,7 @@ impl DatabaseConnection {
     /// for every further request.
     fn close_sqlite(&mut self) {
         self.statements.clear();
+        self.compiled.clear();
         self.sqlite = None;
     }
 
@@ -719,6 +749,7 @@ impl DatabaseConnection {
         }
         self.budget.set_urgent(false);
         self.lane = None;
+        self.lane_time = None;
     }
 
     /// Waits until the state on which the response depends is committed and published.

@@ -1,8 +1,11 @@
 //! Progress of the requests of a connection: in which stage a request is, and how long each stage has taken.
 //!
 //! Only the session writes, and without waiting, so each change of the stage costs one look at the clock.
-//! Other threads read the progress for the table `dqlite_statements`.
+//! Other threads read the progress for the table `dqlite_statements`. Each statement that ends is added to
+//! its [totals](super::totals).
 
+use super::shape::{SCANNED_SIZE_MAX, shape_of};
+use super::totals::{ClientName, Subject, Totals, TotalsTable, WriteLockTime};
 use crate::db::Timeouts;
 use crate::histogram::Histogram;
 use bytes::Bytes;
@@ -10,9 +13,12 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+use twox_hash::XxHash3_64;
 
 /// Longest part of the text of a request that operators see, in bytes.
 const SQL_SHOWN_SIZE_MAX: usize = 200;
+/// Number of texts whose totals a connection finds without the table.
+const RECENT_TEXTS: usize = 32;
 
 /// Stage of a request. All stages of a request together last as long as the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,6 +65,8 @@ pub struct Latency {
     pub publishing: Histogram,
     /// Writes to the log on the disk of this server. The store measures them.
     pub disk: OnceLock<Arc<Histogram>>,
+    /// Totals of each statement.
+    pub totals: TotalsTable,
     /// Number of slow requests.
     pub slow: AtomicU64,
     /// Receives each of them when it has ended. Must not wait.
@@ -85,8 +93,35 @@ pub struct Progress {
     entered_ns: AtomicU64,
     /// Durations of the stages that have ended. 0 for stages that the request did not have.
     spent_ns: [AtomicU64; Stage::ALL.len()],
-    /// Shortened text of the request.
-    sql: Mutex<Vec<u8>>,
+    /// Rows and pages of the statement so far.
+    rows: AtomicU64,
+    pages: AtomicU64,
+    current: Mutex<Current>,
+}
+
+/// Statement that is being executed, and its client.
+#[derive(Default)]
+struct Current {
+    /// Shortened text.
+    sql: Vec<u8>,
+    totals: Option<Arc<Totals>>,
+    /// Time of the earlier statements of the request, and its part in SQLite.
+    counted_ns: (u64, u64),
+    client: ClientName,
+    /// Totals of recent texts with their hashes, each at the place that its hash gives.
+    recent: Vec<Option<(u64, Arc<Totals>)>>,
+}
+
+/// Text of a request.
+pub enum Text<'a> {
+    /// SQL that is executed.
+    Sql(&'a [u8]),
+    /// Shortened text of a prepared statement, and its totals.
+    Prepared(&'a [u8], &'a mut Arc<Totals>),
+    /// Name of a request without SQL.
+    Label(&'static str),
+    /// Text that is only shown.
+    Uncounted(&'a [u8]),
 }
 
 /// Request that is being executed.
@@ -102,6 +137,8 @@ pub struct RunningRequest {
     pub spent: [Duration; Stage::ALL.len()],
     /// Shortened text; empty if operators must not see it.
     pub sql: Vec<u8>,
+    /// Client that has sent it.
+    pub client: ClientName,
 }
 
 /// Returns the first part of a text, which is shown to operators.
@@ -122,7 +159,9 @@ impl Progress {
             begun_ns: AtomicU64::new(0),
             entered_ns: AtomicU64::new(0),
             spent_ns: Default::default(),
-            sql: Mutex::default(),
+            rows: AtomicU64::new(0),
+            pages: AtomicU64::new(0),
+            current: Mutex::default(),
         }
     }
 
@@ -134,14 +173,105 @@ impl Progress {
         u64::try_from(time.saturating_duration_since(self.origin).as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Notes that a request begins at this time, with its execution.
-    pub fn begin(&self, sql: &[u8], now: Instant) {
-        let mut shown = self.sql.lock();
-        shown.clear();
+    /// Names the client of the later requests.
+    pub fn set_client(&self, client: ClientName) {
+        let mut current = self.current.lock();
+        current.client = client;
+        current.recent.clear();
+    }
+
+    /// Returns the totals of a statement that is prepared.
+    pub fn totals_of(&self, sql: &[u8]) -> Arc<Totals> {
+        self.find_totals(&mut self.current.lock(), sql, shape_of)
+    }
+
+    fn find_totals(&self, current: &mut Current, text: &[u8], shape: fn(&[u8]) -> Vec<u8>) -> Arc<Totals> {
+        let text = if self.timeouts.hides_sql() { b"" } else { text };
+        let hash = XxHash3_64::oneshot(&text[..text.len().min(SCANNED_SIZE_MAX)]);
+        current.recent.resize(RECENT_TEXTS, None);
+        let place = &mut current.recent[hash as usize % RECENT_TEXTS];
+        let (_, totals) = match place {
+            Some(recent) if recent.0 == hash => recent,
+            _ => {
+                let subject = Subject::new(&self.database, &current.client, shape(text));
+                place.insert((hash, self.latency.totals.of(Arc::new(subject))))
+            }
+        };
+        self.latency.totals.refresh(totals);
+        totals.clone()
+    }
+
+    fn set_text(&self, current: &mut Current, text: Text<'_>) {
+        let (sql, totals) = match text {
+            Text::Sql(sql) => (sql, Some(self.find_totals(current, sql, shape_of))),
+            Text::Label(name) => {
+                (name.as_bytes(), Some(self.find_totals(current, name.as_bytes(), <[u8]>::to_vec)))
+            }
+            Text::Prepared(sql, totals) => {
+                self.latency.totals.refresh(totals);
+                (sql, Some(totals.clone()))
+            }
+            Text::Uncounted(sql) => (sql, None),
+        };
+        current.totals = totals;
+        current.sql.clear();
         if !self.timeouts.hides_sql() {
-            shown.extend_from_slice(shortened(sql));
+            current.sql.extend_from_slice(shortened(sql));
         }
-        drop(shown);
+    }
+
+    /// Notes that the request goes on with another statement, which has totals of its own.
+    pub fn continue_with(&self, sql: &[u8]) {
+        if let Some(stage) = Stage::ALL.get(self.stage.load(Relaxed)) {
+            self.end_stage(*stage, self.now_ns());
+        }
+        let mut current = self.current.lock();
+        self.end_statement(&mut current);
+        self.set_text(&mut current, Text::Sql(sql));
+    }
+
+    /// Counts rows that the statement has returned or changed.
+    pub fn count_rows(&self, rows: u64) {
+        self.rows.store(self.rows.load(Relaxed) + rows, Relaxed);
+    }
+
+    /// Counts pages that it has read for a page client, or written.
+    pub fn count_pages(&self, pages: usize) {
+        self.pages.store(self.pages.load(Relaxed) + pages as u64, Relaxed);
+    }
+
+    /// Notes that the statement has taken the write lock at this time. Dropping the result ends that.
+    pub fn hold_write_lock(&self, since: Instant) -> Option<WriteLockTime> {
+        Some(WriteLockTime { totals: self.current.lock().totals.clone()?, since })
+    }
+
+    /// Adds the statement to its totals. Its last stage must have ended.
+    fn end_statement(&self, current: &mut Current) {
+        let Some(totals) = current.totals.take() else { return };
+        let spent_ns = |stage: Stage| self.spent_ns[stage as usize].load(Relaxed);
+        let all_ns = Stage::ALL.into_iter().map(spent_ns).sum::<u64>() - spent_ns(Stage::Client);
+        let execution_ns = spent_ns(Stage::Execution);
+        let earlier_ns = std::mem::replace(&mut current.counted_ns, (all_ns, execution_ns));
+        totals.calls.fetch_add(1, Relaxed);
+        totals.total_ns.fetch_add(all_ns - earlier_ns.0, Relaxed);
+        totals.execution_ns.fetch_add(execution_ns - earlier_ns.1, Relaxed);
+        if all_ns - earlier_ns.0 > totals.longest_ns.load(Relaxed) {
+            totals.longest_ns.fetch_max(all_ns - earlier_ns.0, Relaxed);
+        }
+        for (own, total) in [(&self.rows, &totals.rows), (&self.pages, &totals.pages)] {
+            if own.load(Relaxed) > 0 {
+                total.fetch_add(own.load(Relaxed), Relaxed);
+                own.store(0, Relaxed);
+            }
+        }
+    }
+
+    /// Notes that a request begins at this time, with its execution.
+    pub fn begin(&self, text: Text<'_>, now: Instant) {
+        let mut current = self.current.lock();
+        current.counted_ns = (0, 0);
+        self.set_text(&mut current, text);
+        drop(current);
         let now = self.ns_at(now);
         self.spent_ns.iter().for_each(|spent| spent.store(0, Relaxed));
         self.begun_ns.store(now, Relaxed);
@@ -172,12 +302,13 @@ impl Progress {
         let Some(stage) = Stage::ALL.get(self.stage.load(Relaxed)) else { return };
         let now = self.now_ns();
         self.end_stage(*stage, now);
+        self.end_statement(&mut self.current.lock());
         let took_ns = now.saturating_sub(self.begun_ns.load(Relaxed));
         self.latency.request.add(Duration::from_nanos(took_ns));
         tracing::debug!(
             database = %String::from_utf8_lossy(&self.database),
             took_us = took_ns / 1000,
-            sql = %String::from_utf8_lossy(&self.sql.lock()),
+            sql = %String::from_utf8_lossy(&self.current.lock().sql),
             "a request has ended"
         );
         // A client that pauses while it reads rows does not make its request slow.
@@ -206,12 +337,15 @@ impl Progress {
     pub fn running(&self) -> Option<RunningRequest> {
         let stage = *Stage::ALL.get(self.stage.load(Relaxed))?;
         let now = self.now_ns();
-        let sql = self.sql.lock().clone();
+        let current = self.current.lock();
+        let sql = current.sql.clone();
+        let client = current.client.clone();
+        drop(current);
         let since = |begin: &AtomicU64| Duration::from_nanos(now.saturating_sub(begin.load(Relaxed)));
         let mut spent = self.spent_ns.each_ref().map(|spent| Duration::from_nanos(spent.load(Relaxed)));
         spent[stage as usize] += since(&self.entered_ns);
         let database = self.database.clone();
-        Some(RunningRequest { database, stage, running: since(&self.begun_ns), spent, sql })
+        Some(RunningRequest { database, stage, running: since(&self.begun_ns), spent, sql, client })
     }
 }
 
@@ -226,7 +360,7 @@ mod tests {
         let latency = Arc::new(Latency::default());
         let progress = Progress::new(&"test.db".into(), latency.clone(), Arc::default());
         assert_eq!(progress.running(), None);
-        progress.begin(&[b'x'; 2 * SQL_SHOWN_SIZE_MAX], Instant::now());
+        progress.begin(Text::Sql(&[b'x'; 2 * SQL_SHOWN_SIZE_MAX]), Instant::now());
         for stage in [Stage::Lane, Stage::Execution, Stage::Commit] {
             progress.enter(stage);
             std::thread::sleep(PAUSE);
@@ -251,7 +385,7 @@ mod tests {
         let progress = Progress::new(&"test.db".into(), latency.clone(), timeouts.clone());
         let slow = |slow_ms, stage| {
             timeouts.set_slow_ms(slow_ms);
-            progress.begin(b"", Instant::now());
+            progress.begin(Text::Sql(b""), Instant::now());
             progress.enter(stage);
             std::thread::sleep(PAUSE);
             progress.end();

@@ -96,6 +96,7 @@ impl DatabaseConnection {
         proposal._registration = self.ids.as_ref().and_then(|ids| ids.registration.clone());
         self.conditions.own = Some(outcome);
         self.conditions.proposals += 1;
+        self.progress.count_pages(transaction.pages.len() + transaction.large_pages.len());
         self.resources.propose(proposal, transaction, additions, writers);
     }
 

@@ -87,7 +87,7 @@ impl Columns {
 }
 
 /// Function that decides whether there is memory for a row of this size in bytes.
-type Fits<'a> = dyn FnMut(usize) -> bool + 'a;
+pub(super) type Fits<'a> = dyn FnMut(usize) -> bool + 'a;
 
 /// Result of [`Query::fill`].
 #[derive(Debug)]
@@ -115,6 +115,8 @@ pub struct Query {
     pub undo_point: Option<UndoPoint>,
     /// Columns of the result, or of an earlier one before the first step.
     pub columns: Columns,
+    /// Number of rows so far.
+    pub rows: u64,
     /// Result of the last step if its row is not encoded yet. `None` before the first step.
     stepped: Option<Step>,
     budget: Arc<Budget>,
@@ -131,6 +133,7 @@ impl Query {
             is_exact: false,
             undo_point: None,
             columns: Columns::default(),
+            rows: 0,
             stepped: None,
             budget,
         }
@@ -179,6 +182,7 @@ impl Query {
             match step {
                 Step::Done => break Ok(RowsEnd::Done),
                 Step::Row => {
+                    self.rows += 1;
                     if let Err(error) =
                         encode_row(&run, &self.columns.declared, self.is_exact, &mut frame, fits)
                     {

@@ -192,6 +192,7 @@ impl PageConnection {
             upload: Upload::default(),
             transaction,
             lane,
+            time: None,
             _counted: locks.count(),
         };
         // A transaction that has got the lane since the lease began is still in the pipeline.

@@ -50,6 +50,7 @@ mod upload;
 use super::blockers::WriteTransaction;
 use super::connection::check_name;
 use super::connection::progress::{Progress, Stage};
+use super::connection::totals::WriteLockTime;
 use super::lane::{Busy, LaneGuard, LaneRequest, STALL_MS};
 use super::read_leases::ReadLease;
 use super::replication::command::Additions;
@@ -108,6 +109,8 @@ struct Writing {
     upload: Upload,
     lane: LaneGuard,
     transaction: Arc<WriteTransaction>,
+    /// Time since LOCK has granted the lane.
+    time: Option<WriteLockTime>,
     _counted: CountedLock,
 }
 
@@ -278,6 +281,7 @@ impl PageConnection {
         let start = out.len();
         out.reserve(16 + pages.len() * PAGE_SIZE);
         pages_head(pages.len(), out);
+        self.progress.count_pages(pages.len());
         let mut room = [0; PAGE_SIZE];
         for page in &pages {
             let image = page.read(&mut room).map_err(|error| {
@@ -338,6 +342,7 @@ impl PageConnection {
         self.transaction.begin();
         let current = self.current(held);
         writing.granted = Some(current.version);
+        writing.time = self.progress.hold_write_lock(std::time::Instant::now());
         self.writing = Some(writing);
         Ok(current)
     }
@@ -483,6 +488,7 @@ impl PageConnection {
         let additions = Additions { id: commit.id, receipt: None, has_page_clients: true };
         let transaction = commit.into_transaction(&self.database, self.resources.registry.vfs())?;
         let (proposal, outcome) = Proposal::new(&self.database, transaction.id, writing.void_count);
+        self.progress.count_pages(transaction.pages.len() + transaction.large_pages.len());
         self.resources.propose(proposal, transaction, additions, 0);
         Ok(outcome)
     }
@@ -522,6 +528,7 @@ impl PageConnection {
             upload: Upload::default(),
             lane: entered.lane,
             transaction: self.transaction.clone(),
+            time: None,
             _counted: self.resources.leadership.page_locks.count(),
         };
         // From here on, the end of the leadership makes the transaction invalid.

@@ -2,7 +2,7 @@
 //! its own [`Activity`] without a lock, so that this costs a few nanoseconds for each request.
 
 use super::slow::printable;
-use crate::db::{Blocker, Progress, RunningRequest, WatchedClient, WriteTransaction};
+use crate::db::{Blocker, ClientName, Progress, RunningRequest, WatchedClient, WriteTransaction};
 use crate::memory_budget::{Account, Pool};
 use crate::net::stream::ShownCertificate;
 use crate::wire::program::Program;
@@ -177,7 +177,9 @@ impl Activity {
 
     /// Notes the program that the client names.
     pub fn set_program(&self, program: Program) {
-        *self.program.lock() = Some(program);
+        if self.program.lock().replace(program) != Some(program) {
+            self.progress.lock().iter().for_each(|progress| progress.set_client(self.client()));
+        }
     }
 
     /// Returns that program.
@@ -186,16 +188,9 @@ impl Activity {
     }
 
     /// Describes the client, for an event.
-    pub fn client(&self) -> String {
-        let address = if self.address.is_empty() { "a Unix socket" } else { &self.address };
-        let mut text = format!("the client at {address}");
-        if let Some(certificate) = &self.certificate {
-            text += &format!(" (certificate {:?})", certificate.names.join(","));
-        }
-        if let Some(program) = self.program() {
-            text += &format!(" (program {:?}, process {})", printable(program.name()), program.pid);
-        }
-        text
+    pub fn client(&self) -> ClientName {
+        let certificate = self.certificate.as_ref().map(|certificate| certificate.names.join(","));
+        ClientName { address: self.address.clone(), certificate, program: self.program() }
     }
 
     /// Returns how many bytes of a pool the session holds.
@@ -210,6 +205,7 @@ impl Activity {
     }
 
     fn open_database(&self, name: &Bytes, progress: &Arc<Progress>) {
+        progress.set_client(self.client());
         *self.progress.lock() = Some(progress.clone());
         // The name is copied, because a slice would keep the whole request in memory.
         *self.database.lock() = Bytes::copy_from_slice(name);

@@ -4,48 +4,69 @@ use super::Records;
 use crate::db::{RunningRequest, Stage};
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Shortest time between two such reports, in milliseconds.
 const SLOW_REQUEST_REPORT_MS: u64 = 10_000;
 
-/// Reporter of slow requests. It reports the first one, and then at most one in [`SLOW_REQUEST_REPORT_MS`]:
-/// if the disk is slow, all requests are, and would drive every other event out of the table.
+/// Reporter of slow requests. It reports the first one at once, and then the slowest of each
+/// [`SLOW_REQUEST_REPORT_MS`]: if the disk is slow, all requests are, and would drive every other event out
+/// of the table.
 pub struct SlowRequests {
     records: Arc<Records>,
-    silence: Mutex<Silence>,
+    /// Requests since the last report, while an interval runs.
+    interval: Mutex<Option<Interval>>,
 }
 
-/// Time after a report.
 #[derive(Default)]
-struct Silence {
-    until: Option<Instant>,
-    /// Number of slow requests since the report.
-    unreported: u64,
+struct Interval {
+    slowest: Option<RunningRequest>,
+    count: u64,
 }
 
 impl SlowRequests {
     /// Creates a reporter that writes to the journal of `records`.
-    pub fn new(records: Arc<Records>) -> SlowRequests {
-        SlowRequests { records, silence: Mutex::default() }
+    pub fn new(records: Arc<Records>) -> Arc<SlowRequests> {
+        Arc::new(SlowRequests { records, interval: Mutex::default() })
     }
 
     /// Reports a request that has ended.
-    pub fn report(&self, request: &RunningRequest, now: Instant) {
-        let mut silence = self.silence.lock();
-        if silence.until.is_some_and(|until| now < until) {
-            silence.unreported += 1;
+    pub fn report(self: &Arc<Self>, request: RunningRequest) {
+        let mut interval = self.interval.lock();
+        if let Some(Interval { slowest, count }) = &mut *interval {
+            *count += 1;
+            *slowest = slowest.take().into_iter().chain([request]).max_by_key(own_time);
             return;
         }
-        let until = now + Duration::from_millis(SLOW_REQUEST_REPORT_MS);
-        let before = std::mem::replace(&mut *silence, Silence { until: Some(until), unreported: 0 });
-        drop(silence);
-        let mut text = describe(request);
-        if before.unreported > 0 {
-            text += &format!(" ({} others were slow since the last report)", before.unreported);
+        // Without a runtime, the node is stopping.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            *interval = Some(Interval::default());
+            runtime.spawn(self.clone().report_intervals());
         }
-        self.records.journal.warn(text);
+        drop(interval);
+        self.records.journal.warn(describe(&request));
     }
+
+    /// Reports the slowest request of each interval, until one has none.
+    async fn report_intervals(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(Duration::from_millis(SLOW_REQUEST_REPORT_MS)).await;
+            let mut interval = self.interval.lock();
+            let Some(Interval { slowest: Some(request), count }) = interval.take() else { return };
+            *interval = Some(Interval::default());
+            drop(interval);
+            let mut text = describe(&request);
+            if count > 1 {
+                text += &format!(" ({} others were slow since the last report)", count - 1);
+            }
+            self.records.journal.warn(text);
+        }
+    }
+}
+
+/// Returns the time of a request without that in which its client did not read.
+fn own_time(request: &RunningRequest) -> Duration {
+    request.running.saturating_sub(request.spent[Stage::Client as usize])
 }
 
 fn describe(request: &RunningRequest) -> String {
@@ -62,8 +83,12 @@ fn describe(request: &RunningRequest) -> String {
     };
     let parts: Vec<_> = Stage::ALL.into_iter().zip(&request.spent).filter_map(part).collect();
     let database = printable(&request.database);
-    let text =
-        format!("slow request to {database}: {} ms, {}", request.running.as_millis(), parts.join(", "));
+    let text = format!(
+        "slow request to {database}: {} ms, {}, from {}",
+        request.running.as_millis(),
+        parts.join(", "),
+        request.client
+    );
     if request.sql.is_empty() { text } else { format!("{text}: {}", printable(&request.sql)) }
 }
 
@@ -77,31 +102,42 @@ pub(super) fn printable(text: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::db::ClientName;
+    use crate::wire::program::Program;
 
-    fn request(sql: &str) -> RunningRequest {
+    fn request(sql: &str, ms: u64) -> RunningRequest {
         RunningRequest {
             database: "test.db".into(),
             stage: Stage::Execution,
-            running: Duration::from_millis(1500),
+            running: Duration::from_millis(ms),
             spent: [1000, 300, 0, 200, 0].map(Duration::from_millis),
             sql: sql.into(),
+            client: ClientName {
+                address: "a:1".into(),
+                certificate: None,
+                program: Some(Program::new(7, b"p\n")),
+            },
         }
     }
 
-    #[test]
-    fn slow_requests_are_told_with_their_stages_and_not_too_often() {
+    #[tokio::test(start_paused = true)]
+    async fn the_first_slow_request_is_told_at_once_and_then_the_slowest_of_each_interval() {
         let records = Arc::<Records>::default();
         let reporter = SlowRequests::new(records.clone());
-        let now = Instant::now();
-        let later = now + Duration::from_millis(SLOW_REQUEST_REPORT_MS);
-        for (sql, at) in [("SELECT\n1\u{1b}[2J", now), ("", now), ("", now), ("", later)] {
-            reporter.report(&request(sql), at);
+        for (sql, ms) in [("SELECT\n1\u{1b}[2J", 1500), ("", 1600), ("", 1900), ("", 1700)] {
+            reporter.report(request(sql, ms));
         }
+        tokio::time::sleep(Duration::from_millis(3 * SLOW_REQUEST_REPORT_MS)).await;
+        reporter.report(request("", 1501));
         let events = records.journal.events();
         let texts: Vec<_> = events.iter().map(|event| event.text.as_str()).collect();
-        let stages = "slow request to test.db: 1500 ms, 1000 ms waiting for other writers, 300 ms in SQLite, \
-                      200 ms for the commit";
+        let told = |ms, end| {
+            format!(
+                "slow request to test.db: {ms} ms, 1000 ms waiting for other writers, 300 ms in SQLite, \
+                 200 ms for the commit, from the client at a:1 (program \"p\\n\", process 7){end}"
+            )
+        };
         let others = " (2 others were slow since the last report)";
-        assert_eq!(texts, [format!("{stages}: SELECT 1 [2J"), format!("{stages}{others}")]);
+        assert_eq!(texts, [told(1500, ": SELECT 1 [2J"), told(1900, others), told(1501, "")]);
     }
 }

@@ -5,7 +5,7 @@ use super::explanation::{Explanation, Facts};
 use super::names::distinct;
 use super::sessions::{Activity, SessionBlocker};
 use crate::config::PAGE_SIZE;
-use crate::db::{DiskSpace, Latency, LeaseFigures, PageCommits, Registry, Stage, clock_ms};
+use crate::db::{DiskSpace, Latency, LeaseFigures, PageCommits, Registry, Stage, Timeouts, Totals, clock_ms};
 use crate::histogram::Histogram;
 use crate::memory_budget::Pool;
 use crate::node::fault::Fence;
@@ -19,7 +19,7 @@ use crate::wire::tuple::Value;
 use bytes::BytesMut;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime};
 
 /// Parts of a node from which its tables are computed.
@@ -39,6 +39,8 @@ pub struct Sources {
     pub disk_space: Arc<DiskSpace>,
     /// Durations of requests and their stages.
     pub latency: Arc<Latency>,
+    /// Settings that can change while the node runs.
+    pub timeouts: Arc<Timeouts>,
     /// Figures about read leases.
     pub leases: Arc<LeaseFigures>,
     /// Fault that has stopped the node.
@@ -180,6 +182,21 @@ const STATEMENTS: &[(&str, &str)] = &[
     ("sql", "TEXT"),
 ];
 
+const TOTALS: &[(&str, &str)] = &[
+    ("database", "TEXT"),
+    ("program", "TEXT"),
+    ("host", "TEXT"),
+    ("certificate", "TEXT"),
+    ("calls", "INTEGER"),
+    ("total_ms", "INTEGER"),
+    ("execution_ms", "INTEGER"),
+    ("longest_ms", "INTEGER"),
+    ("write_lock_ms", "INTEGER"),
+    ("rows", "INTEGER"),
+    ("pages", "INTEGER"),
+    ("sql", "TEXT"),
+];
+
 const LATENCY: &[(&str, &str)] = &[
     ("stage", "TEXT"),
     ("count", "INTEGER"),
@@ -206,6 +223,7 @@ pub fn tables(sources: &Sources) -> Vec<Arc<Table>> {
         (LATENCY, latency),
         (DIGESTS, digests),
         (BLOCKERS, blockers),
+        (TOTALS, totals),
     ];
     let tables = STATUS_TABLES.into_iter().zip(contents).map(|(name, (columns, compute))| {
         let sources = sources.clone();
@@ -492,6 +510,28 @@ fn statements(sources: &Sources) -> Rows {
         ]);
     }
     rows
+}
+
+fn totals(sources: &Sources) -> Rows {
+    let ms = |ns: &AtomicU64| milliseconds(Duration::from_nanos(ns.load(Relaxed)));
+    let row = |totals: Arc<Totals>| {
+        let subject = &totals.subject;
+        vec![
+            Cell::Text(subject.database.to_vec()),
+            text_or_null(&subject.program),
+            text_or_null(subject.host.as_bytes()),
+            subject.certificate.clone().into(),
+            totals.calls.load(Relaxed).into(),
+            ms(&totals.total_ns),
+            ms(&totals.execution_ns),
+            ms(&totals.longest_ns),
+            ms(&totals.write_lock_ns),
+            totals.rows.load(Relaxed).into(),
+            totals.pages.load(Relaxed).into(),
+            text_or_null(if sources.timeouts.hides_sql() { b"" } else { &subject.shape }),
+        ]
+    };
+    sources.latency.totals.all().into_iter().map(row).collect()
 }
 
 /// Returns the measured stages with their names.

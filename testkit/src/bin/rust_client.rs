@@ -24,7 +24,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use dqlite::{Client, Database, Error, params};
+use dqlite::{Batch, Client, Database, Error, params};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -104,6 +104,16 @@ impl Load {
         self.db.transaction(insert).await
     }
 
+    async fn insert_both_at_once(&self, number: i64) -> Result<(), Error> {
+        let mut batch = Batch::new();
+        batch.statement_changing(1, "INSERT INTO first VALUES (?)", params![number]);
+        batch.statement_changing(1, "INSERT INTO second VALUES (?) RETURNING n", params![number]);
+        if let Some(results) = self.db.commit(&batch).await? {
+            assert_eq!(results[1].rows[0].get::<i64>(0)?, number);
+        }
+        Ok(())
+    }
+
     async fn stream(&self) -> Result<(), Error> {
         let mut rows = self.db.stream("SELECT * FROM single LIMIT 5000", params![]).await?;
         while rows.next().await?.is_some() {}
@@ -125,10 +135,11 @@ impl Load {
         let number = self.number();
         let limit = Duration::from_micros(random.below(CANCEL_US_MAX));
         let call: std::pin::Pin<Box<dyn Future<Output = Result<(), Error>> + Send + '_>> =
-            match random.below(4) {
+            match random.below(5) {
                 0 => Box::pin(self.insert(number)),
                 1 => Box::pin(self.insert_both(number)),
                 2 => Box::pin(self.insert_both_repeatedly(number)),
+                3 => Box::pin(self.insert_both_at_once(number)),
                 _ => Box::pin(self.stream()),
             };
         let is_cancelled = timeout(limit, call).await.is_err();
@@ -145,6 +156,7 @@ impl Load {
             let number = self.number();
             match task / TASKS {
                 0 => self.note(number, self.insert(number).await),
+                1 if number % 2 == 0 => self.note(number, self.insert_both_at_once(number).await),
                 1 => self.note(number, self.insert_both(number).await),
                 2 => self.note(number, self.insert_both_repeatedly(number).await),
                 3 => self.read(&mut last).await,

@@ -5,9 +5,10 @@ use super::reference::{ACCOUNTS, NAMES, Observation};
 use super::server::Owner;
 use super::tasks::Woken;
 use super::{Event, Fate, World, trace};
-use bytes::Bytes;
-use dqlite::internals::db::{ClientState, DatabaseConnection, Failure};
+use bytes::{Bytes, BytesMut};
+use dqlite::internals::db::{BatchAnswer, ClientState, DatabaseConnection, Failure};
 use dqlite::internals::raft::{Index, Term};
+use dqlite::internals::wire::batch::{Batch, BatchStatement};
 use dqlite::internals::wire::failure;
 use dqlite::internals::wire::tuple::{Params, Value};
 use std::future::Future;
@@ -112,6 +113,8 @@ enum Call {
     Query(String, bool),
     /// Statement that writes and returns a row that cannot be sent.
     Undone(String),
+    /// Transaction in one request, whose statement demands so many changed rows.
+    Batch(String, u64),
     Prepare,
     Prepared(u32, [i64; 3]),
 }
@@ -121,6 +124,7 @@ async fn run(mut connection: DatabaseConnection, call: Call) -> Ended {
         Call::Exec(sql) => connection.exec_sql(sql.into(), Params::none()).await.map(|_| Reply::Done),
         Call::Query(sql, look) => query(&mut connection, sql.as_bytes(), look).await,
         Call::Undone(sql) => undo(&mut connection, sql.as_bytes()).await,
+        Call::Batch(sql, changes) => batch(&mut connection, sql, changes).await,
         Call::Prepare => connection.prepare(PREPARED, false).await.map(|p| Reply::Prepared(p.id)),
         Call::Prepared(id, values) => {
             let params = Params::from_values(values.map(Value::<Bytes>::Integer).into_iter());
@@ -128,6 +132,18 @@ async fn run(mut connection: DatabaseConnection, call: Call) -> Ended {
         }
     };
     (connection, answer)
+}
+
+async fn batch(connection: &mut DatabaseConnection, sql: String, changes: u64) -> Result<Reply, Failure> {
+    let texts = ["BEGIN IMMEDIATE".into(), sql, "SELECT count(*) FROM log".into(), "COMMIT".into()];
+    let mut statements = texts.map(|sql: String| BatchStatement {
+        sql: sql.into(),
+        params: Params::none(),
+        expected_changes: None,
+    });
+    statements[1].expected_changes = Some(changes);
+    let answer = BatchAnswer { out: &mut BytesMut::new(), fits: &mut |_| true, is_exact: true };
+    connection.exec_batch(Batch::of(&statements), answer).await.map(|()| Reply::Done)
 }
 
 /// Executes a query like the gateway: an error during the query is returned only if its end succeeds.
@@ -290,6 +306,7 @@ impl World {
                         true => Call::Undone(sql + " RETURNING value"),
                         false => Call::Query(sql + " RETURNING value", false),
                     },
+                    _ if values.len() == 1 && values[0].is_multiple_of(3) => Call::Batch(sql, 1),
                     _ => Call::Exec(sql),
                 }
             }
@@ -311,10 +328,14 @@ impl World {
                     _ => format!("CREATE TABLE extra{table}(a UNIQUE, b DEFAULT {})", self.number()),
                 })
             }
-            Work::Nothing => Call::Exec(match self.random.permille(500) {
-                true => "INSERT INTO log VALUES (NULL, 1, 2, NULL)".into(),
-                false => "UPDATE accounts SET balance = 0 WHERE id > 1000".into(),
-            }),
+            Work::Nothing => match self.random.permille(500) {
+                // The accounts would not balance if this were not rolled back.
+                true if home.session.is_multiple_of(2) => {
+                    Call::Batch("UPDATE accounts SET balance = 7".into(), 1)
+                }
+                true => Call::Exec("INSERT INTO log VALUES (NULL, 1, 2, NULL)".into()),
+                false => Call::Exec("UPDATE accounts SET balance = 0 WHERE id > 1000".into()),
+            },
             Work::InTransaction(Action::Insert) => {
                 let value = self.number();
                 self.fates[home.database].insert(value, Fate::Unknown);

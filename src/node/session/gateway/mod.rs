@@ -5,6 +5,7 @@
 //! them.
 
 mod admin;
+mod batch;
 mod blockers;
 mod changes;
 mod databases;
@@ -302,7 +303,7 @@ impl Session {
     }
 
     async fn serve(&mut self, request: Result<Request, Failure>) -> Result<(), Closed> {
-        let mut executes_sql = false;
+        let mut executes_sql = matches!(request, Ok(Request::Batch(_)));
         // A client sends these between two statements, for instance after a pause.
         let takes_index = matches!(request, Ok(Request::Leader | Request::Prepare { .. }));
         let outcome = match request {
@@ -540,6 +541,7 @@ impl Session {
                 let result = self.sql_connection(exec.db)?.exec_sql(exec.sql, exec.params).await?;
                 response::result(&mut self.out, result);
             }
+            Request::Batch(batch) => Box::pin(self.batch(batch)).await?,
             Request::Query(_) | Request::QuerySql(_) => {
                 let query = self.begin_query(request).await?;
                 self.stream(query).await?;

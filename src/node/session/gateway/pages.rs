@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Closed, Session};
 use crate::config::ANSWER_MEMORY_MAX;
-use crate::db::{Failure, PageConnection};
+use crate::db::{Failure, PageConnection, RequestText};
 use crate::wire::commit_parts::CommitPart;
 use crate::wire::failure;
 use crate::wire::pages::{Committed, Current, Operation, PageRequest, Wants};
@@ -53,7 +53,7 @@ impl Session {
         wants.lease = wants.lease && self.may_lease();
         wants.idle_lock &= self.may_write_pages();
         let pages = self.databases.pages.as_mut().ok_or(failure::NOT_LEADER)?;
-        pages.progress().begin(shown_text(&operation).as_bytes(), Instant::now());
+        pages.progress().begin(RequestText::Label(shown_text(&operation)), Instant::now());
         let mut current = match operation {
             Operation::Version { held, max_age_ms: 0 } if wants.lease && !pages.holds_lane() => {
                 let (current, lease) = pages.version_with_lease(held).await?;

@@ -1,0 +1,38 @@
+//! Request with all statements of a transaction.
+
+use super::ServerConnection;
+use crate::values::{CallError, Received, RowBatch, Statement, Value};
+use crate::wire::batch::{StatementResult, encode_request};
+use crate::wire::response::Response;
+
+impl ServerConnection {
+    /// Whether the server takes a list of statements in one request.
+    pub(crate) fn runs_batches(&self) -> bool {
+        self.options.runs_batches
+    }
+
+    /// Executes statements in one request. Keeps the results of those that want any.
+    pub(super) async fn run_batch(&mut self, parts: &[Statement<'_>]) -> Result<(), CallError> {
+        self.failed_at = None;
+        if !self.runs_batches() {
+            return Err(CallError::Misuse("the server takes no batches".into()));
+        }
+        let encoded = parts
+            .iter()
+            .map(|part| (part.sql, part.params.iter().map(Value::encoded), part.expected_changes));
+        self.push_with(|out| encode_request(encoded, out))?;
+        self.send(true).await?;
+        let results = match self.response().await? {
+            Response::Results(results) if results.len() == parts.len() => results,
+            other => return Err(CallError::unexpected(&other)),
+        };
+        let wanted = results.into_iter().zip(parts).filter(|(_, part)| part.want.has_rows());
+        let received = wanted.map(|(StatementResult { rows: frames, counters }, _)| {
+            let mut rows = RowBatch::default();
+            frames.into_iter().for_each(|frame| rows.push(frame));
+            Received { rows, counters }
+        });
+        self.batch_results = Some(received.collect());
+        Ok(())
+    }
+}

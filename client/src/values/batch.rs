@@ -1,0 +1,166 @@
+//! Statements that are committed together in one request, and their results.
+
+use super::error::{CallError, Error, SqlError};
+use super::params::Params;
+use super::row::{Executed, Row, RowBatch};
+use super::sql::{Control, Kind, Outline};
+use super::statement::{BEGIN, Origin, Statement, Want, refuse_nul};
+use super::value::Value;
+use crate::wire::response::ExecResult;
+
+/// Statements with their parameters, which [`Database::commit`](crate::Database::commit) executes as one
+/// transaction, in one round trip.
+#[derive(Debug, Default)]
+pub struct Batch {
+    entries: Vec<Entry>,
+    /// First statement that cannot be sent, and why.
+    mistake: Option<(usize, String)>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    sql: String,
+    outline: Outline,
+    params: Vec<Value>,
+    expected_changes: Option<u64>,
+}
+
+/// Result of one statement of a [`Batch`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct BatchResult {
+    /// Rows that it has returned.
+    pub rows: Vec<Row>,
+    /// Number of rows that it has changed: 0 unless it is an INSERT, UPDATE or DELETE.
+    pub rows_affected: u64,
+    /// Row id of the last INSERT on the connection after it.
+    pub last_insert_id: i64,
+}
+
+/// Failure of a [`Batch`].
+#[derive(Debug, thiserror::Error)]
+#[error("{}{error}", statement.map(prefix).unwrap_or_default())]
+#[non_exhaustive]
+pub struct BatchError {
+    /// Position of the statement that has failed, from 0. `None` if the cause is not one statement.
+    pub statement: Option<usize>,
+    /// Cause, which also tells whether the batch may be committed.
+    pub error: Error,
+}
+
+fn prefix(statement: usize) -> String {
+    format!("statement {statement} of the batch: ")
+}
+
+impl From<BatchError> for Error {
+    /// Puts the position of the statement into the text.
+    fn from(BatchError { statement, error }: BatchError) -> Error {
+        let prefix = statement.map(prefix).unwrap_or_default();
+        match error {
+            Error::Sql(SqlError { code, message }) => {
+                Error::Sql(SqlError { code, message: prefix + &message })
+            }
+            Error::Misuse(text) => Error::Misuse(prefix + &text),
+            error => error,
+        }
+    }
+}
+
+impl Batch {
+    /// Returns a batch without statements.
+    pub fn new() -> Batch {
+        Batch::default()
+    }
+
+    /// Adds one statement. It must not begin or end a transaction or a savepoint, or change the connection.
+    pub fn statement(&mut self, sql: &str, params: impl Params) -> &mut Batch {
+        self.push(sql, &params, None)
+    }
+
+    /// Adds an INSERT, UPDATE or DELETE that must change exactly so many rows. Otherwise the batch fails with
+    /// code 19, SQLITE_CONSTRAINT, and is rolled back.
+    pub fn statement_changing(&mut self, rows: u64, sql: &str, params: impl Params) -> &mut Batch {
+        self.push(sql, &params, Some(rows))
+    }
+
+    pub(crate) fn push(
+        &mut self,
+        sql: &str,
+        params: &impl Params,
+        expected_changes: Option<u64>,
+    ) -> &mut Batch {
+        match Entry::new(sql, params, expected_changes) {
+            Ok(entry) => self.entries.push(entry),
+            Err(error) => drop(self.mistake.get_or_insert((self.entries.len(), error.to_string()))),
+        }
+        self
+    }
+
+    /// Returns the statements with BEGIN and COMMIT around them.
+    pub(crate) fn statements(&self) -> Result<Vec<Statement<'_>>, BatchError> {
+        if let Some((position, text)) = &self.mistake {
+            return Err(BatchError { statement: Some(*position), error: Error::Misuse(text.clone()) });
+        }
+        let only_reads = self.entries.iter().all(|entry| entry.outline.only_reads);
+        let mut statements = Vec::with_capacity(self.entries.len() + 2);
+        statements.push(Statement::implicit(if only_reads { "BEGIN" } else { BEGIN }, Want::Nothing));
+        statements.extend(self.entries.iter().map(|entry| Statement {
+            params: &entry.params,
+            want: Want::Everything,
+            origin: Origin::List,
+            expected_changes: entry.expected_changes,
+            ..Statement::piece((&entry.sql, entry.outline))
+        }));
+        statements.push(Statement::implicit("COMMIT", Want::Nothing));
+        Ok(statements)
+    }
+
+    /// Returns the error for a failure at this position of [`Batch::statements`].
+    pub(crate) fn error(&self, position: Option<usize>, error: Error) -> BatchError {
+        let is_of_statement = matches!(error, Error::Sql(_) | Error::Misuse(_));
+        let statement = position.and_then(|position| position.checked_sub(1));
+        let statement = statement.filter(|statement| is_of_statement && *statement < self.entries.len());
+        BatchError { statement, error }
+    }
+
+    /// Decodes the results of all statements.
+    pub(crate) fn results(&self, received: Vec<Received>) -> Result<Vec<BatchResult>, BatchError> {
+        let decode = |(position, Received { rows, counters })| {
+            let Executed { rows_affected, last_insert_id } = self.executed(position, counters);
+            // This variant says that the changes were made.
+            let invalid = |error: CallError| self.error(None, Error::Decode(format!("{error:?}")));
+            Ok(BatchResult { rows: rows.into_rows().map_err(invalid)?, rows_affected, last_insert_id })
+        };
+        received.into_iter().enumerate().map(decode).collect()
+    }
+
+    /// Returns the counters after a statement. SQLite's count of changes may be that of an earlier one.
+    pub(crate) fn executed(&self, position: usize, counters: ExecResult) -> Executed {
+        let changes_rows = self.entries.get(position).is_some_and(|entry| entry.outline.changes_rows);
+        ExecResult { rows_affected: if changes_rows { counters.rows_affected } else { 0 }, ..counters }.into()
+    }
+}
+
+impl Entry {
+    fn new(sql: &str, params: &impl Params, expected_changes: Option<u64>) -> Result<Entry, Error> {
+        refuse_nul(sql).map_err(CallError::for_read)?;
+        let params = params.values(sql)?.into_owned();
+        let outline = Statement::new(sql, &params, Want::Everything).single()?.outline;
+        let problem = if outline.control != Control::None {
+            "a batch is one transaction already: leave out BEGIN, COMMIT and savepoints"
+        } else if outline.keeps_state || outline.needs_autocommit {
+            "it changes the connection, or cannot run in a transaction: execute it alone"
+        } else if expected_changes.is_some() && outline.kind != Kind::Change {
+            "only an INSERT, UPDATE or DELETE can demand a number of changed rows"
+        } else {
+            return Ok(Entry { sql: sql.into(), outline, params, expected_changes });
+        };
+        Err(Error::Misuse(problem.into()))
+    }
+}
+
+/// Rows and counters of a statement as they have arrived.
+pub(crate) struct Received {
+    pub(crate) rows: RowBatch,
+    pub(crate) counters: ExecResult,
+}

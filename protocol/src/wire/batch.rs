@@ -1,0 +1,195 @@
+//! EXEC_SQL with a list of statements, each with its own parameters and results. It may be sent only if
+//! [`Options::runs_batches`](super::options::Options::runs_batches) is in force.
+//!
+//! ```text
+//! request 8, schema 128   u64 database, u64 n, n x { u64 changes, text sql, blob parameters of schema 1 }
+//! 170 RESULTS             for each statement: its ROWS frames if it has columns, and a RESULT frame
+//! 171 FAILED_AT           u64 position of a statement, from 0
+//! ```
+//!
+//! `changes` is the number of rows that the statement must change, or 2^64-1 for any. The first failure ends
+//! the request, and rolls back a transaction that has begun in it. FAILED_AT precedes the FAILURE of a
+//! statement. So with BEGIN and COMMIT in the list, a whole transaction takes one round trip.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::frame::{self, HEADER_SIZE, Header, TooLarge};
+use super::request::{EncodeError, RequestType};
+use super::response::{self, ClusterFormat, ExecResult, Response, ResponseError, ResponseType};
+use super::rows::Rows;
+use super::tuple::{self, Params, Schema, Value};
+use crate::codec::{Reader, Truncated, Writer};
+
+/// Schema of EXEC_SQL that makes it a batch. C dqlite counts its own up from 0.
+pub const BATCH_SCHEMA: u8 = 128;
+const ANY_CHANGES: u64 = u64::MAX;
+
+/// Statement of a batch.
+#[derive(Debug, Clone)]
+pub struct BatchStatement {
+    /// SQL text of one statement.
+    pub sql: Bytes,
+    /// Values of its parameters.
+    pub params: Params,
+    /// Number of rows that it must change.
+    pub expected_changes: Option<u64>,
+}
+
+/// Body of the request, which yields its statements. They are decoded one at a time, because a list of them
+/// would need several times the memory of the request.
+#[derive(Debug, Clone)]
+pub struct Batch {
+    /// Database id.
+    pub db: u64,
+    remaining: u64,
+    body: Reader,
+}
+
+impl Batch {
+    /// Returns a batch of these statements for the first database.
+    pub fn of(statements: &[BatchStatement]) -> Batch {
+        let mut body = BytesMut::new();
+        for BatchStatement { sql, params, expected_changes } in statements {
+            put_statement(&mut body, sql, *expected_changes, |out| params.encode(Schema::V1, out))
+                .expect("a decoded tuple fits schema 1");
+        }
+        Batch { db: 0, remaining: statements.len() as u64, body: Reader::new(body.freeze()) }
+    }
+
+    /// Decodes the body, and checks that all its statements are there.
+    pub(super) fn decode(body: &mut Reader) -> Result<Batch, Truncated> {
+        let batch = Batch { db: body.u64()?, remaining: body.u64()?, body: body.clone() };
+        (0..batch.remaining).try_for_each(|_| decode_statement(body).map(drop))?;
+        Ok(batch)
+    }
+
+    pub(super) fn encode_body(&self, out: &mut BytesMut) {
+        out.put_u64_le(self.db);
+        out.put_u64_le(self.remaining);
+        out.put_slice(self.body.rest());
+    }
+}
+
+impl Iterator for Batch {
+    type Item = BatchStatement;
+
+    fn next(&mut self) -> Option<BatchStatement> {
+        self.remaining = self.remaining.checked_sub(1)?;
+        decode_statement(&mut self.body).ok()
+    }
+}
+
+fn decode_statement(body: &mut Reader) -> Result<BatchStatement, Truncated> {
+    let expected_changes = Some(body.u64()?).filter(|changes| *changes != ANY_CHANGES);
+    let sql = body.text()?;
+    let params = Params::decode(Schema::V1, &mut Reader::new(body.blob()?))?;
+    Ok(BatchStatement { sql, params, expected_changes })
+}
+
+fn put_statement<E>(
+    out: &mut BytesMut,
+    sql: &[u8],
+    expected_changes: Option<u64>,
+    params: impl FnOnce(&mut BytesMut) -> Result<(), E>,
+) -> Result<(), E> {
+    out.put_u64_le(expected_changes.map_or(ANY_CHANGES, |changes| changes.min(ANY_CHANGES - 1)));
+    out.put_text(sql);
+    out.put_u64_le(0);
+    let start = out.len();
+    params(out)?;
+    let size = (out.len() - start) as u64;
+    out[start - size_of::<u64>()..start].copy_from_slice(&size.to_le_bytes());
+    Ok(())
+}
+
+/// Appends the request for statements, each of which is a text, its parameters and its expected changes.
+/// Leaves `out` unchanged if it returns an error.
+pub fn encode_request<'a, P>(
+    statements: impl ExactSizeIterator<Item = (&'a str, P, Option<u64>)>,
+    out: &mut BytesMut,
+) -> Result<(), EncodeError>
+where
+    P: ExactSizeIterator<Item = Value<&'a [u8]>> + Clone,
+{
+    super::request::encode(RequestType::ExecSql, BATCH_SCHEMA, out, |out| {
+        out.put_u64_le(0);
+        out.put_u64_le(statements.len() as u64);
+        for (sql, params, changes) in statements {
+            put_statement(out, sql.as_bytes(), changes, |out| tuple::encode_params(Schema::V1, params, out))?;
+        }
+        Ok(())
+    })
+}
+
+/// Begins RESULTS, and returns its offset for [`end_results`].
+pub fn begin_results(out: &mut BytesMut) -> usize {
+    frame::begin(out)
+}
+
+/// Ends RESULTS after the frames of the last statement.
+pub fn end_results(out: &mut BytesMut, start: usize) -> Result<(), TooLarge> {
+    frame::end(out, start, ResponseType::Results as u8, 0)
+}
+
+/// Appends FAILED_AT.
+pub fn failed_at(out: &mut BytesMut, position: u64) {
+    response::put(out, ResponseType::FailedAt, 0, |out| out.put_u64_le(position));
+}
+
+/// Result of one statement in RESULTS.
+#[derive(Debug, Clone)]
+pub struct StatementResult {
+    /// Frames of its rows.
+    pub rows: Vec<Rows>,
+    /// Counters of the connection after it.
+    pub counters: ExecResult,
+}
+
+pub(super) fn decode_results(body: &mut Reader) -> Result<Vec<StatementResult>, ResponseError> {
+    let mut results = Vec::new();
+    let mut rows = Vec::new();
+    while body.remaining() > 0 || !rows.is_empty() {
+        let header = Header::decode(body.u64()?.to_le_bytes());
+        let truncated = Truncated { offset: body.offset() - HEADER_SIZE };
+        let frame = body.take(usize::try_from(header.body_size()).map_err(|_| truncated)?)?;
+        match ResponseType::from_u8(header.kind) {
+            Some(ResponseType::Rows) => rows.push(Rows::decode(Reader::new(frame))?),
+            Some(ResponseType::Result) => {
+                let Response::Result(counters) = Response::decode(header, frame, ClusterFormat::V1)? else {
+                    unreachable!("the header has this type");
+                };
+                results.push(StatementResult { rows: std::mem::take(&mut rows), counters });
+            }
+            _ => return Err(ResponseError::UnknownType { kind: header.kind }),
+        }
+    }
+    Ok(results)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::request::Request;
+
+    #[test]
+    fn a_batch_is_read_back_and_every_shorter_body_is_an_error() {
+        let values = [Value::Integer(7), Value::Text(&b"seven"[..])];
+        let statements = [("BEGIN", &values[..0], None), ("UPDATE t SET a = ?, b = ?", &values[..], Some(1))];
+        let mut out = BytesMut::new();
+        let encoded =
+            statements.iter().map(|(sql, params, changes)| (*sql, params.iter().copied(), *changes));
+        encode_request(encoded, &mut out).unwrap();
+        let header = Header::decode(*out.first_chunk().unwrap());
+        let body = out.clone().freeze().split_off(HEADER_SIZE);
+        for size in 0..body.len() {
+            assert!(Request::decode(header, body.slice(..size)).is_err(), "{size}");
+        }
+        let Ok(Request::Batch(batch)) = Request::decode(header, body) else { panic!("no batch") };
+        let decoded: Vec<_> = batch.collect();
+        let shape: Vec<_> = decoded.iter().map(|each| (each.params.len(), each.expected_changes)).collect();
+        assert_eq!(shape, [(0, None), (2, Some(1))]);
+        let mut again = BytesMut::new();
+        Request::Batch(Batch::of(&decoded)).encode(&mut again).unwrap();
+        assert_eq!(again, out);
+    }
+}

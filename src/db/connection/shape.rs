@@ -1,0 +1,94 @@
+//! Shape of a statement: its text without values and comments, under which its totals are kept.
+
+use crate::sql_tokens::{Token, next_token};
+
+/// Longest part of a text that is looked at, in bytes.
+pub const SCANNED_SIZE_MAX: usize = 16 << 10;
+/// Longest shape in bytes. Queries of frameworks differ only after long lists of columns.
+const SHAPE_SIZE_MAX: usize = 2000;
+const LIST: &[u8] = b"?, ...";
+
+/// Returns the text with `?` for each value and parameter. Lists of them, and of rows, lose their length.
+pub fn shape_of(sql: &[u8]) -> Vec<u8> {
+    let mut shape = Vec::new();
+    let mut rest = sql;
+    while shape.len() < SHAPE_SIZE_MAX && sql.len() - rest.len() < SCANNED_SIZE_MAX {
+        let before = rest;
+        let Some(token) = next_token(&mut rest) else { return shape };
+        let from_token = &before[before.len() - rest.len() - token.text().len()..];
+        if from_token.len() < before.len() && !shape.is_empty() {
+            shape.push(b' ');
+        }
+        match (token, from_token) {
+            (_, [b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..]) => {
+                rest = &from_token[number_length(from_token)..];
+                push_value(&mut shape);
+            }
+            // The quoted part of the blob follows.
+            (Token::Word(b"x" | b"X"), [_, b'\'', ..]) => {}
+            (_, [b'\'' | b'?' | b':' | b'@' | b'$', ..]) => push_value(&mut shape),
+            (_, [b')', ..]) => close_row(&mut shape),
+            _ => shape.extend_from_slice(&token.text()[..token.text().len().min(SHAPE_SIZE_MAX)]),
+        }
+    }
+    shape.truncate(SHAPE_SIZE_MAX);
+    shape.extend_from_slice(b" ...");
+    shape
+}
+
+/// Returns the length of the number with which a text begins, with its fraction and exponent.
+fn number_length(text: &[u8]) -> usize {
+    let belongs = |pair: &[u8]| match pair {
+        [b'e' | b'E', b'+' | b'-'] => true,
+        [_, byte] => byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_'),
+        _ => false,
+    };
+    1 + text.windows(2).take_while(|pair| belongs(pair)).count()
+}
+
+/// Returns the text before the comma at its end, if it has one.
+fn before_comma(shape: &[u8]) -> Option<&[u8]> {
+    shape.trim_ascii_end().strip_suffix(b",").map(<[u8]>::trim_ascii_end)
+}
+
+fn push_value(shape: &mut Vec<u8>) {
+    match before_comma(shape) {
+        Some(list) if list.ends_with(LIST) => shape.truncate(list.len()),
+        Some([before @ .., b'?']) => drop(shape.splice(before.len().., LIST.iter().copied())),
+        _ => shape.push(b'?'),
+    }
+}
+
+/// Appends a closing parenthesis, and drops the row that it ends if the one before is the same.
+fn close_row(shape: &mut Vec<u8>) {
+    shape.push(b')');
+    let Some(start) = shape.iter().rposition(|byte| *byte == b'(') else { return };
+    let (earlier, row) = shape.split_at(start);
+    if let Some(rows) = before_comma(earlier).filter(|rows| rows.ends_with(row)) {
+        shape.truncate(rows.len());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_value_or_comment_is_left_and_lists_of_any_length_are_alike() {
+        for (sql, shape) in [
+            (
+                "SELECT a1 FROM t2\n  WHERE b='it''s' -- secret\n AND c<1.5e-3",
+                "SELECT a1 FROM t2 WHERE b=? AND c<?",
+            ),
+            ("/* secret */ UPDATE t SET x = x'00ff', y = .5 + 0xAB\0secret", "UPDATE t SET x = ?, y = ? + ?"),
+            ("DELETE FROM \"t\" WHERE id IN (1,2 , :three, ?4)", "DELETE FROM \"t\" WHERE id IN (?, ...)"),
+            ("INSERT INTO t VALUES (1, 'a'), (2, 'b'),(3, 'c')", "INSERT INTO t VALUES (?, ...)"),
+            ("SELECT 'secret without an end", "SELECT ?"),
+        ] {
+            assert_eq!(String::from_utf8_lossy(&shape_of(sql.as_bytes())), shape);
+        }
+        let many = format!("INSERT INTO t VALUES {}", "(1),".repeat(100_000));
+        assert!(shape_of(many.as_bytes()).len() < 50);
+        assert_eq!(shape_of("x".repeat(100_000).as_bytes()).len(), SHAPE_SIZE_MAX + 4);
+    }
+}
