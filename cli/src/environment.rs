@@ -7,6 +7,12 @@ use clap::builder::BoolishValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
+use crate::output::printable;
+
+/// Variables that are no options, but settings of the libraries.
+const OTHERS: &[&str] =
+    &["DQLITE_ABORT_ON_PANIC", "DQLITE_VFS_QUIET", "LIBDQLITE_TRACE", "LIBDQLITE_TRACE_FORMAT"];
+
 /// Definition of the arguments in which the variables that are set take the place of missing options.
 pub struct WithEnvironment {
     pub definition: Command,
@@ -58,6 +64,73 @@ fn connect(command: Command, typed: &ArgMatches, variables: &mut Vec<String>) ->
 /// Returns the name of an option's variable, if it is set. Service files and containers pass an empty one for
 /// a value that they do not have.
 fn variable(option: &Arg) -> Option<String> {
-    let name = format!("DQLITE_{}", option.get_long()?.to_ascii_uppercase().replace('-', "_"));
+    let name = variable_name(option)?;
     env::var_os(&name).filter(|value| !value.is_empty()).map(|_| name)
+}
+
+fn variable_name(option: &Arg) -> Option<String> {
+    Some(format!("DQLITE_{}", option.get_long()?.to_ascii_uppercase().replace('-', "_")))
+}
+
+fn variable_names(command: &Command) -> Vec<String> {
+    let own = command.get_arguments().filter_map(variable_name);
+    own.chain(command.get_subcommands().flat_map(variable_names)).collect()
+}
+
+/// Returns a sentence for each variable that looks like one of ours and is none. Other programs may have such
+/// variables too, so only a service names all of them, and other commands those that resemble one.
+pub fn unknown_variables(definition: &Command, command: Option<&str>) -> Vec<String> {
+    let mut known = variable_names(definition);
+    known.extend(OTHERS.iter().map(|name| name.to_string()));
+    let is_service = matches!(command, Some("serve" | "mount" | "backup"));
+    let set = env::vars_os().filter(|(_, value)| !value.is_empty() && command != Some("run"));
+    set.filter_map(|(name, _)| doubt(&name.to_string_lossy(), &known, is_service)).collect()
+}
+
+fn doubt(name: &str, known: &[String], is_service: bool) -> Option<String> {
+    let upper = name.to_ascii_uppercase().replace('-', "_");
+    // Kubernetes sets these for each Service whose name begins with dqlite.
+    let is_of_kubernetes = upper.contains("_SERVICE_") || upper.split('_').any(|word| word == "PORT");
+    if !upper.contains("DQLITE") || is_of_kubernetes || known.iter().any(|known| known == name) {
+        return None;
+    }
+    let distance = |known: &&String| strsim::osa_distance(&upper, known);
+    let is_begun = |known: &&String| upper.starts_with(&format!("{known}_")) || known.ends_with(&upper);
+    let meant = known.iter().min_by_key(distance).filter(|known| distance(known) <= 2);
+    let advice = match meant.or_else(|| known.iter().filter(is_begun).min_by_key(distance)) {
+        Some(meant) => format!("Did you mean {meant}?"),
+        None if is_service && upper.starts_with("DQLITE_") => {
+            "--help lists the options, and each has one.".into()
+        }
+        None => return None,
+    };
+    Some(format!("the variable {} is unknown, and has no effect. {advice}", printable(name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_misspelt_variable_is_named_with_the_one_that_was_meant() {
+        let mut known = variable_names(&crate::definition());
+        known.extend(OTHERS.iter().map(|name| name.to_string()));
+        for (name, meant) in [
+            ("DQLITE_CERT_FILE", "DQLITE_CERT"),
+            ("DQLITE_MEMORY_BUGDET", "DQLITE_MEMORY_BUDGET"),
+            ("DQLITE_DISKMODE", "DQLITE_DISK_MODE"),
+            ("dqlite_disk-mode", "DQLITE_DISK_MODE"),
+            ("DQLITE_TRACE", "LIBDQLITE_TRACE"),
+        ] {
+            assert!(doubt(name, &known, false).unwrap().ends_with(&format!("{meant}?")), "{name}");
+        }
+        for name in
+            ["DQLITE_SERVERS", "DQLITE_VFS_QUIET", "DQLITE_PORT_9001_TCP", "DQLITE_SERVICE_HOST", "PATH"]
+        {
+            assert_eq!(doubt(name, &known, true), None, "{name}");
+        }
+        assert!(
+            doubt("DQLITE_COLOUR", &known, true).is_some() && doubt("DQLITE_COLOUR", &known, false).is_none()
+        );
+    }
 }

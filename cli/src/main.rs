@@ -8,6 +8,7 @@
 #[macro_use]
 mod output;
 
+mod amounts;
 mod backup;
 mod bench;
 mod certificate;
@@ -225,7 +226,7 @@ fn main() -> ExitCode {
             }
             eprintln!("{program}: opening the database {word}. For the command, write: {program} {meant}");
         }
-        for sentence in options::without_effect(&definition, &matches) {
+        for sentence in options::warnings(&definition, &matches) {
             eprintln!("{}: {sentence}", program_name());
         }
         run(&matches)

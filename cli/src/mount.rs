@@ -64,7 +64,7 @@ pub struct Arguments {
     #[arg(long = "link", value_name = "PATH=NAME", value_parser = WatchedLink::parse)]
     links: Vec<WatchedLink>,
     /// Fail a commit whose outcome is still unknown after this time. It may be stored all the same, so a
-    /// retry can store it twice. Without this option, it waits
+    /// retry can store it twice. A number alone is seconds. Without this option, it waits
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     commit_timeout: Option<Duration>,
     /// Do not mount, but check the mount at DIR. Exits with status 0 if it serves, its links are in place and

@@ -9,7 +9,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, FromArgMatches};
 use dqlite::tooling::link_files::COPIES;
 
-use crate::{backup, import};
+use crate::{amounts, backup, environment, import};
 
 /// Form of a command in which some options have no effect.
 struct Form {
@@ -148,8 +148,18 @@ fn parameter_names(given: &ArgMatches) -> impl Iterator<Item = &str> {
     given.get_many::<(String, String)>("parameters").into_iter().flatten().map(|(name, _)| name.as_str())
 }
 
-/// Returns a sentence for each option that was typed and has no effect.
-pub fn without_effect(definition: &Command, matches: &ArgMatches) -> Vec<String> {
+/// Returns a sentence for each option and variable that probably does not do what was meant.
+pub fn warnings(definition: &Command, matches: &ArgMatches) -> Vec<String> {
+    let (command, given, names) = innermost(definition, matches);
+    let unknown = environment::unknown_variables(definition, names.first().copied());
+    [without_effect(definition, matches), amounts::unlikely(command, given), unknown].concat()
+}
+
+/// Returns the command that was chosen, its arguments, and the words that name it.
+fn innermost<'a>(
+    definition: &'a Command,
+    matches: &'a ArgMatches,
+) -> (&'a Command, &'a ArgMatches, Vec<&'a str>) {
     let mut command = definition;
     let mut given = matches;
     let mut names = Vec::new();
@@ -158,6 +168,12 @@ pub fn without_effect(definition: &Command, matches: &ArgMatches) -> Vec<String>
         given = inner;
         names.push(name);
     }
+    (command, given, names)
+}
+
+/// Returns a sentence for each option that was typed and has no effect.
+fn without_effect(definition: &Command, matches: &ArgMatches) -> Vec<String> {
+    let (command, given, names) = innermost(definition, matches);
     let is_typed =
         |option: &Arg| given.value_source(option.get_id().as_str()) == Some(ValueSource::CommandLine);
     let mut sentences = Vec::new();

@@ -66,7 +66,8 @@ pub struct Arguments {
     #[arg(long, value_name = "DURATION", default_value = "10s",
         value_parser = |text: &str| positive(text, 1))]
     store_every: Duration,
-    /// Size above which a file is sent to a bucket in parts of this size, from 5MiB to 5GiB.
+    /// Size above which a file is sent to a bucket in parts of this size, from 5MiB to 5GiB. A number alone
+    /// is bytes.
     #[arg(long, value_name = "SIZE", default_value = "64MiB",
         value_parser = part_size)]
     part_size: u64,

@@ -1,6 +1,7 @@
 //! `dqlite database limit`: writes a row of the table in which the leader finds the size limits.
 
 use dqlite::tooling::result_codes::{AUTH, READONLY};
+use dqlite::tooling::rights::Pattern;
 use dqlite::tooling::size_limits::LIMITS_DATABASE;
 use dqlite::tooling::units::size_in;
 use dqlite::{Client, Error, params};
@@ -8,7 +9,7 @@ use serde::Serialize;
 
 use super::list::{databases, shown, size_text};
 use crate::cluster::arguments::{ClusterArguments, explain, explain_read, runtime};
-use crate::output::{print_json, printable};
+use crate::output::{print_json, print_warning, printable};
 
 const SCHEMA: &str =
     "CREATE TABLE IF NOT EXISTS size_limits (database TEXT PRIMARY KEY, size INTEGER NOT NULL)";
@@ -25,10 +26,10 @@ const SIZE_MIN: u64 = 8192;
 pub struct Arguments {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Name of the database
+    /// Name of the database, or a pattern such as 'shop-*' for each that has no limit by name
     database: String,
-    /// Largest size, as in 500MB or 2GiB, or none
-    #[arg(value_parser = size_limit)]
+    /// Largest size, as in 500MB or 2GiB, or none. A number alone is bytes
+    #[arg(value_name = "SIZE", value_parser = size_limit)]
     size: SizeLimit,
     /// Print one JSON object
     #[arg(long)]
@@ -60,11 +61,18 @@ impl Arguments {
         if self.database == LIMITS_DATABASE {
             return Err(format!("{LIMITS_DATABASE} holds the limits, and cannot have one itself"));
         }
+        let pattern = self.database.contains('*').then(|| Pattern::parse(&self.database));
+        if let Some(Err(problem)) = &pattern {
+            print_warning(&format!(
+                "this is taken for the name of one database, and not for a pattern: {problem}"
+            ));
+        }
+        let pattern = pattern.and_then(Result::ok);
         let client = self.cluster.client()?;
         let runtime = runtime()?;
         let size_limit = self.size.0;
         if size_limit.is_some() {
-            runtime.block_on(self.check_servers(&client))?;
+            runtime.block_on(self.check_servers(&client, pattern.is_some()))?;
         }
         runtime.block_on(self.store(&client)).map_err(|error| match error {
             Error::Sql(refusal) if matches!(refusal.code, AUTH | READONLY) => {
@@ -73,13 +81,25 @@ impl Arguments {
             error => explain(&error),
         })?;
         let listed = runtime.block_on(databases(&client)).ok();
-        let size = listed.iter().flatten().find(|found| found.name == self.database).map(|found| found.size);
+        let found = listed.iter().flatten().find(|found| found.name == self.database);
+        let size = found.map(|found| found.size);
+        // A pattern may still apply.
+        let size_limit = size_limit.or(found.and_then(|found| found.size_limit));
         if self.json {
             print_json(&Limited { result: "done", database: &self.database, size, size_limit });
             return Ok(());
         }
         let limit = size_limit
             .map_or("has no size limit".into(), |limit| format!("may grow to {}", size_text(limit)));
+        if let Some(pattern) = pattern {
+            let count =
+                listed.iter().flatten().filter(|found| pattern.matches(found.name.as_bytes())).count();
+            let name = shown(&self.database);
+            println!(
+                "Each database that matches {name} {limit}, unless another limit applies. {count} match now"
+            );
+            return Ok(());
+        }
         let state = match size {
             Some(size) => format!(". It has {}", size_text(size)),
             None if listed.is_some() => ". It does not exist yet".into(),
@@ -90,19 +110,32 @@ impl Arguments {
     }
 
     /// Fails if the leader would ignore the limit, and warns of other such servers.
-    async fn check_servers(&self, client: &Client) -> Result<(), String> {
-        const OLD: &str = "runs C dqlite or a release before 0.1.2, which ignores size limits while it leads";
+    async fn check_servers(&self, client: &Client, is_pattern: bool) -> Result<(), String> {
+        // Each of these columns came with the release that enforces such a limit.
+        let (table, column, old) = match is_pattern {
+            false => (
+                "dqlite_status",
+                "heap_size",
+                "runs C dqlite or a release before 0.1.2, which ignores size limits",
+            ),
+            true => {
+                ("dqlite_totals", "calls", "runs C dqlite or a release up to 0.1.2, which ignores patterns")
+            }
+        };
         let leader = client.leader().await.map_err(|error| explain_read(&error))?;
         let hasty = self.cluster.hasty(client);
         for server in client.servers().await.map_err(|error| explain_read(&error))? {
-            let is_old = match hasty.status_of(&server.address, "dqlite_status").await {
-                Ok(rows) => rows.iter().all(|row| row.columns().all(|column| column != "heap_size")),
+            let is_old = match hasty.status_of(&server.address, table).await {
+                Ok(rows) => rows.iter().any(|row| row.columns().all(|name| name != column)),
                 Err(error) => matches!(error, Error::Sql(_)),
             };
             if is_old && server.id == leader.id {
-                return Err(format!("nothing was changed: the leader {} {OLD}. Upgrade it", server.address));
+                return Err(format!(
+                    "nothing was changed: the leader {} {old} while it leads. Upgrade it",
+                    server.address
+                ));
             } else if is_old {
-                eprintln!("{} {OLD}", printable(&server.address));
+                eprintln!("{} {old} while it leads", printable(&server.address));
             }
         }
         Ok(())

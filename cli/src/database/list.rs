@@ -34,7 +34,7 @@ pub struct Listed {
     pub(super) size: u64,
     /// Size to which it may grow, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
-    size_limit: Option<u64>,
+    pub(super) size_limit: Option<u64>,
 }
 
 #[derive(Serialize)]

@@ -112,19 +112,19 @@ pub struct Arguments {
     /// dqlite can start the directory
     #[arg(long)]
     no_staging: bool,
-    /// Time within which the node reads its log and snapshots again, and replaces damaged ones. 0 turns this
-    /// off. The default is a day
+    /// Time within which the node reads its log and snapshots again, and replaces damaged ones. A number
+    /// alone is seconds. 0 turns this off. The default is a day
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     scrub_period: Option<Duration>,
     /// Address at which the node answers HTTP requests: /metrics for Prometheus, /healthz and /readyz
     #[arg(long, value_name = "ADDRESS")]
     metrics: Option<String>,
-    /// Time that a write waits for the open transaction of another client, as in 500ms or 30s. The default is
-    /// 5s. The setting of the leader applies
+    /// Time that a write waits for the open transaction of another client, as in 500ms. A number alone is
+    /// seconds. The default is 5s. The setting of the leader applies
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     busy_timeout: Option<Duration>,
-    /// Time without a request after which an open transaction is rolled back, so that others can write. The
-    /// default, 0, is no limit
+    /// Time without a request after which an open transaction is rolled back, so that others can write. A
+    /// number alone is seconds. The default, 0, is no limit
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     transaction_timeout: Option<Duration>,
     /// Time after which a request is reported as slow in the log. A number alone is milliseconds. 0 turns

@@ -234,3 +234,21 @@ def test_only_an_administrator_changes_limits(launch, dqlite, free_address):
     for verb in "reset", "drop":
         dqlite("database", verb, *tenant, "--yes", limits, code=1)
     assert "size limit" in dqlite(*tenant, "app", "CREATE TABLE t (v);" + insert(200), code=1)
+
+
+def test_a_pattern_limits_each_database_that_has_no_limit_by_name(serve, dqlite):
+    cluster = serve(1)
+
+    def limit(name, size):
+        return dqlite("database", "limit", "-s", cluster.servers, name, size)
+
+    assert "Each database that matches shop-* may grow to 100 kB" in limit("shop-*", "100kB")
+    limit("*", "300kB")
+    limit("shop-large", "1MB")
+    for database, kilobytes, fits in [("shop-1", 200, False), ("blog", 200, True), ("blog", 200, False), ("shop-large", 500, True)]:
+        with connect(cluster, database) as client:
+            if fits:
+                client.exec(insert(kilobytes))
+            else:
+                assert refusal(client, insert(kilobytes)).code == FULL
+    assert "may grow to 100 kB" in limit("shop-large", "none")

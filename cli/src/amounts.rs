@@ -1,0 +1,119 @@
+//! Warnings about a number without a unit that was probably meant in another one, as in `--busy-timeout
+//! 5000`.
+//!
+//! Such a number keeps its meaning, because scripts for released versions may have it. A unit ends the
+//! warning.
+
+use std::ops::RangeInclusive;
+
+use clap::{ArgMatches, Command};
+
+/// Option, argument or link parameter that takes a duration or a size.
+struct Amount {
+    name: &'static str,
+    /// Unit of a number alone, as `--help` names it.
+    unit: &'static str,
+    /// Numbers that are likely to be meant in that unit. Zero always is.
+    usual: RangeInclusive<f64>,
+}
+
+const fn amount(name: &'static str, unit: &'static str, least: f64, most: f64) -> Amount {
+    Amount { name, unit, usual: least..=most }
+}
+
+const AMOUNTS: &[Amount] = &[
+    amount("--busy-timeout", "seconds", 0.0, 499.0),
+    amount("--transaction-timeout", "seconds", 0.0, 3600.0),
+    amount("--join-timeout", "seconds", 0.0, 3600.0),
+    amount("--commit-timeout", "seconds", 0.0, 3600.0),
+    amount("--lock-timeout", "seconds", 0.0, 499.0),
+    amount("--timeout", "seconds", 0.0, 3600.0),
+    amount("--max-age", "seconds", 0.0, 3600.0),
+    amount("--seconds", "seconds", 0.0, f64::MAX),
+    amount("--scrub-period", "seconds", 60.0, 31_622_400.0),
+    amount("--network-latency", "milliseconds", 1.0, 60_000.0),
+    amount("--slow-requests", "milliseconds", 10.0, 3_600_000.0),
+    amount("--keep", "days", 0.0, 3000.0),
+    amount("--copy-every", "minutes", 0.0, 50_000.0),
+    amount("--store-every", "seconds", 0.0, 3600.0),
+    amount("--valid-for", "days", 0.0, 36_600.0),
+    amount("--memory-budget", "MiB", 16.0, 4_194_304.0),
+    amount("--part-size", "bytes", 0.0, f64::MAX),
+    amount("--size", "bytes", 0.0, f64::MAX),
+    amount("size", "bytes", 100_000.0, f64::MAX),
+    amount("-p linger", "seconds", 0.0, 499.0),
+    amount("-p max_age", "milliseconds", 10.0, f64::MAX),
+];
+
+/// Returns a sentence for each unlikely number among the arguments of a command, and its variables.
+pub fn unlikely(command: &Command, given: &ArgMatches) -> Vec<String> {
+    let mut sentences = Vec::new();
+    for argument in command.get_arguments() {
+        let id = argument.get_id().as_str();
+        for value in given.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy()) {
+            let (name, value) = match (argument.get_long(), value.split_once('=')) {
+                (Some("parameter"), Some((name, value))) => (format!("-p {name}"), value),
+                (Some(long), _) => (format!("--{long}"), &*value),
+                (None, _) => (id.to_owned(), &*value),
+            };
+            let amount = AMOUNTS.iter().find(|amount| amount.name == name);
+            sentences.extend(amount.and_then(|amount| amount.doubt(value.trim().parse().ok()?)));
+        }
+    }
+    sentences
+}
+
+impl Amount {
+    fn doubt(&self, number: f64) -> Option<String> {
+        let Amount { name, unit, usual } = self;
+        let example = if matches!(*unit, "MiB" | "bytes") { "500MB or 2GiB" } else { "500ms, 30s or 12h" };
+        (number != 0.0 && !usual.contains(&number)).then(|| {
+            format!("{name} {number} means {number} {unit}. To be sure, add a unit, as in {example}")
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check_help(command: &Command) {
+        for argument in command.get_arguments() {
+            let name = argument.get_long().map_or(argument.get_id().to_string(), |long| format!("--{long}"));
+            let takes_amount = |value: &clap::builder::Str| value.starts_with("DURATION") || value == "SIZE";
+            if argument.get_value_names().unwrap_or_default().iter().any(takes_amount) {
+                let amount = AMOUNTS.iter().find(|amount| amount.name == name);
+                let unit = amount.unwrap_or_else(|| panic!("add {name} to AMOUNTS")).unit;
+                let help = argument.get_help().unwrap().to_string();
+                assert!(help.split([' ', ',', '.']).any(|word| word == unit), "{name} lacks {unit}: {help}");
+            }
+        }
+        command.get_subcommands().for_each(check_help);
+    }
+
+    #[test]
+    fn the_help_of_every_duration_and_size_names_the_unit_of_a_number_alone() {
+        check_help(&crate::definition());
+    }
+
+    #[test]
+    fn only_an_unlikely_number_without_a_unit_gets_a_warning() {
+        let definition = crate::definition();
+        let warnings = |line: &str| {
+            let matches = definition.clone().try_get_matches_from(line.split(' ')).unwrap();
+            let (name, given) = matches.subcommand().unwrap();
+            unlikely(definition.find_subcommand(name).unwrap(), given).concat()
+        };
+        let serve = "dqlite serve --dir d --address a:1";
+        assert!(
+            warnings(&format!("{serve} --busy-timeout 5000"))
+                .starts_with("--busy-timeout 5000 means 5000 seconds")
+        );
+        assert!(warnings(&format!("{serve} --memory-budget 2000000000")).contains("2000000000 MiB"));
+        assert!(warnings("dqlite link -s a:1 app file -p linger=30000").contains("30000 seconds"));
+        assert_eq!(
+            warnings(&format!("{serve} --busy-timeout 5000s --slow-requests 0 --memory-budget 512")),
+            ""
+        );
+    }
+}
