@@ -39,7 +39,7 @@ DURATION_S    = $(if $(MINUTES),$(shell awk 'BEGIN { print int($(MINUTES) * 60) 
 # measurements are chosen by name, and the line of another target mentions each variant.
 CAMPAIGNS    := nightly sim-long sim-databases life chaos faults client-faults drivers kill9 sqllogictest sqlite-suites fuzz torture \
 	served-chaos large-chaos pauses lock-chaos late-packets forged-pages mutants mixed go deb-swap lxd incus vm architectures
-MEASUREMENTS := habits website growth pages memory failover vanishing elections read-times waiters copies compare compare-store peers
+MEASUREMENTS := bank habits website growth pages memory failover vanishing elections read-times waiters copies compare compare-store peers
 VARIANTS     := install-strip install-cowsql static-library deps-build
 DESCRIPTIONS := sed -n 's/^\([a-z0-9-]*\):.*\#\# /\1\t/p' $(lastword $(MAKEFILE_LIST))
 TARGETS      := $(shell $(DESCRIPTIONS) | cut -f 1)
@@ -231,12 +231,15 @@ ifneq ($(HAS_NAME),)
 bench: $(call chosen,$(MEASUREMENTS))
 	$(call demand_name,$(MEASUREMENTS))
 else
-bench: deps stage ## Measure the tables of docs/performance.md in 20 minutes, or what NAME= chooses; an empty name lists them (UPDATE_DOCS=1, BASE_PREFIX=, BENCH_LONG=1, BENCH_WORKLOADS=)
+bench: deps stage ## Measure the tables of docs/performance.md in 15 minutes, or what NAME= chooses; an empty name lists them (UPDATE_DOCS=1, BASE_PREFIX=, BENCH_LONG=1, BENCH_WORKLOADS=)
 	@[ '$(BENCH_LONG)' != 1 ] || sh benches/load/measure.sh pages
 	@sh tests/deps.sh etcd
 	@sh benches/load/bench.sh
-	@[ -n '$(BENCH_WORKLOADS)$(BENCH_ONLY)' ] || for table in memory habits website; do sh benches/load/measure.sh $$table || [ $$? = 77 ] || exit 1; done
+	@[ -n '$(BENCH_WORKLOADS)$(BENCH_ONLY)' ] || for table in bank website; do sh benches/load/measure.sh $$table || [ $$? = 77 ] || exit 1; done
 endif
+
+bank: deps stage ## Measure the transaction of pgbench beside Debian's PostgreSQL, for each way to connect: four minutes (BENCH_ONLY=, BENCH_PREFIX=)
+	@sh benches/load/measure.sh $@
 
 habits: deps stage ## Measure SQLite programs that reconnect, idle and start cold, beside a WAL file: two minutes (BENCH_ONLY=, BENCH_PREFIX=)
 	@sh benches/load/measure.sh $@

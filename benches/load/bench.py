@@ -60,6 +60,17 @@ def library_named(word):
     return name
 
 
+def chosen_rows():
+    only = os.environ.get("BENCH_ONLY", "")
+    if not only and not os.environ.get("BASE_PREFIX"):
+        return table.PAGE_ROWS
+    return [
+        row
+        for row in table.ROWS
+        if re.search(only, row.workload.partition("@")[0]) or re.search(only, f"{row.workload} x {row.clients}")
+    ]
+
+
 class Settings:
     def __init__(self):
         self.is_table = not any(os.environ.get(name) for name in MATRIX.split())
@@ -67,8 +78,8 @@ class Settings:
         self.clients = [int(word) for word in words("BENCH_CLIENTS", "1 4 16 64")]
         self.nodes = [int(word) for word in words("BENCH_NODES", "1 3")]
         if self.is_table:
-            self.workloads = list(dict.fromkeys(row.workload.partition("@")[0] for row in table.ROWS))
-            self.workloads = [name for name in self.workloads if re.search(os.environ.get("BENCH_ONLY", ""), name)]
+            self.rows = chosen_rows()
+            self.workloads = list(dict.fromkeys(row.workload.partition("@")[0] for row in self.rows))
             self.nodes = [table.NODES]
         on_mount = [workload for workload in self.workloads if workload.startswith("mount-")]
         if on_mount and (reason := mounts.obstacle()):
@@ -98,7 +109,7 @@ class Settings:
     def cells_of(self, workload):
         """Returns names and numbers of clients. The name of an open loop is WORKLOAD@RATE."""
         if self.is_table:
-            return [row[:2] for row in table.ROWS if row.workload.partition("@")[0] == workload]
+            return [row[:2] for row in self.rows if row.workload.partition("@")[0] == workload]
         names = [f"{workload}@{self.rate}" if self.rate else workload]
         if self.rate.endswith("%"):
             names.insert(0, workload)

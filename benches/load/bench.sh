@@ -3,14 +3,16 @@
 # (c-tests/member.c) and the same load generator (load.c). Writes all numbers to a file. Fails only if an
 # answer is wrong or a write is lost.
 #
-# The short form measures and prints the table of docs/performance.md, and draws its chart, in a quarter of
-# an hour.
+# The short form measures and prints the main tables of docs/performance.md, and draws its chart, in about
+# eight minutes.
 #
-#     BASE_PREFIX      an installation of an earlier release, measured too for the ratios of targets.py
+#     BASE_PREFIX      an installation of an earlier release, measured too for the ratios of targets.py,
+#                      in all rows of table.py, which takes half an hour
 #     UPDATE_DOCS      1: writes table and chart into the documents
 #     BENCH_PREFIX     the installation that is measured as ours; build/stage without it
 #     PEER_RELEASE     unstable, for the C library of that Debian; empty for the one that is installed
-#     BENCH_ONLY       a regular expression for the only workloads of the table (table.py)
+#     BENCH_ONLY       a regular expression for the only rows of table.py, by workload or as in "read x 64";
+#                      a dot chooses all, also those that the page does not have
 #     BENCH_ROUNDS     3; the results are their medians
 #     BENCH_SECONDS    1.5, the measured time of a cell; BENCH_WARM_UP_MS (300) before it
 #     BENCH_DIR        where the data directories are made, for example /dev/shm for a tmpfs; build without it
@@ -24,8 +26,8 @@
 # on request:
 #
 #     BENCH_LONG       1: takes about two hours, and also measures the execution without a log (execute.rs)
-#     BENCH_WORKLOADS  some of: insert transaction batch upsert read scan mix large kine beside juju juju-4
-#                      (workloads.c), and memory written start failover vanished (scenarios.py). client-read
+#     BENCH_WORKLOADS  some of: insert transaction batch upsert read read-text scan mix large kine beside juju
+#                      juju-4 (workloads.c), and memory written start failover vanished (scenarios.py). client-read
 #                      is read through the C client, program-read through the SQLite extension, and mount-read
 #                      through `dqlite mount`; likewise the others.
 #                      processes-writes-1 is program-writes-1 with a process for each client, and with

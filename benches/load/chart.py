@@ -7,14 +7,14 @@ because their rates differ by a factor of a thousand.
 from collections.abc import Iterator
 from html import escape
 
-from table import ETCD, OURS, ROWS, SQLITE, C, Results, Row, number
+from table import ETCD, OURS, PAGE_ROWS, SQLITE, C, Results, Row, number
 
 # Workloads and their clients.
 SHOWN_CELLS = [
-    *((workload, 64) for workload in ("insert", "insert~0.5", "transaction", "read", "mix", "kine", "juju")),
-    *((f"processes-writes-{percent}", 4) for percent in ("0", "0.1", "1")),
+    *((workload, 64) for workload in ("insert", "insert~0.5", "transaction", "read", "mix", "kine")),
+    *((f"processes-writes-{percent}", 4) for percent in ("0", "1")),
 ]
-SHOWN = [row for cell in SHOWN_CELLS for row in ROWS if row[:2] == cell]
+SHOWN = [row for cell in SHOWN_CELLS for row in PAGE_ROWS if row[:2] == cell]
 HEADING = "Operations per second"
 # These differ also in brightness, for readers who cannot tell colours apart.
 COLOURS = {OURS: "#0a58a8", C: "#e8912d", SQLITE: "#c3c9d0"}

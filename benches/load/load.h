@@ -67,6 +67,18 @@ struct workload {
 const struct workload *find_workload(const char *name);
 void print_workloads(void);
 
+/* Prepared statement of wire_commit, with integer parameters. It either changes one row or returns one. */
+struct step {
+    uint32_t statement;
+    int is_query;
+    size_t count;
+    struct wire_value values[4];
+};
+
+/* Executes a transaction in one request. Only via_client.c has this function; otherwise it is NULL. */
+__attribute__((weak)) int wire_commit(struct wire_client *client, const struct step *steps, size_t count,
+                                      wire_row_function row, void *arg);
+
 uint64_t next_random(struct client *client);
 
 /* Ends the program after a wrong answer, because the measurement is then worthless. */

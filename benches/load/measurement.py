@@ -13,15 +13,13 @@ from typing import Any, NamedTuple
 
 import publish
 from habits_program import VALUE_BYTES
-from table import filled, number
+from table import filled, markdown_table, number
 
 PREFIX = Path(os.environ["BENCH_PREFIX"])
 WORK = Path(os.environ["WORK"])
 DQLITE = str(PREFIX / "bin/dqlite")
 # Command that runs a program whose SQLite opens links.
 RUN = [DQLITE, "run", "--"]
-# The tables that docs/performance.md has.
-PUBLISHED = ["habits", "website", "growth"]
 
 
 def output_of(*command: object) -> str:
@@ -108,13 +106,12 @@ class Table:
 
     def __init__(self, name: str, *head: str) -> None:
         self.name = name
-        self.lines: list[str] = []
-        self.add(*head)
-        self.add("---", *["---:"] * (len(head) - 1))
+        self.rows: list[Sequence[str]] = [head]
+        print(markdown_table(self.rows), flush=True)
 
     def add(self, *cells: str) -> None:
-        self.lines.append(f"| {' | '.join(cells)} |")
-        print(self.lines[-1], flush=True)
+        self.rows.append(cells)
+        print(markdown_table(self.rows).splitlines()[-1], flush=True)
 
     def compare(
         self, title: str, turns: Turns, unit: str, goal: str, results: Sequence[float] = (), kind: str = "x"
@@ -127,13 +124,23 @@ class Table:
         sides = [number(statistics.median(side)) + unit for side in turns]
         self.add(title, *sides, f"{number(median)} {kind}", spread, verdict(median, goal))
 
-    def save(self) -> None:
-        """Keeps the table in a file. Chosen rows do not replace a whole table, and are not published."""
+    def save(self, page_rows: Sequence[Sequence[str]] = (), method: str = "") -> None:
+        """Keeps the table in a file, and in another its form for docs/performance.md, if it has one.
+
+        Chosen rows do not replace a whole table, and are not published.
+        """
         is_whole = not os.environ.get("BENCH_ONLY")
         version = output_of(DQLITE, "--version").splitlines()[0]
         today = datetime.datetime.now(datetime.UTC).date()
         origin = f"`make bench NAME={self.name}`: {version}, {today}, on {os.cpu_count()} processors."
-        path = publish.ROOT / f"build/bench/{self.name}{'' if is_whole else '.chosen'}.md"
-        path.write_text("\n".join([*self.lines, "", filled(origin), ""]))
-        if is_whole and os.environ.get("UPDATE_DOCS") == "1" and self.name in PUBLISHED:
-            publish.update_table(path)
+
+        def write(suffix: str, rows: Sequence[Sequence[str]]) -> Path:
+            path = publish.ROOT / f"build/bench/{self.name}{suffix}"
+            path.write_text(f"{markdown_table(rows)}\n\n{filled(f'{origin} {method}')}\n")
+            return path
+
+        write(".md" if is_whole else ".chosen.md", self.rows)
+        if is_whole and page_rows:
+            page = write(".page.md", page_rows)
+            if os.environ.get("UPDATE_DOCS") == "1":
+                publish.update_table(page)

@@ -9,16 +9,15 @@ The clients are workloads of load.c, on three nodes of this machine. It takes ab
 """
 
 import contextlib
-import json
 import os
 import signal
-import subprocess
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from harness.served import served_cluster
+from jobs import PATIENCE_S, SECONDS, Job, result_of, sql_client, sqlite
 from measurement import (
     PREFIX,
     WORK,
@@ -31,49 +30,10 @@ from measurement import (
 )
 from network import Loopback
 
-SECONDS = float(os.environ.get("BENCH_SECONDS") or 2)
-PATIENCE_S = 60
-WARM_UP_MS = 300
 # As in workloads.c. The small database fits into SQLite's own cache. The large one has 22 MB, and needs that
 # of the process.
 ROWS = {"small": 5000, "large": 200_000}
 HOLDERS = 8
-
-
-class Job(NamedTuple):
-    """A process of the load generator. The name of its workload ends with that of its database."""
-
-    command: Sequence[object]
-    address: str
-    workload: str = ""
-    clients: int = 1
-    warm_up_ms: int = WARM_UP_MS
-
-    def doing(self, workload: str, *options: object, clients: int = 1) -> "Job":
-        processes = ["-p"] if clients > 1 else []
-        return Job([*self.command, *options, *processes], self.address, workload, clients)
-
-    @contextlib.contextmanager
-    def started(self, seconds: float) -> Iterator["subprocess.Popen[bytes]"]:
-        """Yields when it has warmed up."""
-        database = self.workload.partition("-")[2]
-        arguments = [self.workload, self.clients, self.warm_up_ms, seconds * 1000, database, self.address]
-        with subprocess.Popen(
-            [*map(str, [*self.command, *arguments])], bufsize=0, stdout=subprocess.PIPE
-        ) as load:
-            try:
-                assert load.stdout and load.stdout.readline() == b"begin\n", f"failed: {load.args!r}"
-                yield load
-            finally:
-                load.kill()
-
-
-def result_of(load: "subprocess.Popen[bytes]") -> dict[str, float]:
-    output, _ = load.communicate(timeout=SECONDS + PATIENCE_S)
-    assert load.returncode == 0, f"failed with {load.returncode}: {load.args!r}"
-    result: dict[str, float] = json.loads(output.splitlines()[-1])
-    assert not result["refusals"], f"{result['refusals']}: {load.args!r}"
-    return result
 
 
 def measure(job: Job, beside: Sequence[Job] = (), stops_one: bool = False) -> dict[str, float]:
@@ -155,15 +115,6 @@ def write_rows(table: Table, pages: Job, wire: Job) -> None:
         for name, column, goal in (title, "max_us", "<= 150"), (f"second {title}", "second_max_us", "<= 50"):
             turns = Turns(*([result[key] / 1000 for result in results] for key in (column, "p50_us")))
             table.compare(name, turns, " ms", goal, turns.differences(), "ms more")
-
-
-def sql_client(cluster: Any) -> Job:
-    return Job(["env", f"LD_LIBRARY_PATH={PREFIX}/lib", WORK / "load-client"], cluster.servers)
-
-
-def sqlite(uri: str) -> Job:
-    settings = [f"LOAD_EXTENSION={PREFIX}/lib/dqlite/vfs", "LOAD_BUSY_TIMEOUT_MS=30000"]
-    return Job(["env", *settings, WORK / "load-sqlite"], uri)
 
 
 def base_rows(table: Table, cluster: Any, prefix: Path) -> None:

@@ -4,7 +4,7 @@
 
 With UPDATE_DOCS=1 it also writes both into the documents, between two lines that mark the place.
 
-    publish.py build/bench/NAME.md
+    publish.py build/bench/NAME.page.md
 
 writes a table of measure.sh into docs/performance.md.
 """
@@ -31,7 +31,7 @@ def replace_marked(page: Path, text: str, command: str = "make bench") -> None:
 
 
 def update_documents(results: table.Results) -> None:
-    for row in table.ROWS:
+    for row in table.PAGE_ROWS:
         rounds = results.rounds(row.workload, row.clients, table.OURS, "round")
         if len(rounds) != results.saved["rounds"]:
             raise SystemExit(f"the documents stay as they are: not all rounds of {row.workload} have worked")

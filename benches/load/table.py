@@ -1,7 +1,8 @@
-"""The table of docs/performance.md: its rows, which the short form of `make bench` measures, and its text."""
+"""The rows of `make bench`, and the text of those that docs/performance.md has."""
 
 import statistics
 import textwrap
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 OURS, BASE, C, SQLITE = "ours", "base", "C", "sqlite"
@@ -20,40 +21,50 @@ class Row(NamedTuple):
 
     workload: str
     clients: int
-    title: str
+    title: str = ""
     unit: str = ""
 
 
 OPEN_READ = "read@70%"
 FAR_INSERT = "processes-insert~10"
-ROWS = [
+# The rows of docs/performance.md. Together with the tables of measure.sh they must fit into 15 minutes.
+PAGE_ROWS = [
     *(Row("insert", clients, "insert one row") for clients in (1, 64)),
-    *(Row("transaction", clients, "transaction of 10 inserts") for clients in (1, 64)),
-    *(Row("client-transaction", clients, "the same with our C client") for clients in (1, 64)),
-    *(Row("read", clients, "read one row by key") for clients in (1, 16, 64)),
-    *(Row(OPEN_READ, clients, "the same at 70 % of C's highest rate") for clients in (16, 64)),
+    *(Row("insert~0.5", clients, "0.5 ms apart: insert one row") for clients in (1, 64)),
+    Row("transaction", 64, "transaction of 10 inserts"),
+    *(Row("read", clients, "read one row by key") for clients in (1, 64)),
     Row("scan", 1, "read 1,000 rows"),
     Row("mix", 64, "90 % reads, 10 % inserts"),
-    *(Row("kine", clients, "like k8s-dqlite") for clients in (16, 64)),
-    Row("juju", 64, "like Juju, 400 databases"),
-    Row("juju-4", 64, "the same on 4 databases"),
-    Row("program-read", 1, "SQLite program: read one row by key"),
-    Row("program-insert", 1, "SQLite program: insert one row"),
-    Row("processes-writes-0", 4, "SQLite processes: reads, no inserts"),
-    Row("processes-writes-0.1", 4, "SQLite processes: reads, 0.1 % inserts"),
-    *(Row("processes-writes-1", clients, "SQLite processes: reads, 1 % inserts") for clients in (1, 4)),
-    Row("mount-read", 1, "program on a mount: read one row by key"),
-    Row("mount-insert", 1, "program on a mount: insert one row"),
-    *(Row("insert~0.5", clients, "0.5 ms apart: insert one row") for clients in (1, 64)),
-    Row("read~0.5", 1, "0.5 ms apart: read one row by key"),
-    Row("processes-insert~0.5", 1, "0.5 ms apart: SQLite processes insert"),
-    Row("processes-writes-0.1~0.5", 4, "0.5 ms apart: SQLite processes, 0.1 % inserts"),
-    *(Row(FAR_INSERT, clients, "10 ms apart: SQLite processes insert") for clients in (1, 4, 16)),
-    Row("memory", 0, f"memory for each byte of {DATA_MB} MB of data", " bytes"),
-    Row("written", 0, f"written for an update like k8s-dqlite, at {LIGHT_WRITES_PER_S} a second", " kB"),
-    Row("start", 0, f"start with {LOG_INSERTS:,} inserts in the log, one node", " ms"),
+    Row("kine", 64, "like k8s-dqlite"),
+    Row("program-insert", 1, "link: insert one row"),
+    Row("processes-writes-0", 4, "link: reads, no inserts"),
+    Row("processes-writes-1", 4, "link: reads, 1 % inserts"),
+    Row("mount-insert", 1, "mount: insert one row"),
+    Row("mount-read", 1, "mount: read one row by key"),
     Row("failover", 0, "no writes after the leader is killed", " ms"),
     Row("vanished", 0, "no writes after the leader vanishes", " ms"),
+    Row("start", 0, f"start with {LOG_INSERTS:,} inserts in the log, one node", " ms"),
+    Row("memory", 0, f"memory for each byte of {DATA_MB} MB of data", " bytes"),
+]
+# BENCH_ONLY chooses among these, and BASE_PREFIX measures them all. An open loop follows its closed ones.
+ROWS = [
+    *PAGE_ROWS,
+    Row("transaction", 1),
+    *(Row("client-transaction", clients) for clients in (1, 64)),
+    Row("read", 16),
+    *(Row(OPEN_READ, clients) for clients in (16, 64)),
+    Row("read-text", 1),
+    Row("kine", 16),
+    Row("juju", 64),
+    Row("juju-4", 64),
+    Row("program-read", 1),
+    Row("processes-writes-0.1", 4),
+    Row("processes-writes-1", 1),
+    Row("read~0.5", 1),
+    Row("processes-insert~0.5", 1),
+    Row("processes-writes-0.1~0.5", 4),
+    *(Row(FAR_INSERT, clients) for clients in (1, 4, 16)),
+    Row("written", 0),
 ]
 
 
@@ -121,15 +132,21 @@ def origin(results: Results) -> str:
     )
 
 
+def markdown_table(rows: Sequence[Sequence[str]]) -> str:
+    """Returns a table whose first row is its head, with figures in all columns but the first."""
+    head, *body = (f"| {' | '.join(row)} |" for row in rows)
+    return "\n".join([head, "|---|" + "---:|" * (len(rows[0]) - 1), *body])
+
+
 def markdown(results: Results) -> str:
-    head = ["work", "clients", "this library", results.c_name, "plain SQLite"]
-    head += ["p99, this library", "p99, C", "p99, SQLite"]
-    lines = [f"| {' | '.join(head)} |", "|---|" + "---:|" * (len(head) - 1)]
-    for row in ROWS:
-        cells = [row.title, str(row.clients or "")]
-        for column in ("rate", "p99_us") if row.clients else ("value", ""):
-            cells += [cell_text(results, row, name, column) if column else "" for name in (OURS, C, SQLITE)]
-        if etcd := cell_text(results, row, ETCD, "value"):
-            cells[0] += f" (etcd {results.saved['machine']['etcd_version']}: {etcd})"
-        lines.append(f"| {' | '.join(cells)} |")
-    return "\n".join([*lines, "", filled(origin(results))])
+    etcd_name = f"etcd {results.saved['machine']['etcd_version']}".strip()
+    rates = [["work", "clients", "this library", results.c_name, "plain SQLite", "p99 of this library"]]
+    costs = [["less is better", "this library", results.c_name, etcd_name]]
+    for row in PAGE_ROWS:
+        if row.clients:
+            cells = [cell_text(results, row, library, "rate") for library in (OURS, C, SQLITE)]
+            rates.append([row.title, str(row.clients), *cells, cell_text(results, row, OURS, "p99_us")])
+        else:
+            cells = [cell_text(results, row, library, "value") for library in (OURS, C, ETCD)]
+            costs.append([row.title, *cells])
+    return "\n\n".join([markdown_table(rates), markdown_table(costs), filled(origin(results))])

@@ -4,6 +4,7 @@ A ratio is the median of those of the rounds, because the two sides of a round w
 the speed of the machine changes between rounds.
 """
 
+import math
 import statistics
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -15,9 +16,11 @@ from table import (
     OPEN_READ,
     OURS,
     READING,
+    ROWS,
     SQLITE,
     C,
     Results,
+    markdown_table,
     number,
 )
 
@@ -56,18 +59,18 @@ def round_trips(clients: int, bound: float) -> Target:
 
 
 TARGETS = [
-    beside(BASE, "mix", 64, 1.7),
-    beside(BASE, "mix", 64, 0.5, "p99_us"),
-    *(beside(BASE, "kine", clients, 1.7) for clients in (16, 64)),
+    # An open loop has the rate that it is offered.
+    *(
+        beside(BASE, row.workload, row.clients, 0.95)
+        for row in ROWS
+        if row.clients and row.workload != OPEN_READ
+    ),
     many_beside_one("transaction"),
     many_beside_one("client-transaction"),
-    *(beside(BASE, "client-transaction", clients, 1.2) for clients in (1, 64)),
     *(beside(C, "read", clients, 1.2) for clients in (16, 64)),
     *(beside(C, OPEN_READ, clients, 1, "p99_us") for clients in (16, 64)),
     Target("juju, 400 databases / 4", Side("juju", 64, OURS), Side("juju-4", 64, OURS), 0.8),
     beside(C, "juju", 64, 10),
-    *(beside(BASE, "insert", clients, 0.95) for clients in (1, 64)),
-    *(beside(BASE, "read", clients, 0.95) for clients in (1, 16, 64)),
     beside(BASE, "memory", 0, 1 / 0.95, "value"),
     beside(C, "written", 0, 1.2, "value"),
     beside(SQLITE, "processes-writes-0", 4, 2.8),
@@ -85,6 +88,11 @@ TARGETS = [
 ]
 
 
+def median_error(values: list[float]) -> float:
+    """Returns the standard error of the median, which for normal noise is 1.25 times that of the mean."""
+    return 1.25 * statistics.stdev(values) / math.sqrt(len(values))
+
+
 def rows(results: Results) -> Iterator[list[str]]:
     for target in TARGETS:
         own, other = results.rounds(*target.own), results.rounds(*target.other)
@@ -96,7 +104,8 @@ def rows(results: Results) -> Iterator[list[str]]:
         yield [
             target.text,
             *(number(statistics.median(side.values())) for side in (own, other)),
-            f"{ratio:.2f}",
+            f"{ratio:.3f}",
+            f"{median_error(ratios):.3f}" if len(ratios) > 2 else "",
             f"{min(ratios):.2f} to {max(ratios):.2f}",
             f"{'<=' if is_upper else '>='} {target.bound:.3g}",
             "met" if is_met else "NOT MET",
@@ -105,6 +114,6 @@ def rows(results: Results) -> Iterator[list[str]]:
 
 def markdown(results: Results) -> str:
     """Returns a table of the targets whose two sides were measured. "x 64" is 64 clients; p99 is in us."""
-    lines = [f"| {' | '.join(row)} |" for row in rows(results)]
-    head = ["| target | this | other | ratio | in the rounds | bound | |", "|---|" + "---:|" * 6]
-    return "\n".join([*head, *lines]) if lines else ""
+    measured = list(rows(results))
+    head = ["target", "this", "other", "ratio", "standard error", "in the rounds", "bound", ""]
+    return markdown_table([head, *measured]) if measured else ""

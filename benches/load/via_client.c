@@ -10,6 +10,9 @@
 
 #include "load.h"
 
+/* Releases up to 0.1.2 lack this function, and can still run the workloads that do not call it. */
+#pragma weak dqlite_client_commit
+
 struct connection {
     const char *addresses;
     dqlite_client *database;
@@ -118,8 +121,8 @@ static int run(struct wire_client *client, dqlite_client_stmt *statement, wire_r
     return code;
 }
 
-int wire_query_values(struct wire_client *client, uint32_t number, size_t count,
-                      const struct wire_value *values, wire_row_function row, void *arg)
+static dqlite_client_stmt *bound(const struct wire_client *client, uint32_t number, size_t count,
+                                 const struct wire_value *values)
 {
     dqlite_client_stmt *statement = connection_of(client)->statements[number];
     int i;
@@ -131,7 +134,34 @@ int wire_query_values(struct wire_client *client, uint32_t number, size_t count,
         else
             dqlite_client_bind_blob(statement, i + 1, values[i].bytes, values[i].size);
     }
-    return run(client, statement, row, arg);
+    return statement;
+}
+
+int wire_query_values(struct wire_client *client, uint32_t number, size_t count,
+                      const struct wire_value *values, wire_row_function row, void *arg)
+{
+    return run(client, bound(client, number, count, values), row, arg);
+}
+
+int wire_commit(struct wire_client *client, const struct step *steps, size_t count, wire_row_function row,
+                void *arg)
+{
+    dqlite_client_batch_item items[STATEMENTS_MAX] = {0};
+    size_t i;
+    int result;
+    for (i = 0; i < count; i++) {
+        items[i].stmt = bound(client, steps[i].statement, steps[i].count, steps[i].values);
+        items[i].has_expected_changes = !steps[i].is_query;
+        items[i].expected_changes = 1;
+    }
+    result = result_of(client, dqlite_client_commit(connection_of(client)->database, items, (int)count, NULL));
+    for (i = 0; i < count; i++) {
+        if (result == WIRE_OK && steps[i].is_query)
+            result = run(client, items[i].stmt, row, arg);
+        else
+            dqlite_client_reset(items[i].stmt);
+    }
+    return result;
 }
 
 int wire_exec_values(struct wire_client *client, uint32_t number, size_t count,

@@ -132,7 +132,7 @@ def main() -> None:
             table = Table("website", *head)
             for title in filter(is_chosen, PAGES):
                 measure(table, title, own, file)
-    table.save()
+    table.save([row[:3] for row in table.rows])
 
 
 if __name__ == "__main__":

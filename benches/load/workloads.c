@@ -124,12 +124,17 @@ static void sum_first_column(void *arg, size_t count, const char *const *columns
     client->sum += values[0].kind == WIRE_INTEGER ? values[0].integer : 0;
 }
 
-static enum outcome query(struct client *client, int statement, size_t count, const struct wire_value *values)
+static void forget_rows(struct client *client)
 {
-    int result;
     client->rows = 0;
     client->sum = 0;
     client->bytes = 0;
+}
+
+static enum outcome query(struct client *client, int statement, size_t count, const struct wire_value *values)
+{
+    int result;
+    forget_rows(client);
     result = wire_query_values(&client->wire, client->statements[statement], count, values, sum_first_column,
                                client);
     return result == WIRE_OK ? DONE : refused(client, result);
@@ -255,6 +260,21 @@ static enum outcome read_among(struct client *client, int statement, uint64_t ro
 static enum outcome point_read(struct client *client)
 {
     return read_among(client, 0, SEEDED_ROWS);
+}
+
+/* Sends the key as part of the SQL text, so the server prepares a new statement for each read. */
+static enum outcome text_read(struct client *client)
+{
+    int64_t id = (int64_t)(next_random(client) % SEEDED_ROWS) + 1;
+    char sql[80];
+    int result;
+    snprintf(sql, sizeof sql, "SELECT number, value FROM seeded WHERE id = %" PRId64, id);
+    forget_rows(client);
+    result = wire_query(&client->wire, sql, sum_first_column, client);
+    if (result != WIRE_OK)
+        return refused(client, result);
+    expect_read(client, 1, id * 7, 100);
+    return DONE;
 }
 
 static enum outcome mix(struct client *client)
@@ -623,6 +643,86 @@ static enum outcome count_up(struct client *client)
     return change(client, 0, 0, NULL, 1);
 }
 
+/* ---- the transaction of pgbench, on the database that bank.py has filled and checks ---- */
+
+enum { BANK_ACCOUNTS = 100000, BANK_TELLERS = 100, BANK_BRANCHES = 10, BANK_AMOUNT_MAX = 5000 };
+enum { BANK_STEPS = 5 };
+
+/* Fills the page cache of a SQLite program, which the processes of the clients inherit. */
+static const char *const BANK_WARM_UP[] = {"SELECT sum(balance) FROM accounts", NULL};
+#define BANK_STATEMENTS \
+    {"UPDATE accounts SET balance = balance + ? WHERE id = ?", "SELECT balance FROM accounts WHERE id = ?", \
+     "UPDATE tellers SET balance = balance + ? WHERE id = ?", \
+     "UPDATE branches SET balance = balance + ? WHERE id = ?", \
+     "INSERT INTO history VALUES (?, ?, ?, ?, CURRENT_TIMESTAMP)"}
+
+static struct wire_value random_between(struct client *client, int64_t first, int64_t last)
+{
+    return integer(first + (int64_t)next_random(client) % (last - first + 1));
+}
+
+static void choose_transfer(struct client *client, struct step steps[BANK_STEPS])
+{
+    struct wire_value account = random_between(client, 1, BANK_ACCOUNTS);
+    struct wire_value teller = random_between(client, 1, BANK_TELLERS);
+    struct wire_value branch = random_between(client, 1, BANK_BRANCHES);
+    struct wire_value amount = random_between(client, -BANK_AMOUNT_MAX, BANK_AMOUNT_MAX);
+    steps[0] = (struct step){client->statements[0], 0, 2, {amount, account}};
+    steps[1] = (struct step){client->statements[1], 1, 1, {account}};
+    steps[2] = (struct step){client->statements[2], 0, 2, {amount, teller}};
+    steps[3] = (struct step){client->statements[3], 0, 2, {amount, branch}};
+    steps[4] = (struct step){client->statements[4], 0, 4, {teller, branch, account, amount}};
+}
+
+static enum outcome count_transfer(struct client *client)
+{
+    if (client->rows != 1)
+        wrong(client, "%" PRIu64 " balances of one account", client->rows);
+    client->written++;
+    return DONE;
+}
+
+static enum outcome transfer_after(struct client *client, const char *begin)
+{
+    struct step steps[BANK_STEPS];
+    enum outcome outcome = exec_text(client, begin);
+    int i;
+    if (outcome != DONE)
+        return outcome;
+    choose_transfer(client, steps);
+    for (i = 0; i < BANK_STEPS && outcome == DONE; i++) {
+        if (steps[i].is_query)
+            outcome = query(client, i, steps[i].count, steps[i].values);
+        else
+            outcome = change(client, i, steps[i].count, steps[i].values, 1);
+    }
+    if (outcome == DONE)
+        outcome = exec_text(client, "COMMIT");
+    return outcome == DONE ? count_transfer(client) : rolled_back(client, outcome);
+}
+
+static enum outcome deferred_transfer(struct client *client)
+{
+    return transfer_after(client, "BEGIN");
+}
+
+static enum outcome immediate_transfer(struct client *client)
+{
+    return transfer_after(client, "BEGIN IMMEDIATE");
+}
+
+static enum outcome batched_transfer(struct client *client)
+{
+    struct step steps[BANK_STEPS];
+    int result;
+    if (wire_commit == NULL)
+        wrong(client, "only the C client sends a transaction in one request");
+    choose_transfer(client, steps);
+    forget_rows(client);
+    result = wire_commit(&client->wire, steps, BANK_STEPS, sum_first_column, client);
+    return result == WIRE_OK ? count_transfer(client) : refused(client, result);
+}
+
 /* ---- list of all workloads ---- */
 
 #define TEN_ROWS "(?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?)"
@@ -645,6 +745,7 @@ static const struct workload WORKLOADS[] = {
      "SELECT coalesce(sum(version), 0), NULL FROM keys",
      0, 0, 0},
     {"read", ROWS_SCHEMA, {READ_ROW}, point_read, ROWS_HELD, 0, 0, 0},
+    {"read-text", ROWS_SCHEMA, {NULL}, text_read, ROWS_HELD, 0, 0, 0},
     {"scan",
      ROWS_SCHEMA,
      {"SELECT id, number, value FROM seeded WHERE id >= ? ORDER BY id LIMIT 1000"},
@@ -691,6 +792,9 @@ static const struct workload WORKLOADS[] = {
     {"sum-large", NO_SCHEMA, {SUM_ROWS}, sum_large, NULL, 0, 0, 0},
     {"update-small", NO_SCHEMA, {UPDATE_ROW}, update_small, NULL, 0, 0, 0},
     {"count", NO_SCHEMA, {"UPDATE counter SET n = n + 1"}, count_up, NULL, 0, 0, 0},
+    {"deferred-bank", NO_SCHEMA, BANK_STATEMENTS, deferred_transfer, NULL, 0, 0, 0},
+    {"immediate-bank", BANK_WARM_UP, BANK_STATEMENTS, immediate_transfer, NULL, 0, 0, 0},
+    {"batched-bank", NO_SCHEMA, BANK_STATEMENTS, batched_transfer, NULL, 0, 0, 0},
 };
 
 const struct workload *find_workload(const char *name)

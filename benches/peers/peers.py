@@ -21,7 +21,8 @@ from report import number
 
 OURS = "ours"
 # Raft libraries. our-core is our core with the log file of the others. raft-rs-new writes into new blocks
-# like our store, and not into a ring.
+# like our store, and not into a ring. A ring syncs faster, but our store cannot be one: C dqlite reads old
+# bytes in a segment as entries or as damage.
 CORES = ["our-core", "raft-rs", "raft-rs-new", "openraft", "async-raft"]
 # Complete products. Only the first one waits for the disk before it acknowledges, like this library.
 PRODUCTS = ["hiqlite", "hiqlite-async", "hiqlite-interval"]

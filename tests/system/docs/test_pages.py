@@ -45,11 +45,11 @@ def test_the_ratios_in_the_readme_are_those_of_the_table():
     results = (ROOT / "README.md").read_text().split("\n## Performance\n")[1].split("<!--")[0]
     quoted = [float(ratio) for ratio in re.findall(r"([\d.]+)\s+times", results)]
     site = figures("public pages: requests of 8 visitors")
-    reads = figures("SQLite processes: reads, no inserts | 4")
-    mixed = figures("SQLite processes: reads, 1 % inserts | 4")
+    reads = figures("link: reads, no inserts | 4")
+    mixed = figures("link: reads, 1 % inserts | 4")
     many = figures("0.5 ms apart: insert one row | 64")
     one = figures("0.5 ms apart: insert one row | 1")
-    etcd_ms, ours_ms, c_ms = figures("no writes after the leader vanishes")
+    ours_ms, c_ms, etcd_ms = figures("no writes after the leader vanishes")
     measured = [row[0] / row[1] for row in (site, reads, mixed, many, one)]
     measured += [etcd_ms / ours_ms, c_ms / ours_ms]
     assert quoted == pytest.approx(measured, rel=0.1)

@@ -10,13 +10,16 @@ import pytest
 @pytest.mark.parametrize(
     ("table", "only", "rows"),
     [
+        ("bank", "16 clients, 0.5 ms", 7),
         ("habits", "each request|idleness|new process", 9),
         ("growth", "new server|VACUUM", 4),
         ("pages", "wire|follower", 5),
     ],
-    ids=["habits", "growth", "pages"],
+    ids=["bank", "habits", "growth", "pages"],
 )
 def test_a_table_has_its_chosen_rows(script, work, namespaces, fuse, table, only, rows):
+    # PostgreSQL runs as another user.
+    work.chmod(0o711)
     sizes = {"BENCH_ROUNDS": 1, "BENCH_SECONDS": 1, "GROWTH_MB": 10, "GROWTH_MODES": "disk"}
     output = script("benches/load/measure.sh", table, BENCH_ONLY=only, BENCH_DIR=work, **sizes)
     assert len(re.findall(rf"(?m)^\| [^|]*(?:{only})[^|]*\| \d", output)) == rows
