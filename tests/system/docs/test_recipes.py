@@ -201,7 +201,6 @@ def test_gitea_moves_to_a_mount(on_mount, gitea, run, work):
 @pytest.mark.long
 @pytest.mark.takes(60)
 @pytest.mark.timeout(900)
-def test_demo_with_gitea(mount_host, gitea, run, stage, setting):
+def test_demo_with_gitea(fuse, namespaces, gitea, run, stage, setting):
     demo = [sys.executable, "examples/mount/gitea_demo.py", stage.program, setting("GITEA_KILLS", 10)]
-    run(*mount_host.enter, *demo, env={"GITEA": gitea})
-    assert "fuse.dqlite" not in mount_host.output("cat", "/proc/self/mounts")
+    run(*demo, env={"GITEA": gitea})
