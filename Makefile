@@ -38,7 +38,7 @@ DURATION_S    = $(if $(MINUTES),$(shell awk 'BEGIN { print int($(MINUTES) * 60) 
 # Every target is described after its prerequisites. `make help` leaves out those of these three lists: campaigns and
 # measurements are chosen by name, and the line of another target mentions each variant.
 CAMPAIGNS    := nightly sim-long sim-databases life chaos faults client-faults drivers kill9 sqllogictest sqlite-suites fuzz torture \
-	served-chaos large-chaos pauses lock-chaos late-packets forged-pages mutants mixed go deb-swap lxd incus vm architectures
+	served-chaos large-chaos pauses lock-chaos late-packets forged-pages mutants mixed go deb-swap lxd incus vm kubernetes architectures
 MEASUREMENTS := bank habits website growth pages memory failover vanishing elections read-times waiters copies compare compare-store peers
 VARIANTS     := install-strip install-cowsql static-library deps-build
 DESCRIPTIONS := sed -n 's/^\([a-z0-9-]*\):.*\#\# /\1\t/p' $(lastword $(MAKEFILE_LIST))
@@ -159,9 +159,8 @@ demo-django: deps-build stage ## Run an unchanged Django site under gunicorn, an
 	@python3 -m venv build/django && build/django/bin/pip -q --disable-pip-version-check install -r examples/django/requirements.txt
 	@build/django/bin/python examples/django/demo.py build/stage/bin/dqlite
 
-# Root mounts in a namespace of its own, and other users with fusermount3.
-demo-mount: deps-build stage ## Run two unchanged instances of Gitea on two mounts, and kill the leader ten times while people open issues (GITEA=)
-	@GITEA='$(GITEA)' $$([ "$$(id -u)" != 0 ] || echo unshare --mount) python3 examples/mount/gitea_demo.py build/stage/bin/dqlite
+demo-mount: deps-build stage ## Run an unchanged Gitea on one of two machines, and kill and cut off that machine while people open issues (GITEA=)
+	@GITEA='$(GITEA)' python3 examples/mount/gitea_demo.py build/stage/bin/dqlite
 
 demo-c: deps-build stage ## Run a small C program with a database inside, kill it, and show that the data is still there
 	@sh examples/c/demo.sh
@@ -334,6 +333,10 @@ incus: deb ## Run clusters of Incus with this library, with cowsql and with both
 vm: $(if $(VM_NEW),,cowsql) ## Run packages, units, Compose files and pods on Debian 12 in QEMU, with upgrades, kills and reboots (VM_NEW=, VM_OLD=: folders of .deb files or of a build; VM_ONLY=)
 	@sh tests/deps.sh vm
 	@$(FULL_SIZE) tests/system/packages/vm -k '$(VM_ONLY)'
+
+kubernetes: stage ## Run the Helm chart and the examples under a control plane and a kubelet, in namespaces of this machine; needs root (KUBERNETES_ONLY=)
+	@sh tests/deps.sh kubernetes
+	@$(FULL_SIZE) tests/system/packages/kubernetes -k '$(KUBERNETES_ONLY)'
 
 fix: ## Format the code and generate the headers in include
 	$(CARGO) fmt --all

@@ -1,11 +1,12 @@
 #!/bin/sh
-# deps.sh [build|deb|runner|architectures|php|etcd|vm]: installs what is missing of what the build and the demo need, and without "build" also what
+# deps.sh [build|deb|runner|architectures|php|etcd|vm|kubernetes]: installs what is missing of what the build and the demo need, and without "build" also what
 # the tests need: Debian's packages, pytest, the Python clients used in tests/system/clients, go-dqlite
 # with its tests, cargo-deny and the S3 server MinIO. "runner" stops after the packages and pytest.
 # "deb" adds to "build" only the tools of `make deb`.
 # "php" adds to "build" only PHP with its SQLite modules, for tests/system/sqlite/test_applications.py.
 # "etcd" adds to "build" only etcd, beside which `make bench` measures.
 # "vm" adds to "deb" pytest, QEMU, Compose and a kubelet, for tests/system/packages/vm.
+# "kubernetes" adds to "build" pytest, MinIO and the tools of tests/system/packages/kubernetes.
 # "architectures" adds cross compilers and an emulator, for tests/architectures/run.sh. Does nothing when all
 # is there. Rust is installed if there is none and the distribution has one that is new enough; Go is not installed here.
 set -eu
@@ -174,11 +175,12 @@ case ${1:-all} in
 build | etcd) packages=$BUILD_PACKAGES ;;
 deb) packages="$BUILD_PACKAGES build-essential debhelper git python3" ;;
 vm) packages="$BUILD_PACKAGES build-essential debhelper git python3-venv e2fsprogs mmdebstrap systemd qemu-system-x86" ;;
+kubernetes) packages="$BUILD_PACKAGES age buildah git iproute2 iptables mmdebstrap openssl python3-venv" ;;
 all | runner) packages="$BUILD_PACKAGES $TEST_PACKAGES cmake" ;;
 php) packages="$BUILD_PACKAGES php-cli php-sqlite3" ;;
 architectures) packages="$BUILD_PACKAGES $TEST_PACKAGES $CROSS_PACKAGES" ;;
 *)
-    echo "usage: deps.sh [build|deb|runner|architectures|php|etcd|vm]" >&2
+    echo "usage: deps.sh [build|deb|runner|architectures|php|etcd|vm|kubernetes]" >&2
     exit 2
     ;;
 esac
@@ -200,6 +202,10 @@ vm)
     # Debian 12 has no kubelet, and its Compose is older than the format of our files.
     install_from_conda docker-compose docker-compose=5
     install_from_conda kubelet kubernetes-node=1.34
+    ;;
+kubernetes)
+    install_runner
+    install_from_conda minio minio-server
     ;;
 esac
 if [ "${1:-all}" = all ]; then

@@ -1,3 +1,5 @@
+# One instance of Gitea, for a cluster without shared volumes. examples/mount/kubernetes.yaml has two.
+#
 # An unchanged Gitea with its database in the cluster of kubernetes.yaml, whose image it uses. The mount runs in
 # a sidecar, which must be privileged to pass its mount on. Needs Kubernetes 1.29. The sidecar gets a certificate for
 # its database only, and the nodes get its rights without a restart. In the directory with cluster.key:

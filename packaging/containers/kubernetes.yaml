@@ -1,15 +1,23 @@
-# Three nodes with TLS. Push the image of the Containerfile to your registry and name it below. Then:
+# Three nodes with TLS, as packaging/helm/plain.sh prints them from the chart. Push the image of the Containerfile to
+# your registry and name it below. Make the secret `dqlite` as docs/deploying.md says, and apply this file.
 #
-#     dqlite certificate cluster
-#     kubectl create secret tls dqlite --cert cluster.crt --key cluster.key
-#     kubectl apply -f kubernetes.yaml
+# A change of this file replaces no pod, because before Kubernetes 1.37 a rolling update goes on while another pod
+# is down. Replace each when the cluster is healthy:
 #
-# That secret grants full access, so only the nodes mount it. Give each application a secret of its own. The nodes
-# read its rights without a restart:
-#
-#     dqlite certificate client shop --database shop
-#     kubectl create secret tls shop-dqlite --cert shop.crt --key shop.key
-#     kubectl patch secret dqlite -p "data: {tls.rights: $(base64 -w0 cluster.rights)}"
+#     for pod in dqlite-2 dqlite-1 dqlite-0; do
+#         until kubectl exec $pod -- dqlite status; do sleep 2; done
+#         kubectl delete pod $pod
+#     done
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: dqlite
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: dqlite
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -24,16 +32,6 @@ spec:
     - {name: dqlite, port: 9001}
     - {name: metrics, port: 9101}
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: dqlite
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels:
-      app.kubernetes.io/name: dqlite
----
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -43,8 +41,6 @@ spec:
   replicas: 3
   # The first pod does not become ready without the others.
   podManagementPolicy: Parallel
-  # Before Kubernetes 1.37, a rolling update of such pods replaces one although a lower one is down, which ends
-  # the majority. So a change of this file replaces no pod; docs/deploying.md has the commands.
   updateStrategy: {type: OnDelete}
   selector:
     matchLabels:
@@ -77,6 +73,10 @@ spec:
         - name: dqlite
           image: dqlite
           imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           args:
             - serve
             - --address=$(POD).$(DOMAIN):9001
@@ -88,11 +88,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             # Clients are sent to the address of the leader, so it must also work in other namespaces.
             - {name: DOMAIN, value: dqlite.$(NAMESPACE).svc}
-            # Without a limit, a program that is stopped in a transaction blocks all writers.
-            - {name: DQLITE_TRANSACTION_TIMEOUT, value: 60s}
-            # These accept IPv6 and IPv4. Remove them if the kernel was started without IPv6.
             - {name: DQLITE_LISTEN, value: "[::]:9001"}
             - {name: DQLITE_METRICS, value: "[::]:9101"}
+            - {name: DQLITE_TRANSACTION_TIMEOUT, value: "60s"}
             # As variables, these also serve commands such as: kubectl exec dqlite-0 -- dqlite status
             - {name: DQLITE_CERT, value: /tls/tls.crt}
             - {name: DQLITE_KEY, value: /tls/tls.key}
@@ -114,11 +112,9 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
           resources:
-            requests: {cpu: 250m, memory: 256Mi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            requests:
+              cpu: 250m
+              memory: 256Mi
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}

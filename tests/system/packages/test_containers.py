@@ -360,4 +360,5 @@ def test_their_commands_run_a_cluster(engine, yaml, read):
 def test_the_schema_of_kubernetes_accepts_them(run, python_with):
     validate = python_with(YAML, "kubernetes-validate==1.37.0").parent / "kubernetes-validate"
     assert run(validate, "--strict", "packaging/containers/kubernetes.yaml").count("passed for resource") == 3
-    assert "passed for resource" in run(validate, "--strict", "packaging/containers/kubernetes-mount.yaml")
+    for file in FILES / "kubernetes-mount.yaml", *FILES.parents[1].glob("examples/*/kubernetes.yaml"):
+        assert "passed for resource" in run(validate, "--strict", file)

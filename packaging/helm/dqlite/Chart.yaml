@@ -1,0 +1,5 @@
+apiVersion: v2
+name: dqlite
+description: A dqlite cluster with TLS, a continuous backup and alerts
+version: 0.1.0
+kubeVersion: ">=1.29.0-0"
