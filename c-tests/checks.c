@@ -113,11 +113,8 @@ void run_test(const char *name, void (*test)(void))
     read_signals(&signals_before);
     test();
     after = count_belongings();
-    /* The kernel still lists a thread for a moment after it was joined. If the first count includes such a
-     * thread, only the descriptors show one that is still ending. */
-    for (round = 0; round < SETTLE_ROUNDS; round++) {
-        if (after.threads <= before.threads && after.descriptors <= before.descriptors + spare_descriptors)
-            break;
+    /* The kernel still lists a thread for a moment after it was joined. */
+    for (round = 0; after.threads > before.threads && round < SETTLE_ROUNDS; round++) {
         sleep_ms(10);
         after = count_belongings();
     }
