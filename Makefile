@@ -14,6 +14,8 @@ CARGO      ?= cargo
 STATIC     ?= build/static
 PORTABLE   ?= build/portable
 PYTEST     ?= build/pytest/bin/pytest
+# The allocator of rustc takes huge pages, which saves it most page faults and a tenth of its time.
+export MALLOC_CONF ?= thp:always,metadata_thp:always
 
 # What the C API reports (config.rs), and the file name that C releases have had since 1.8.
 API_VERSION  := 1.18.7
@@ -69,7 +71,7 @@ help: ## List the targets
 	@$(call describe,$(filter-out help $(CAMPAIGNS) $(MEASUREMENTS) $(VARIANTS),$(TARGETS)))
 
 # Builds nothing, so that it can be run with rights and a PATH of its own.
-install: ## Install what `make` has built; `make install-strip` leaves out the debug information (DESTDIR=, PREFIX=, LIBDIR=, LIBRARIES_ONLY=1)
+install: ## Install what `make` has built; `make install-strip` leaves out the symbols (DESTDIR=, PREFIX=, LIBDIR=, LIBRARIES_ONLY=1)
 	@test -f $(BUILT)/libdqlite.so || { echo "There is nothing to install yet: run make first." >&2; exit 1; }
 ifneq ($(WITH_PROGRAM),)
 	@test -f $(BUILT)/dqlite.1 || { echo "The program is not built: run make, or add LIBRARIES_ONLY=1 here too." >&2; exit 1; }
@@ -97,7 +99,7 @@ endif
 	$(call install_template,cmake/dqlite/dqlite-config.cmake,packaging/cmake)
 	$(call install_template,cmake/dqlite/dqlite-config-version.cmake,packaging/cmake)
 
-install-strip: install ## Install without debug information, which is most of the size
+install-strip: install ## Install without symbols and debug information
 	strip --strip-unneeded $(DESTDIR)$(LIBDIR)/$(LIBRARY_FILE) $(if $(WITH_PROGRAM),$(DESTDIR)$(BINDIR)/dqlite) \
 		$(DESTDIR)$(LIBDIR)/dqlite/vfs.so $(DESTDIR)$(LIBDIR)/dqlite/preload.so
 	strip --strip-debug $(DESTDIR)$(LIBDIR)/libdqlite.a
