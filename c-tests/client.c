@@ -1,6 +1,6 @@
 /*
  * The client of dqlite_client.h: values, transactions, errors, threads, and refusals for every misuse. With a
- * fourth argument, the program leaves out TLS.
+ * fourth argument, which is for valgrind, the program leaves out TLS and reads fewer large rows.
  */
 #include <dqlite_client.h>
 
@@ -15,12 +15,12 @@
 
 #include "checks.h"
 
-enum { THREADS = 4, INSERTS = 25, ROWS = 20000, LARGE_ROWS = 20 };
+enum { THREADS = 4, INSERTS = 25, ROWS = 20000 };
 
 #define ENDLESS "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 /* More than the buffers of a connection hold, and with a pause before each row. */
 #define LARGE                                                                                       \
-    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20) "                 \
+    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?) "                  \
     "SELECT hex(zeroblob(500000)), (WITH RECURSIVE m(j) AS "                                        \
     "(SELECT i UNION ALL SELECT j + 1 FROM m WHERE j < 20000) SELECT count(*) FROM m) FROM n"
 #define MANY "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20000) SELECT i FROM n"
@@ -34,6 +34,7 @@ enum { THREADS = 4, INSERTS = 25, ROWS = 20000, LARGE_ROWS = 20 };
 
 static dqlite_node *node;
 static dqlite_client *db;
+static int large_rows = 20;
 
 /* A node and a client with the table t. */
 static void begin_with(const char *name)
@@ -543,6 +544,7 @@ static void a_forked_process_cannot_use_the_client(void)
     pid_t child;
     begin_with("fork");
     stmt = prepare(db, LARGE);
+    CHECK(dqlite_client_bind_int64(stmt, 1, large_rows), DQLITE_OK);
     CHECK(dqlite_client_step(stmt), DQLITE_CLIENT_ROW);
     child = fork();
     if (child == 0) {
@@ -559,7 +561,7 @@ static void a_forked_process_cannot_use_the_client(void)
     /* The parent can still read the other rows. */
     for (i = 1; dqlite_client_step(stmt) == DQLITE_CLIENT_ROW; i++)
         ;
-    CHECK(i, LARGE_ROWS);
+    CHECK(i, large_rows);
     dqlite_client_finalize(stmt);
     CHECK(dqlite_client_exec(db, "SELECT 1"), DQLITE_OK);
     end();
@@ -658,6 +660,8 @@ int main(int argc, char **argv)
 {
     pthread_t thread;
     checks_begin(argc, argv);
+    if (argc > 4)
+        large_rows = 2;
     pthread_create(&thread, NULL, run_all, argc == 4 ? argv : NULL);
     pthread_join(thread, NULL);
     return checks_end();

@@ -50,10 +50,15 @@ fn run<S: Simulator>(world: &mut S) -> Result<S::Summary, String> {
     })
 }
 
-/// Runs a seed twice, or once with `SIM_ONCE=1`.
-fn run_seed<S: Simulator>(seed: u64, length: u64) -> Result<S::Summary, String> {
+/// Returns the number of seeds that run twice, which shows that they are deterministic.
+fn repeated_seeds() -> u64 {
+    if number("SIM_ONCE", 0) == 1 { 0 } else { number("SIM_TWICE", u64::MAX) }
+}
+
+/// Runs a seed once or twice.
+fn run_seed<S: Simulator>(seed: u64, length: u64, is_repeated: bool) -> Result<S::Summary, String> {
     let first = run(&mut S::create(seed, length, None, false))?;
-    if number("SIM_ONCE", 0) == 1 {
+    if !is_repeated {
         return Ok(first);
     }
     let second = run(&mut S::create(seed, length, None, false))?;
@@ -100,7 +105,7 @@ struct Progress<T> {
 pub fn run_seeds<S: Simulator>(default_runs: u64, length: u64) -> Option<(u64, S::Summary)> {
     if let Some(seed) = selected_seed::<S>() {
         println!("{}", write_trace::<S>(seed, length, None));
-        run_seed::<S>(seed, length).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        run_seed::<S>(seed, length, repeated_seeds() > 0).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
         return None;
     }
     let name = S::NAME;
@@ -123,7 +128,7 @@ pub fn run_seeds<S: Simulator>(default_runs: u64, length: u64) -> Option<(u64, S
         if progress.lock().unwrap().failures.len() >= FAILURES_MAX {
             return;
         }
-        let result = run_seed::<S>(seed, length);
+        let result = run_seed::<S>(seed, length, seed - first < repeated_seeds());
         let mut progress = progress.lock().unwrap();
         progress.done += 1;
         match result {
@@ -140,8 +145,8 @@ pub fn run_seeds<S: Simulator>(default_runs: u64, length: u64) -> Option<(u64, S
     });
     let mut progress = progress.into_inner().unwrap();
     report(&progress);
-    let times = if number("SIM_ONCE", 0) == 1 { "once" } else { "twice" };
-    println!("{name}: each seed {times}, fingerprint {:016x}, {:?}", progress.fingerprint, progress.total);
+    let twice = repeated_seeds().min(runs);
+    println!("{name}: {twice} seeds twice, fingerprint {:016x}, {:?}", progress.fingerprint, progress.total);
     progress.failures.sort();
     if let Some((seed, why)) = progress.failures.first() {
         let all: Vec<u64> = progress.failures.iter().map(|(seed, _)| *seed).collect();

@@ -4,7 +4,7 @@
 //! * `SIM_SEED=7` runs one seed and writes its trace, one event per line, to `target/tmp/sim-7.txt`.
 //! * `SIM_RUNS=1000` runs that many seeds, beginning with `SIM_FIRST`, on `SIM_THREADS` threads.
 //! * `SIM_SECONDS=60` sets how long faults occur in each run, in simulated time.
-//! * `SIM_ONCE=1` runs each seed only once.
+//! * `SIM_ONCE=1` runs each seed only once, and `SIM_TWICE=5` all but the first five.
 //!
 //! `make check ALL=1` and `make sim-long` build an optimised simulator, with the settings in
 //! `optimised.toml`. A seed gives the same run there if both builds have the feature `planted-bugs`, or

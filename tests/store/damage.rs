@@ -139,7 +139,10 @@ fn unpack(fixture: &Path) -> Files {
     let paths = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Files = paths.map(|path| (name(&path), Arc::new(std::fs::read(&path).unwrap()))).collect();
     for (_, content) in files.iter_mut().filter(|(name, _)| name.starts_with("open-")) {
-        let used = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        // Without optimisation, a search byte by byte through megabytes takes seconds.
+        let empty_blocks = content.rchunks_exact(ZEROS).take_while(|block| *block == [0; ZEROS]).count();
+        let front = &content[..content.len() - empty_blocks * ZEROS];
+        let used = front.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         *content = Arc::new(content[..content.len().min(used.next_multiple_of(8) + ZEROS)].to_vec());
     }
     files

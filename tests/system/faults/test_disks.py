@@ -16,7 +16,7 @@ def test_disk_faults(scenario, loop_disks):
 @pytest.mark.takes(45)
 def test_disk_mode(scenario, small_disks, setting):
     """Databases that are much larger than the memory of their nodes, and a full disk."""
-    sizes = setting("DISK_MODE_MB", 400), setting("DISK_MODE_SECONDS", 10)
+    sizes = setting("DISK_MODE_MB", 400), setting("DISK_MODE_SECONDS", 3, long=10)
     scenario("disk_mode.py", *sizes, enter=small_disks, seconds=setting("DISK_MODE_TIMEOUT", 250))
 
 

@@ -39,8 +39,8 @@ LONG_SIZES = {
     "COPIES_SEEDS": 30,
     "LOST_DISKS_ROUNDS": 30,
 }
-# Two seeds for each of the four kinds of session.
-SHORT_SIZES = {"SESSION_SEEDS": 8}
+# Two seeds for each of the four kinds of session. One seed of each simulator shows that it is deterministic.
+SHORT_SIZES = {"SESSION_SEEDS": 8, "SIM_TWICE": 1}
 # Nothing waits for the checks of the compiler, so they get the processor time that is left over.
 LEFT_OVER = pytest.mark.busy(niceness=15)
 
