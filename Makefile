@@ -40,7 +40,7 @@ DURATION_S    = $(if $(MINUTES),$(shell awk 'BEGIN { print int($(MINUTES) * 60) 
 # Every target is described after its prerequisites. `make help` leaves out those of these three lists: campaigns and
 # measurements are chosen by name, and the line of another target mentions each variant.
 CAMPAIGNS    := nightly sim-long sim-databases life chaos faults client-faults drivers kill9 sqllogictest sqlite-suites fuzz torture \
-	served-chaos large-chaos pauses lock-chaos late-packets forged-pages mutants mixed go deb-swap lxd incus vm kubernetes architectures
+	served-chaos large-chaos pauses lock-chaos late-packets forged-pages coverage mutants mixed go deb-swap lxd incus vm kubernetes architectures
 MEASUREMENTS := bank habits website growth pages memory failover vanishing elections read-times waiters copies compare compare-store peers
 VARIANTS     := install-strip install-cowsql static-library deps-build
 DESCRIPTIONS := sed -n 's/^\([a-z0-9-]*\):.*\#\# /\1\t/p' $(lastword $(MAKEFILE_LIST))
@@ -196,15 +196,14 @@ sim-databases: ## Simulate 20,000 seeds with real databases in each server (SIM_
 fuzz: ## Feed decoders, files, databases and a node with inputs that reach new code (MINUTES= or SECONDS= for each, 60; FUZZ_TOTAL_S=, FUZZ_TARGETS=)
 	@FUZZ_SECONDS='$(or $(SECONDS),$(DURATION_S),60)' CARGO='$(CARGO)' sh tests/fuzz/run.sh
 
+coverage: deps-build ## Measure which lines of Raft, the store, the VFS, the databases and the page client the Rust tests reach; needs rustup's llvm-tools (COVERAGE_ONLY=, COVERAGE_ADD=1)
+	@CARGO='$(CARGO)' python3 tests/coverage/report.py
+
 mutants: deps-build ## Plant thousands of defects in Raft, the store and the VFS, and list those that no test notices (MUTANTS_ONLY=, MUTANTS_CONTINUE=1)
 	@CARGO='$(CARGO)' sh tests/mutants/run.sh
 
-# The seeds depend on the day, so that each night tries new ones.
-nightly: ## Look for new faults for four hours: 10,000 and 2,000 seeds of the simulators, ten minutes for each fuzz target, and an hour of chaos
-	@SIM_RUNS=10000 SIM_FIRST=$$(date -u +%y%j)0000 $(MAKE) --no-print-directory sim-long
-	@SIM_DB_RUNS=2000 SIM_DB_FIRST=$$(date -u +%y%j)0000 $(MAKE) --no-print-directory sim-databases
-	@$(MAKE) --no-print-directory fuzz SECONDS=600
-	@$(MAKE) --no-print-directory chaos MINUTES=60
+nightly: deps stage ## Run all random tests in turns with new seeds, and count their runs and faults (MINUTES=, 240; SEED=, NIGHTLY_ONLY=)
+	@CARGO='$(CARGO)' PYTEST='$(PYTEST)' python3 tests/nightly.py
 
 sqllogictest: ## Play the *.test files below DIR=, or generated SQL, on a node and on plain SQLite, and compare (DIR=, NODES=, SQLLOGICTEST_SEEDS=)
 	@SQLLOGICTEST_DIR='$(abspath $(DIR))' SQLLOGICTEST_NODES='$(NODES)' $(CARGO) test -q \

@@ -374,9 +374,9 @@ fn random_sessions_give_the_results_of_plain_sqlite() {
     node.start().unwrap();
     let proxy = Proxy::start(listener, behind);
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let seeds =
-        number("SESSION_SEED").map_or(0..number("SESSION_SEEDS").unwrap_or(16), |seed| seed..seed + 1);
-    for seed in seeds {
+    let first = number("SESSION_SEED");
+    let count = number("SESSION_SEEDS").unwrap_or(if first.is_some() { 1 } else { 16 });
+    for seed in (first.unwrap_or(0)..).take(count as usize) {
         let name = format!("session{seed}");
         let is_c = seed % 2 == 0;
         let is_exact = seed % 4 < 2;

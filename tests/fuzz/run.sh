@@ -62,6 +62,7 @@ fuzz() {
     used_s=$(echo "$(children_s) $before_s" | awk '{ print $1 - $2 }')
     executions=$(sed -n 's/^stat::number_of_executed_units: *//p' "$log")
     reached=$(grep -a ' cov: ' "$log" | tail -n 1 | sed 's/.*cov: \(.*\) ft: \(.*\) corp: \([0-9]*\).*/\1 \2 \3/')
+    echo "fuzz: $target: $executions executions now"
     echo "$used_s $executions $reached" >> "$DIR/$target.runs"
 }
 

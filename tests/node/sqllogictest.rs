@@ -304,7 +304,9 @@ fn every_statement_has_the_result_of_plain_sqlite() {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
-    for seed in 1..=setting("SQLLOGICTEST_SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap()) {
+    let number = |name, default| setting(name).map_or(default, |text| text.parse::<u64>().unwrap());
+    let first = number("SQLLOGICTEST_SEED", 1);
+    for seed in first..first + number("SQLLOGICTEST_SEEDS", SEEDS) {
         let file = directory.path().join(format!("seed-{seed}.test"));
         std::fs::write(file, random_sql::file(seed, STATEMENTS)).unwrap();
     }

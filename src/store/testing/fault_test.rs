@@ -122,7 +122,8 @@ fn whatever_operation_fails_is_told_and_nothing_reported_is_lost() {
     let mut tried = Tried::default();
     let errors = [(Errno::IO, false), (Errno::IO, true), (Errno::ROFS, true)];
     let effects = [Effect::None, Effect::Half, Effect::All];
-    for seed in 1..=setting("FAULT_LIVES", LIVES_DEFAULT) {
+    let first_seed = setting("CRASH_SEED", 1);
+    for seed in first_seed..first_seed + setting("FAULT_LIVES", LIVES_DEFAULT) {
         for before in [Files::new(), grown(seed + 1000, dir.path())] {
             for (errno, lasts) in errors {
                 for (first, effect) in effects.into_iter().enumerate() {

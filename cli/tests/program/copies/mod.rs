@@ -1,5 +1,5 @@
 //! Databases on their way into a cluster and out of it: `restore`, `load`, `backup` and `.dump`. Plain SQLite
-//! says whether the content is the same. `COPIES_SEEDS` sets the number of random databases.
+//! says whether the content is the same. There are `COPIES_SEEDS` random databases, from `COPIES_SEED` on.
 
 mod databases;
 mod pages;
@@ -79,8 +79,9 @@ fn assert_says(output: &str, expected: &str) {
 
 #[test]
 fn random_databases_are_the_same_after_each_kind_of_copy() {
-    let seeds = std::env::var("COPIES_SEEDS").map_or(3, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
+    let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
+    let first = setting("COPIES_SEED", 0);
+    for seed in first..first + setting("COPIES_SEEDS", 3) {
         let scene = Scene::serving(&[]);
         let name = format!("seed-{seed}");
         let file = scene.path(&name);
