@@ -5,11 +5,24 @@
 //! `crc-fast` computes with carry-less multiplication. Compared with a slicing-by-8 table on x86-64, 4 KiB
 //! are processed at 8.4 instead of 1.4 GB/s, and 24 bytes take 32 instead of 13 ns.
 
-use crc_fast::{CrcAlgorithm, checksum};
+use crc_fast::{CrcAlgorithm, CrcParams, checksum, checksum_with_params};
+use std::sync::LazyLock;
 
 /// Returns the checksum of `bytes`.
 pub(super) fn crc(bytes: &[u8]) -> u32 {
+    if cfg!(debug_assertions) { by_parameters(bytes) } else { by_name(bytes) }
+}
+
+/// Uses inline code, which is compiled with this crate. Without optimisation it takes 40 times as long.
+fn by_name(bytes: &[u8]) -> u32 {
     !(checksum(CrcAlgorithm::Crc32Cksum, bytes) as u32)
+}
+
+/// Uses the code within `crc-fast`, which is optimised for tests too. It never frees its table of keys.
+fn by_parameters(bytes: &[u8]) -> u32 {
+    static PARAMETERS: LazyLock<CrcParams> =
+        LazyLock::new(|| CrcParams::new("dqlite", 32, 0x04C1_1DB7, 0, false, 0, 0x89A1_897F));
+    checksum_with_params(*PARAMETERS, bytes) as u32
 }
 
 #[cfg(test)]
@@ -43,7 +56,8 @@ mod tests {
         let bytes: Vec<u8> = (0..1500u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
         for len in (0..300).chain([511, 512, 513, 1024, 1499, 1500]) {
             let expected = by_definition(&bytes[..len]);
-            assert_eq!(crc(&bytes[..len]), expected, "{len} bytes");
+            assert_eq!(by_name(&bytes[..len]), expected, "{len} bytes");
+            assert_eq!(by_parameters(&bytes[..len]), expected, "{len} bytes");
         }
     }
 }
