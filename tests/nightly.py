@@ -75,9 +75,9 @@ def simulator(name, test, seed, **options):
     return Test(name, [SIMULATOR, "--nocapture", "--exact", test], seed, **options)
 
 
-def chaos(name, test, minutes):
+def chaos(name, test, **sizes):
     # Another test runs beside it, so a cluster has the time of the gate to become whole.
-    options = {"sizes": {minutes: 1}, "settings": {"CHAOS_WHOLE_S": 30}, "faults": r"^chaos: (\d+) faults"}
+    options = {"sizes": sizes, "settings": {"CHAOS_WHOLE_S": 30}, "faults": r"^chaos: (\d+) faults"}
     return system(name, f"faults/test_chaos.py::{test}", weight=2, **options)
 
 
@@ -122,9 +122,9 @@ TESTS = [
         sizes={"SIM_CLUSTERS_RUNS": 20},
         runs_size="SIM_CLUSTERS_RUNS",
     ),
-    chaos("chaos", "test_random_faults", "CHAOS_MINUTES"),
-    chaos("served-chaos", "test_served_chaos", "CHAOS_MINUTES"),
-    chaos("large-chaos", "test_large_chaos", "MINUTES"),
+    chaos("chaos", "test_random_faults", CHAOS_MINUTES=1),
+    chaos("served-chaos", "test_served_chaos", CHAOS_MINUTES=2),
+    chaos("large-chaos", "test_large_chaos", MINUTES=2),
     system("lock-chaos", "faults/test_lock_chaos.py", sizes={"MINUTES": 1}, faults=r"^(\d+) faults,"),
     system(
         "life",
