@@ -23,7 +23,7 @@ def nightly(work):
         (work / "tests/nightly.py").write_bytes(DRIVER.read_bytes())
         (work / "pytest").write_text(f"#!/bin/sh\necho $SEED >> seeds\n{script}\n")
         (work / "pytest").chmod(0o755)
-        env = {"PYTEST": "./pytest", "MINUTES": "0.02", "SEED": "", "NIGHTLY_ONLY": "^chaos"} | env
+        env = {"PYTEST": "./pytest", "MINUTES": "0.05", "SEED": "", "NIGHTLY_ONLY": "^chaos"} | env
         command = [sys.executable, work / "tests/nightly.py"]
         done = subprocess.run(command, env=os.environ | env, capture_output=True, text=True, check=False)
         return done.returncode, (done.stdout + done.stderr).splitlines()[-1]
