@@ -323,6 +323,10 @@ impl All<'_> {
                 _ => {}
             }
         }
+        // The feed forgets a database that it has seen at the beginning of an epoch only in the next one.
+        self.tasks.retain(|name, task| {
+            !matches!(task.state, State::Absent(_)) || self.set.has(name) || !feed.forget(name, task.seen)
+        });
         let usual_delay = self.settings.store_every.saturating_sub(self.plan_period());
         let delay = if self.is_ending || feed.is_crowded() { Duration::ZERO } else { usual_delay };
         Some(Outlook { now: SystemTime::now(), index: feed.index(), delay })
@@ -467,11 +471,7 @@ impl All<'_> {
             }
             State::Absent(_) | State::Removed => {
                 task.idle = None;
-                let mut feed = self.feed.lock();
-                feed.discard(name, task.seen);
-                if !self.set.has(name) && feed.forget(name, task.seen) {
-                    self.tasks.remove(name);
-                }
+                self.feed.lock().discard(name, task.seen);
             }
             State::Unlisted | State::Closed | State::Running => task.is_finished &= need != Some(Need::Probe),
         }
