@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
+use crate::halfway::Leftover;
 use crate::output::table::aligned;
 use crate::output::{Outcome, failed, print_json};
 
@@ -94,7 +95,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
     let measured = arguments.cluster.builder().and_then(|builder| {
         let client = builder.pool_size(arguments.clients as usize).build();
         let database = client.database(&arguments.database);
-        runtime()?.block_on(measure(arguments, &database)).map_err(|error| explain(&error))
+        runtime()?.block_on(measure(arguments, &database))
     });
     match measured {
         Ok([writes, reads]) if arguments.json => {
@@ -113,24 +114,31 @@ pub fn run(arguments: &Arguments) -> Outcome {
     }
 }
 
-async fn measure(arguments: &Arguments, database: &Database) -> Result<[Measurement; 2], Error> {
+async fn measure(arguments: &Arguments, database: &Database) -> Result<[Measurement; 2], String> {
+    let name = database.name();
+    let left = Leftover::new(format!(
+        "The database {name} may still have the table {TABLE}. To remove it, enter in the shell: DROP TABLE \
+         {TABLE}"
+    ));
     let sql = format!("CREATE TABLE {TABLE} (id INTEGER PRIMARY KEY, value BLOB)");
     match database.execute(&sql, params![]).await {
         Err(Error::Sql(refusal)) if refusal.message.contains("already exists") => {
             let text = "another benchmark runs in this database, or was interrupted. In the second case, \
                         enter in the shell";
-            return Err(Error::Misuse(format!("{text}: DROP TABLE {TABLE}")));
+            return Err(format!("{text}: DROP TABLE {TABLE}"));
         }
-        created => created?,
+        Err(error @ Error::Unknown(_)) => return Err(left.after(&explain(&error))),
+        created => created.map_err(|error| explain(&error))?,
     };
     let measured = async {
         let writes = all_clients(arguments, database, Work::Write { size: arguments.size as i64 }).await?;
         let last = database.query_as(&format!("SELECT max(id) FROM {TABLE}"), params![]).await?[0];
-        Ok([writes, all_clients(arguments, database, Work::Read { last }).await?])
+        Ok::<_, Error>([writes, all_clients(arguments, database, Work::Read { last }).await?])
     };
-    let measured = measured.await;
-    let dropped = database.execute(&format!("DROP TABLE {TABLE}"), params![]).await;
-    measured.and_then(|measured| dropped.map(|_| measured))
+    let sql = format!("DROP TABLE {TABLE}");
+    let undo = async { database.execute(&sql, params![]).await.map(drop).map_err(|error| explain(&error)) };
+    let (measured, dropped) = left.undone_after(measured, undo).await;
+    dropped.and(measured.map_err(|error| explain(&error)))
 }
 
 /// Lets all clients work until the time is over. Ends at the first error.

@@ -20,6 +20,7 @@ mod environment;
 mod extensions;
 mod failure;
 mod files;
+mod halfway;
 mod import;
 mod link;
 mod mount;

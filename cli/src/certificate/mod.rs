@@ -29,6 +29,7 @@ use rcgen::{
 use serde::Serialize;
 use tokio_rustls::rustls::pki_types::DnsName;
 
+use crate::halfway::uninterrupted;
 use crate::output::{Outcome, failed, print_json, printable};
 use authority::Authority;
 use listing::Listing;
@@ -200,7 +201,7 @@ fn cluster(arguments: &ClusterArguments, now_s: i64) -> Result<Made, String> {
     params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_sign)?;
     let certificate = params.self_signed(&key).map_err(cannot_sign)?;
-    store(&Pair::at(&arguments.out)?, &certificate.pem(), &key, end_s)
+    uninterrupted(|| store(&Pair::at(&arguments.out)?, &certificate.pem(), &key, end_s))
 }
 
 fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made, String> {
@@ -225,8 +226,10 @@ fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made, String> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_sign)?;
     let chain = authority.sign(params, &key)?;
     let pair = Pair::at(arguments.out.as_deref().unwrap_or(name.as_ref()))?;
-    let made = store(&pair, &chain, &key, end_s)?;
-    listing.iter().try_for_each(Listing::append).inspect_err(|_| pair.remove())?;
+    let made = uninterrupted(|| {
+        let made = store(&pair, &chain, &key, end_s)?;
+        listing.iter().try_for_each(Listing::append).inspect_err(|_| pair.remove()).map(|()| made)
+    })?;
     let rights_file = listing.as_ref().map(|listing| listing.path.display().to_string());
     let rights = listing.map_or(rights, |listing| listing.rights);
     Ok(Made { allow: Some(format!("{name}={rights}")), rights_file, ..made })

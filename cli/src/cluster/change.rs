@@ -1,7 +1,7 @@
 //! Changes of a running cluster: what the commands for servers and roles have in common. Each command first
 //! asks every server, and refuses what would stop the cluster.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,7 @@ use crate::cluster::arguments::{ClusterArguments, explain, find, role_name, runt
 use crate::cluster::json::{ServerJson, list_json};
 use crate::cluster::status::voters;
 use crate::cluster::survey::{Member, Survey};
+use crate::halfway::Leftover;
 use crate::output::{Outcome, failed, print_json, printable};
 
 /// Time after which a command says why it still waits.
@@ -41,7 +42,7 @@ pub struct Change<'a> {
     arguments: &'a ChangeArguments,
     pub client: Client,
     /// Everything that the command has done so far, in sentences.
-    done: Vec<String>,
+    done: RefCell<Vec<String>>,
     /// Whether a step has failed at its time limit, or because there is no leader.
     is_late: Cell<bool>,
 }
@@ -57,16 +58,16 @@ struct ChangeJson<'a> {
 /// Executes a command. Its error must say what to do next.
 pub fn run(
     arguments: &ChangeArguments,
-    work: impl AsyncFnOnce(&mut Change<'_>) -> Result<(), String>,
+    work: impl AsyncFnOnce(&Change<'_>) -> Result<(), String>,
 ) -> Outcome {
     let prepared = arguments.cluster.client().and_then(|client| Ok((client, runtime()?)));
     let (client, runtime) = match prepared {
         Ok(prepared) => prepared,
         Err(problem) => return failed(arguments.json, &problem),
     };
-    let mut change = Change { arguments, client, done: Vec::new(), is_late: Cell::new(false) };
+    let change = Change { arguments, client, done: RefCell::default(), is_late: Cell::new(false) };
     let begun = Instant::now();
-    let result = runtime.block_on(work(&mut change));
+    let result = runtime.block_on(work(&change));
     if !arguments.json {
         return result.map_or_else(|problem| failed(false, &printable(&problem)), |()| Outcome::Good);
     }
@@ -77,7 +78,7 @@ pub fn run(
     print_json(&ChangeJson {
         result: if result.is_ok() { "done" } else { "failed" },
         error: result.as_ref().err(),
-        done: &change.done,
+        done: &change.done.borrow(),
         servers: servers.as_deref().map(list_json),
     });
     if result.is_ok() { Outcome::Good } else { Outcome::Bad }
@@ -85,11 +86,11 @@ pub fn run(
 
 impl Change<'_> {
     /// Tells what was done.
-    pub fn tell(&mut self, text: String) {
+    pub fn tell(&self, text: String) {
         if !self.arguments.json {
             println!("{}", printable(&text));
         }
-        self.done.push(text);
+        self.done.borrow_mut().push(text);
     }
 
     /// Returns another command for the same cluster, which the user can copy.
@@ -164,20 +165,37 @@ impl Change<'_> {
         }
     }
 
+    /// Returns the text for a change that has failed. One whose outcome is unknown may still take effect.
+    pub fn failure(&self, subject: &str, participle: &str, error: &Error) -> String {
+        let Error::Unknown(cause) = error else {
+            return format!("{subject} was not {participle}: {}", reason(error));
+        };
+        format!(
+            "{subject} may have been {participle}, or may be when the cluster has a leader again: {cause}. \
+             Look before you go on: {}",
+            self.command("status", "")
+        )
+    }
+
     /// Gives a server another role, or leaves it the one that it has. Without `is_reachable`, this machine
     /// cannot ask the server itself.
     pub async fn assign(&self, server: &Server, role: Role, is_reachable: bool) -> Result<(), String> {
+        let command = |role| self.command("assign", &format!("{} {}", server.id, role_name(role)));
+        let _left = Leftover::new(format!(
+            "{} may have another role than before. To go on: {}. To give it its old role back: {}",
+            server.address,
+            command(role),
+            command(server.role)
+        ));
         let Err(why) = self.try_to_assign(server, role, is_reachable).await else { return Ok(()) };
         let why = format!("{} could not become a {}: {why}", server.address, role_name(role));
         match self.change_role(server, server.role).await {
             Ok(()) => Err(why),
-            Err(error) => {
-                let command = self.command("assign", &format!("{} {}", server.id, role_name(server.role)));
-                Err(format!(
-                    "{why}. To give it its old role back: {command} (this failed now: {})",
-                    reason(&error)
-                ))
-            }
+            Err(error) => Err(format!(
+                "{why}. To give it its old role back: {} (this failed now: {})",
+                command(server.role),
+                reason(&error)
+            )),
         }
     }
 
@@ -230,7 +248,7 @@ impl Change<'_> {
     }
 
     /// Moves the leadership from a server to one of the others that answer and vote.
-    pub async fn lead_elsewhere(&mut self, survey: &Survey, from: &Server) -> Result<(), String> {
+    pub async fn lead_elsewhere(&self, survey: &Survey, from: &Server) -> Result<(), String> {
         let others = survey.members.iter().filter(|member| member.server.id != from.id && member.is_voter());
         let mut problem = "no other voter answers. Start or add one first".to_owned();
         for other in others.filter(|member| member.view().is_some()) {
@@ -252,7 +270,7 @@ impl Change<'_> {
     }
 
     /// Makes a voter the leader.
-    pub async fn lead(&mut self, server: &Server) -> Result<(), String> {
+    pub async fn lead(&self, server: &Server) -> Result<(), String> {
         let transferred = self.noted(self.client.transfer(Some(server.id)).await);
         let why = match (self.noted(self.limited_client().leader().await), transferred) {
             (Ok(leader), _) if leader.id == server.id => {

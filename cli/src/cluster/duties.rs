@@ -15,8 +15,9 @@ use crate::cluster::json::member_json;
 use crate::cluster::readiness::unready_voters;
 use crate::cluster::status::voters;
 use crate::cluster::survey::{Member, Survey};
+use crate::halfway::Leftover;
 use crate::output::table::aligned;
-use crate::output::{Outcome, failed, print_json, printable};
+use crate::output::{Outcome, failed, print_json, print_warning, printable};
 
 /// Time after which a leader that manages roles has looked at a change. It does so every second.
 pub const ROLE_PERIOD: Duration = Duration::from_millis(1500);
@@ -66,7 +67,7 @@ impl Transfer {
         run(&self.common, async |change| self.transfer(change).await)
     }
 
-    async fn transfer(&self, change: &mut Change<'_>) -> Result<(), String> {
+    async fn transfer(&self, change: &Change<'_>) -> Result<(), String> {
         let (survey, leader) = change.survey().await?;
         let Some(wanted) = &self.server else { return change.lead_elsewhere(&survey, &leader).await };
         let Member { server, answer, .. } = member(&survey, wanted)?;
@@ -98,7 +99,7 @@ impl Drain {
         run(&self.common, async |change| self.drain(change).await)
     }
 
-    async fn drain(&self, change: &mut Change<'_>) -> Result<(), String> {
+    async fn drain(&self, change: &Change<'_>) -> Result<(), String> {
         let (survey, leader) = change.survey().await?;
         let found = member(&survey, &self.server)?;
         let server = &found.server;
@@ -108,26 +109,35 @@ impl Drain {
             return Ok(());
         }
         check_others(change, &survey, server).await?;
-        // A leader that manages roles sees one voter too many, or too few, for a moment. The weight makes it
-        // choose as this command does.
-        let weight = found.view().map(|view| view.metadata.weight);
-        set_weight(change, server, weight.map(|_| u64::MAX)).await;
-        let drained = take_duties(change, &survey, server, leader.id == server.id).await;
-        set_weight(change, server, weight).await;
+        let leads = leader.id == server.id;
+        let Some(weight) = found.view().map(|view| view.metadata.weight) else {
+            return take_duties(change, &survey, server, leads).await;
+        };
+        let address = &server.address;
+        let command = change.command("weight", &format!("{} {weight}", server.id));
+        let left = Leftover::new(format!(
+            "{address} may have the highest weight until it stops. To give it its old one back: {command}"
+        ));
+        let drain = async {
+            // A leader that manages roles sees one voter too many, or too few, for a moment. The weight makes
+            // it choose as this command does.
+            if let Err(error) = change.limited_client().set_weight(address, u64::MAX).await {
+                eprintln!("{}", printable(&format!("{address} keeps its weight: {}", reason(&error))));
+            }
+            take_duties(change, &survey, server, leads).await
+        };
+        let undo = async {
+            change.limited_client().set_weight(address, weight).await.map_err(|error| reason(&error))
+        };
+        let (drained, undone) = left.undone_after(drain, undo).await;
+        undone.unwrap_or_else(|problem| print_warning(&problem));
         drained
-    }
-}
-
-async fn set_weight(change: &Change<'_>, server: &Server, weight: Option<u64>) {
-    let Some(weight) = weight else { return };
-    if let Err(error) = change.limited_client().set_weight(&server.address, weight).await {
-        eprintln!("{}", printable(&format!("{} keeps its weight: {}", server.address, reason(&error))));
     }
 }
 
 /// Takes leadership and vote from a voter, as far as that is useful, and says whether it can be stopped.
 async fn take_duties(
-    change: &mut Change<'_>,
+    change: &Change<'_>,
     survey: &Survey,
     server: &Server,
     leads: bool,
@@ -135,22 +145,28 @@ async fn take_duties(
     if leads && others(survey, server).any(|other| other.is_voter() && other.view().is_some()) {
         change.lead_elsewhere(survey, server).await?;
     }
+    let left = Leftover::new(format!(
+        "Votes may have moved, but do not stop {} yet. Run drain again, or see the roles: {}",
+        server.address,
+        change.command("status", "")
+    ));
+    let halfway = |problem: String| left.after(&problem);
     let successor = promote_successor(change, survey, server).await;
-    let (survey, leader) = change.survey().await?;
+    let (survey, leader) = change.survey().await.map_err(halfway)?;
     if leader.id == server.id {
-        change.lead_elsewhere(&survey, server).await?;
+        change.lead_elsewhere(&survey, server).await.map_err(halfway)?;
     }
     // An odd number of voters survives no more failures without one of them.
     let is_useful = successor.is_some() || voters(survey.members.iter()).1 % 2 == 0;
     let is_demoted = is_useful && has_vote(&survey, server) && has_majority(others(&survey, server));
     if is_demoted {
-        change.assign(server, Role::Standby, true).await?;
+        change.assign(server, Role::Standby, true).await.map_err(halfway)?;
     }
     // The program of the leader may manage roles, and undo both changes, so only their result is told. A
     // silent server delays that.
     let do_all_answer = survey.members.iter().all(|member| member.answer.is_ok());
     sleep(if do_all_answer { ROLE_PERIOD } else { 2 * ROLE_PERIOD }).await;
-    let (survey, _) = change.survey().await?;
+    let (survey, _) = change.survey().await.map_err(halfway)?;
     if let Some(successor) = successor.filter(|successor| has_vote(&survey, successor)) {
         change.tell(format!("{} has a vote now.", successor.address));
     }
@@ -209,7 +225,7 @@ async fn promote_successor(change: &Change<'_>, survey: &Survey, server: &Server
 }
 
 /// Says whether the server can be stopped. `was_demoted` is whether this command has taken its vote.
-fn judge(change: &mut Change<'_>, survey: &Survey, server: &Server, was_demoted: bool) -> Result<(), String> {
+fn judge(change: &Change<'_>, survey: &Survey, server: &Server, was_demoted: bool) -> Result<(), String> {
     let address = &server.address;
     if !has_vote(survey, server) {
         let command = change.command("assign", &format!("{} voter", server.id));

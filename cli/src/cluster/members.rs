@@ -11,6 +11,7 @@ use crate::cluster::change::{
 use crate::cluster::duties::ROLE_PERIOD;
 use crate::cluster::status::{REMOVED, belongs_to, voters};
 use crate::cluster::survey::{Member, Survey, ask};
+use crate::halfway::Leftover;
 use crate::output::consent::{self, Consent};
 use crate::output::{Outcome, printable};
 
@@ -95,7 +96,7 @@ impl Add {
         run(&self.common, async |change| self.add(change).await)
     }
 
-    async fn add(&self, change: &mut Change<'_>) -> Result<(), String> {
+    async fn add(&self, change: &Change<'_>) -> Result<(), String> {
         let Add { id, address, role, .. } = self;
         refuse_wildcard(address)?;
         let (survey, _) = change.survey().await?;
@@ -124,8 +125,10 @@ impl Add {
         }
         let server = Server { id: *id, address: address.clone(), role: Role::Spare };
         let added = |servers: &[Server]| servers.iter().any(|server| server.id == *id);
+        let removal = change.command("remove", &id.to_string());
+        let _left = Leftover::new(format!("{address} may be in the cluster. To remove it: {removal}"));
         let done = change.settle(change.client.add(*id, address), added).await;
-        done.map_err(|error| format!("{address} was not added: {}", reason(&error)))?;
+        done.map_err(|error| change.failure(address, "added", &error))?;
         if *role == Role::Spare {
             let command = change.command("assign", &format!("{id} voter"));
             change.tell(format!(
@@ -141,13 +144,10 @@ impl Add {
         let removed = |servers: &[Server]| servers.iter().all(|server| server.id != *id);
         match change.settle(change.limited_client().remove(*id), removed).await {
             Ok(()) => Err(format!("{why}. It was removed again")),
-            Err(error) => {
-                let command = change.command("remove", &id.to_string());
-                Err(format!(
-                    "{why}. It is still in the cluster ({}). To remove it: {command}",
-                    reason(&error)
-                ))
-            }
+            Err(error) => Err(format!(
+                "{why}. It is still in the cluster ({}). To remove it: {removal}",
+                reason(&error)
+            )),
         }
     }
 }
@@ -157,7 +157,7 @@ impl Remove {
         run(&self.common, async |change| self.remove(change).await)
     }
 
-    async fn remove(&self, change: &mut Change<'_>) -> Result<(), String> {
+    async fn remove(&self, change: &Change<'_>) -> Result<(), String> {
         let (survey, leader) = change.survey().await?;
         let gone = member(&survey, &self.server)?;
         let server = gone.server.clone();
@@ -173,7 +173,7 @@ impl Remove {
         }
         let removed = |servers: &[Server]| servers.iter().all(|other| other.id != server.id);
         let done = change.settle(change.client.remove(server.id), removed).await;
-        done.map_err(|error| format!("{} was not removed: {}", server.address, reason(&error)))?;
+        done.map_err(|error| change.failure(&server.address, "removed", &error))?;
         change.tell(format!("{} is not in the cluster any more.", server.address));
         if gone.view().is_some() {
             change.tell(format!("It still runs. {REMOVED}"));
@@ -187,7 +187,7 @@ impl Assign {
         run(&self.common, async |change| self.assign(change).await)
     }
 
-    async fn assign(&self, change: &mut Change<'_>) -> Result<(), String> {
+    async fn assign(&self, change: &Change<'_>) -> Result<(), String> {
         let (survey, leader) = change.survey().await?;
         let found = member(&survey, &self.server)?;
         let server = &found.server;
@@ -210,9 +210,15 @@ impl Assign {
             }
         }
         change.assign(server, role, !self.force).await?;
+        let left = Leftover::new(format!(
+            "{} has become a {}. To see whether it still is: {}",
+            server.address,
+            role_name(role),
+            change.command("status", "")
+        ));
         // The program of the leader may manage roles, and take this one back. A silent server delays it.
         sleep(self.common.cluster.timeout().clamp(ROLE_PERIOD, 2 * ROLE_PERIOD)).await;
-        let servers = change.client.servers().await.map_err(|error| reason(&error))?;
+        let servers = change.client.servers().await.map_err(|error| left.after(&reason(&error)))?;
         if let Some(now) = servers.iter().find(|other| other.id == server.id && other.role != role) {
             return Err(format!(
                 "{} was a {} for a moment, and is a {} now: the leader manages the roles. Change the numbers \
@@ -265,7 +271,7 @@ impl Reconfigure {
     }
 }
 
-async fn reconfigure(change: &mut Change<'_>, targets: Targets, consent: &Consent) -> Result<(), String> {
+async fn reconfigure(change: &Change<'_>, targets: Targets, consent: &Consent) -> Result<(), String> {
     let (survey, leader) = change.survey().await?;
     let leader = dqlite::tooling::data_directory::ServerId(leader.id);
     let mut members = for_role_management(&survey);
@@ -293,8 +299,9 @@ async fn reconfigure(change: &mut Change<'_>, targets: Targets, consent: &Consen
     if !consent::is_given(consent, "Do this?") {
         return Err(format!("not done yet: {}", plan.join(", ")));
     }
+    let left = Leftover::new("Not all servers have their new roles: run reconfigure again".into());
     for (server, role) in steps {
-        change.assign(server, role, true).await?;
+        change.assign(server, role, true).await.map_err(|problem| left.after(&problem))?;
         change.tell(format!("{} is a {} now.", server.address, role_name(role)));
     }
     Ok(())

@@ -4,7 +4,7 @@ use dqlite::tooling::census::{entries, guess};
 use dqlite::{Client, Error, Server, ServerView};
 
 use crate::cluster::arguments::address;
-use crate::cluster::change::{Change, ChangeArguments, member, reason, refuse_wildcard, run};
+use crate::cluster::change::{Change, ChangeArguments, member, refuse_wildcard, run};
 use crate::cluster::survey::{Member, Survey, ask};
 use crate::output::Outcome;
 
@@ -47,7 +47,7 @@ impl Move {
         run(&self.common, async |change| self.execute(change).await)
     }
 
-    async fn execute(&self, change: &mut Change<'_>) -> Result<(), String> {
+    async fn execute(&self, change: &Change<'_>) -> Result<(), String> {
         let address = &self.address;
         refuse_wildcard(address)?;
         let survey = match change.survey().await {
@@ -108,7 +108,7 @@ impl Move {
     }
 
     /// Has the leader change the configuration.
-    async fn record(&self, change: &mut Change<'_>, server: &Server) -> Result<(), String> {
+    async fn record(&self, change: &Change<'_>, server: &Server) -> Result<(), String> {
         let id = server.id;
         let address = &self.address;
         let is_done = |servers: &[Server]| servers.iter().any(|one| one.id == id && one.address == *address);
@@ -125,7 +125,7 @@ impl Move {
                         change.command("transfer", "ADDRESS")
                     )
                 }
-                _ => format!("server {id} was not moved: {}", reason(&error)),
+                _ => change.failure(&format!("server {id}"), "moved", &error),
             });
         }
         change.tell(format!("Server {id} has the address {address}."));
@@ -133,7 +133,7 @@ impl Move {
     }
 
     /// Makes all nodes that answer accept the server at its new address, so that they can elect a leader.
-    async fn admit(&self, change: &mut Change<'_>, survey: &Survey, server: &Server) -> Result<(), String> {
+    async fn admit(&self, change: &Change<'_>, survey: &Survey, server: &Server) -> Result<(), String> {
         let members = survey.members.iter().filter(|member| member.view().is_some());
         let mut nodes: Vec<&String> = members.map(|member| &member.server.address).collect();
         nodes.extend(survey.unlisted.iter().chain([&self.address]));

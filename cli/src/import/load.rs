@@ -29,6 +29,7 @@ use crate::cluster::arguments::{ClusterArguments, explain, runtime};
 use crate::extensions::ExtensionArguments;
 use crate::failure::{Failure, needing};
 use crate::files::warn_of_link_as_database;
+use crate::halfway::Leftover;
 use crate::output::progress::{Progress, counted};
 use crate::output::{Outcome, failed, print_json};
 
@@ -227,25 +228,38 @@ impl Load {
         if self.conflicts == Conflicts::Stop && !self.duplicates {
             self.read(async |reader| self.check_overlap(reader).await).await?;
         }
-        let plan = retry(async |_| self.prepare(&identity, path).await).await?;
-        let mut pace = Pace { progress: self.progress("loading"), sent: 0, shortest: Duration::MAX };
-        for table in &source.tables {
-            if let Some(step) = plan.step(table) {
-                let route = self.route(table, step).await?;
-                loaded.skipped += self.add_rows(&plan, &route, step, &mut pace).await?;
-                if route.is_renumbered.get() && source.tables.iter().any(Table::is_virtual) {
-                    let text = "have other row ids than in the file: check what refers to them";
-                    loaded.notes.push(format!("Loaded rows of {} {text}", table.name));
+        let left = Leftover::new(format!(
+            "{} may have a part of the file, and the table dqlite_load with the progress: a repeated load \
+             continues there. To give up, drop that table. The loaded tables and rows then stay",
+            self.db.name()
+        ));
+        let halfway = |failure: Failure| Failure::Text(left.after(&failure.to_string()));
+        let plan = retry(async |_| self.prepare(&identity, path).await).await.map_err(|failure| {
+            if matches!(failure, Failure::Client(Error::Unknown(_))) { halfway(failure) } else { failure }
+        })?;
+        let steps = async {
+            let mut pace = Pace { progress: self.progress("loading"), sent: 0, shortest: Duration::MAX };
+            for table in &source.tables {
+                if let Some(step) = plan.step(table) {
+                    let route = self.route(table, step).await?;
+                    loaded.skipped += self.add_rows(&plan, &route, step, &mut pace).await?;
+                    if route.is_renumbered.get() && source.tables.iter().any(Table::is_virtual) {
+                        let text = "have other row ids than in the file: check what refers to them";
+                        loaded.notes.push(format!("Loaded rows of {} {text}", table.name));
+                    }
                 }
             }
-        }
-        drop(pace);
-        let _progress = self.progress("comparing");
-        // The checks run before `finish` drops the plan, so a load that is interrupted here can continue.
-        let compared = self.read(async |reader| self.compare(reader, &plan).await).await?;
-        let is_copy = self.read(async |reader| self.is_copy(reader, &plan).await).await?;
-        let checked = self.check_references(&plan).await;
-        let stale = retry(async |may_be_done| self.finish(&plan, may_be_done).await).await?;
+            drop(pace);
+            let _progress = self.progress("comparing");
+            // The checks run before `finish` drops the plan, so a load that is interrupted here can continue.
+            let compared = self.read(async |reader| self.compare(reader, &plan).await).await?;
+            let is_copy = self.read(async |reader| self.is_copy(reader, &plan).await).await?;
+            let checked = self.check_references(&plan).await;
+            let stale = retry(async |may_be_done| self.finish(&plan, may_be_done).await).await?;
+            Ok::<_, Failure>((compared, is_copy, checked, stale))
+        };
+        let (compared, is_copy, checked, stale) = steps.await.map_err(halfway)?;
+        drop(left);
         if !compared.differences.is_empty() {
             let differences = compare::listed(&compared.differences);
             let text = "A trigger, a constraint or another client has changed rows. A repeated load \

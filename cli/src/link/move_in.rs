@@ -15,6 +15,7 @@ use crate::backup::partial::Partial;
 use crate::backup::signals;
 use crate::cluster::arguments::{ClusterArguments, explain_read, runtime};
 use crate::files::{beside, remove_companions};
+use crate::halfway::{Leftover, uninterrupted};
 use crate::import::Way;
 use crate::import::restore::{Destination, Existing};
 use crate::import::source::Source;
@@ -46,19 +47,31 @@ impl Move<'_> {
         let shown = self.path.display();
         let stays = |problem: String| format!("{}. {shown} was not moved", problem.trim_end_matches('.'));
         let original = Original::lock(self.path).map_err(stays)?;
-        let (moved, link) = self.prepare(&original, uri).map_err(stays)?;
+        let mut left = None;
+        let prepared = self.prepare(&original, uri, &mut left).map_err(stays);
+        let (moved, link) =
+            prepared.map_err(|problem| left.iter().fold(problem, |problem, left| left.after(&problem)))?;
         // They have no transactions any more, and SQLite must not take them for those of the link.
         remove_companions(self.path);
-        let published = link.publish();
-        let retired = original.retire();
-        published.and(retired).map_err(|error| {
-            format!("{} has all of the file, but {shown} cannot be written: {error}. Run it again", uri.name)
+        drop(left);
+        let replaced = uninterrupted(|| link.publish().and(original.retire()));
+        replaced.map_err(|error| {
+            format!(
+                "{} has all of the file, and so has {}, but {shown} cannot be written: {error}. Run it again",
+                uri.name,
+                moved.kept.display()
+            )
         })?;
         Ok(moved)
     }
 
-    /// Does all but the replacement of the file.
-    fn prepare(&self, original: &Original, uri: &mut Uri) -> Result<(Moved, Prepared), String> {
+    /// Does all but the replacement of the file. `left` tells of the database once that has its content.
+    fn prepare(
+        &self,
+        original: &Original,
+        uri: &mut Uri,
+        left: &mut Option<Leftover>,
+    ) -> Result<(Moved, Prepared), String> {
         let access = Access::of(self.path)?;
         let kept = self.name_of_copy();
         let unwritable = |error| format!("cannot write {}: {error}", kept.display());
@@ -68,6 +81,10 @@ impl Move<'_> {
         original.copy_to(&copy.file).map_err(unwritable)?;
         self.check_writable(&uri.name)?;
         let notes = self.restore(&uri.name, &copy.path)?;
+        *left = Some(Leftover::new(format!(
+            "The database {} keeps a copy of the file, which is no link yet. Run the command again to go on",
+            uri.name
+        )));
         remove_companions(&copy.path);
         let link = Prepared::new(self.path, uri, Some(&access));
         let link = link.map_err(|error| format!("cannot write the link: {error}"))?;

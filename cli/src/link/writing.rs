@@ -9,6 +9,7 @@ use dqlite::tooling::link_files::{DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Uri, reco
 use tempfile::NamedTempFile;
 
 use super::access::Access;
+use crate::halfway::remove_at_the_end;
 
 /// First bytes of every SQLite database.
 pub const DATABASE_START: &[u8] = b"SQLite format 3\0";
@@ -59,7 +60,11 @@ impl Prepared {
         match record.persist(record_path(&path)) {
             // The longest names leave no room for that of a record.
             Err(error) if error.error.kind() == io::ErrorKind::InvalidFilename => {}
-            persisted => drop(persisted?),
+            Err(error) => {
+                let text = format!("it is a link now, but lacks its record {}", record_path(&path).display());
+                return Err(io::Error::other(format!("{text}: {}", error.error)));
+            }
+            Ok(_) => {}
         }
         sync_directory(&path)
     }
@@ -68,6 +73,7 @@ impl Prepared {
 fn write(directory: &Path, uri: &Uri, replaced: Option<&Access>) -> io::Result<NamedTempFile> {
     let mut file =
         tempfile::Builder::new().permissions(Permissions::from_mode(0o644)).tempfile_in(directory)?;
+    remove_at_the_end(file.path().into()).map_err(io::Error::other)?;
     file.write_all(format!("{uri}\n").as_bytes())?;
     if let Some(replaced) = replaced {
         // Only who may write the link may write the database, so owner and mode stay. Without the right to

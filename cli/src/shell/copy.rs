@@ -10,6 +10,7 @@ use std::path::Path;
 use super::statements::Shell;
 use crate::backup::partial::Partial;
 use crate::failure::Failure;
+use crate::halfway::remove_at_the_end;
 use crate::output::consent::{Consent, is_given};
 
 impl Shell {
@@ -22,6 +23,7 @@ impl Shell {
         self.check_replacement(&database)?;
         let mut dump = self.client.database(&database).with_read_mode(self.read_mode).dump().await?;
         let mut partial = Partial::beside(Path::new(&database))?;
+        remove_at_the_end(partial.path.clone())?;
         while let Some(piece) = dump.next().await? {
             partial.append(&piece).map_err(|error| format!("{}: {error}", partial.path.display()))?;
         }

@@ -32,6 +32,7 @@ use tokio::sync::watch;
 
 use crate::cluster::arguments::{AgeArgument, ClusterArguments, explain_read, runtime};
 use crate::failure::Failure;
+use crate::halfway::Leftover;
 use crate::output::Outcome;
 use crate::output::progress::Progress;
 use output::{Format, MODES, Mode};
@@ -74,6 +75,8 @@ struct Session<'a> {
     interrupts: Option<watch::Receiver<()>>,
     /// Number of files that are being read with `.read`.
     depth: usize,
+    /// Place up to which the input is committed, if it has committed anything.
+    committed: Option<Leftover>,
 }
 
 /// Runs the shell.
@@ -100,6 +103,9 @@ pub fn run(arguments: Arguments, takes_servers: fn(&str) -> Option<bool>) -> Out
     };
     let outcome = result.map_or_else(|failure| report(&failure), |()| Outcome::Good);
     session.runtime.block_on(session.shell.close());
+    if outcome != Outcome::Good {
+        session.tell_committed();
+    }
     if arguments.sql.is_some() && outcome != Outcome::Good {
         tell_command(&arguments, takes_servers);
     }
@@ -138,6 +144,7 @@ fn start(arguments: &Arguments, is_terminal: bool) -> Result<Session<'_>, String
         ),
         interrupts: None,
         depth: 0,
+        committed: None,
     })
 }
 
@@ -167,6 +174,13 @@ impl Session<'_> {
         let client = self.shell.client.with_timeout(timeout);
         let _searching = Progress::new("looking for the leader", true);
         Ok(self.runtime.block_on(client.connect_ahead()).map_err(|error| explain_read(&error))?)
+    }
+
+    /// Says after a failure what the input has committed before it.
+    fn tell_committed(&mut self) {
+        for left in self.committed.take().into_iter().chain(self.shell.left.take()) {
+            warn(&format!("{}.", left.text()));
+        }
     }
 
     fn read_argument(&mut self, sql: &str) -> Result<(), Failure> {
@@ -215,7 +229,7 @@ impl Session<'_> {
         writes: impl Fn() -> bool,
         work: impl AsyncFnOnce(&mut Shell) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let Session { cluster, runtime, shell, interrupts, depth } = self;
+        let Session { cluster, runtime, shell, interrupts, depth, .. } = self;
         let client = shell.client.clone();
         let database = shell.connection.database().clone();
         let interrupted = async {
@@ -247,6 +261,10 @@ impl Session<'_> {
                 Some(result) => result,
             }
         });
+        // An error says itself what it leaves, unless it is about the output.
+        if result.as_ref().is_err_and(|failure| !matches!(failure, Failure::Output(_))) {
+            shell.left = None;
+        }
         // Results before an error are written too.
         let flushed = shell.out.flush();
         if ends_output && !shell.is_output_once {

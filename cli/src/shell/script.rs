@@ -7,12 +7,15 @@ use std::fs::File;
 use std::io::{Seek, SeekFrom};
 use std::path::Path;
 
+use dqlite::tooling::sql_text::first_words;
+
 use super::Session;
 use super::commands::Next;
 use super::screen::warn;
 use super::splitter::{STATEMENT_SIZE_MAX, Splitter, Statement};
 use super::text::{BYTE_ORDER_MARK, Encoding, Piece, Problem, Text};
 use crate::failure::Failure;
+use crate::halfway::Leftover;
 
 /// Number of files that can read one another with `.read`.
 const READ_DEPTH_MAX: usize = 10;
@@ -27,6 +30,8 @@ pub struct Input {
     /// Number of bytes of the current line so far.
     line_size: usize,
     has_raw_text: bool,
+    /// Number of statements and commands that have been executed.
+    executed: u64,
 }
 
 impl Input {
@@ -145,7 +150,9 @@ impl Session<'_> {
                         Ok(_) => Err(Failure::Text("the command is too long".into())),
                         Err(_) => Err(Failure::Text("the command is not UTF-8".into())),
                     };
-                    return done.map_err(|failure| input.at(piece.line, failure));
+                    let goes_on = done.map_err(|failure| input.at(piece.line, failure))?;
+                    self.count(input, self.shell.may_commit);
+                    return Ok(goes_on);
                 }
                 _ => {}
             }
@@ -167,7 +174,24 @@ impl Session<'_> {
         // sqlite3's dumps write virtual tables into the schema. RESET also lets this connection see them.
         let ends_schema_change = statement.sql == "PRAGMA writable_schema=OFF;";
         let sql = if ends_schema_change { "PRAGMA writable_schema=RESET" } else { &statement.sql };
-        self.execute(sql).map_err(|failure| input.at(input.line, failure))
+        self.execute(sql).map_err(|failure| input.at(input.line, failure))?;
+        // Dumps begin with a setting, and can be repeated after a failure.
+        self.count(input, self.shell.may_commit && first_words(sql)[0] != "PRAGMA");
+        Ok(())
+    }
+
+    /// Counts a statement or a command that has succeeded, and notes its place if it has committed.
+    fn count(&mut self, input: &mut Input, may_commit: bool) {
+        input.executed += 1;
+        if may_commit && !self.shell.connection.is_in_transaction() {
+            let place = match &input.place {
+                Some(place) => format!("a statement in {place}{}", input.line),
+                None => format!("statement {}", input.executed),
+            };
+            let text = format!("The input is committed up to {place}. To go on, leave that part out");
+            self.committed = Some(Leftover::new(text));
+        }
+        self.shell.left = None;
     }
 
     fn command(&mut self, line: &str) -> Result<bool, Failure> {

@@ -11,6 +11,7 @@ use super::screen::{Destination, warn};
 use super::text::Encoding;
 use crate::cluster::arguments::explain_read;
 use crate::failure::Failure;
+use crate::halfway::Leftover;
 
 /// Whether this is rather a statement or a command of the shell than the name of a database.
 pub fn is_statement(name: &str) -> bool {
@@ -36,6 +37,8 @@ pub struct Shell {
     pub is_interactive: bool,
     /// Whether the last statement or command could commit changes.
     pub may_commit: bool,
+    /// Result so far of the statement or command that runs, if it commits.
+    pub left: Option<Leftover>,
     /// Whether `.watch` runs, whose ordinary end is Ctrl-C.
     pub is_watching: bool,
 }
@@ -59,6 +62,7 @@ impl Shell {
             shows_time: false,
             is_interactive: false,
             may_commit: false,
+            left: None,
             is_watching: false,
         }
     }
@@ -70,6 +74,9 @@ impl Shell {
             true => ["COMMIT", "END", "RELEASE"].contains(&&*first_words(sql)[0]),
             false => !only_reads,
         };
+        if self.may_commit {
+            self.left = Some(Leftover::new("The statement may still be committed: look at the data".into()));
+        }
         let begun = Instant::now();
         let result = self.print_rows(sql, only_reads).await;
         if self.shows_time {
@@ -147,11 +154,11 @@ impl Shell {
     /// Cleans up after work that Ctrl-C has ended. Returns what is known about it.
     pub async fn interrupted(&mut self, had_transaction: bool) -> Failure {
         self.roll_back().await;
-        Failure::Text(String::from(match () {
-            () if self.may_commit => "interrupted. The statement may still be committed: look at the data",
-            () if had_transaction => "interrupted. The transaction was rolled back",
-            () => "interrupted",
-        }))
+        Failure::Text(match &self.left {
+            Some(left) => left.after("interrupted"),
+            None if had_transaction => "interrupted. The transaction was rolled back".into(),
+            None => "interrupted".into(),
+        })
     }
 }
 

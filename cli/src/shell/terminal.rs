@@ -63,6 +63,7 @@ pub fn run(session: &mut Session, leader: String) -> Result<(), Failure> {
     let (sender, receiver) = watch::channel(());
     std::thread::spawn(move || signals.forever().for_each(|_| sender.send_replace(())));
     session.interrupts = Some(receiver);
+    crate::halfway::survive_ctrl_c();
     session.shell.is_interactive = true;
     // Tab shows all words that fit, as in other shells.
     let config = Config::builder().completion_type(CompletionType::List).build();
@@ -115,8 +116,10 @@ fn converse(
                 goes_on = session.feed_lines(&mut input, &format!("{line}\n")).unwrap_or_else(|failure| {
                     input = Input::typed();
                     report(&failure);
+                    session.tell_committed();
                     true
                 });
+                session.committed = None;
             }
             // Ctrl-C abandons what is typed.
             Err(ReadlineError::Interrupted) => input = Input::typed(),
@@ -129,6 +132,8 @@ fn converse(
             Err(error) => return Err(format!("cannot read from the terminal: {error}").into()),
         }
         if input.is_empty() {
+            // The statements of the next entry are counted anew.
+            input = Input::typed();
             // The history is a convenience.
             let _ = editor.add_history_entry(std::mem::take(&mut entry).trim_end());
         }

@@ -109,7 +109,7 @@ fn each_row_that_the_table_accepts_is_imported_once() {
         let output = scene.shell(&database, format!("{schema}\n.import a.csv t"));
         let is_reported =
             [7, 23, 39].iter().all(|line| text(&output).contains(&format!("a.csv:{line}: {state}: ")));
-        assert!(code(&output) == 1 && is_reported && text(&output).lines().count() == 4, "{}", text(&output));
+        assert!(code(&output) == 1 && is_reported && text(&output).lines().count() == 5, "{}", text(&output));
         let counts = scene.rows(&database, "SELECT count(id), count(DISTINCT id) FROM t");
         assert_eq!(counts, format!("{count}|{count}\n"), "{schema}");
     }

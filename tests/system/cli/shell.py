@@ -164,7 +164,8 @@ def a_script_whose_output_is_closed_fails():
     done = subprocess.run(SHELL, input=script, stdout=writer, stderr=subprocess.PIPE, text=True,
                           timeout=PATIENCE_S)
     os.close(writer)
-    assert (done.returncode, done.stderr) == (1, ""), done
+    committed = "The input is committed up to a statement in line 1. To go on, leave that part out.\n"
+    assert (done.returncode, done.stderr) == (1, committed), done
     assert run("SELECT count(*) FROM numbers") == "5\n"
 
 

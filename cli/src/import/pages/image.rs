@@ -46,6 +46,7 @@ impl Image {
             format!("the file cannot be copied to {}, which TMPDIR can change ({error})", place.display())
         };
         let directory = tempfile::tempdir().map_err(|error| no_copy(&error))?;
+        crate::halfway::remove_at_the_end(directory.path().into())?;
         let copy = directory.path().join("copy");
         let converted = directory.path().join("converted");
         back_up(&source.db, &copy).map_err(|error| no_copy(&error))?;

@@ -21,6 +21,7 @@ use dqlite::{Client, Database, Error};
 
 use super::source::Source;
 use crate::cluster::arguments::explain;
+use crate::halfway::Leftover;
 use crate::output::progress::{Progress, megabytes};
 use crate::sqlite_file::unchecked_note;
 pub use header::Header;
@@ -171,8 +172,14 @@ impl Transfer<'_> {
         let mut doubt = None;
         // Reading the whole file takes long, so it is not done under the lock either.
         let body = self.digest(self.image.size, |number, page| self.image.page(number, page))?;
+        let left = Leftover::new(format!(
+            "{name} has either its old content or all of the new one. If it was empty, it keeps what has \
+             arrived as free pages. Run the same command again to go on"
+        ));
         while attempts < ATTEMPTS_MAX {
-            let Some(target) = lock(&mut self.link).await? else {
+            let has_sent = doubt.is_some() || self.appended > 0;
+            let halfway = |problem: String| if has_sent { left.after(&problem) } else { problem };
+            let Some(target) = lock(&mut self.link).await.map_err(halfway)? else {
                 return Ok(Copied::NeedsSql(NO_PAGES.into()));
             };
             let step = self.next_step(&target, body).await?;

@@ -23,6 +23,7 @@ use super::statements::Shell;
 use super::text::{Encoding, Problem, Text};
 use super::words::unescaped;
 use crate::failure::Failure;
+use crate::halfway::Leftover;
 use crate::output::progress::{Progress, counted};
 use crate::quoting::identifier;
 use layout::Layout;
@@ -244,7 +245,9 @@ impl Shell {
                 source.columns = source.columns.min(width);
             }
         }
+        let mut remedy = "To go on, import only the missing rows".to_owned();
         if columns.is_empty() {
+            remedy += &format!(". To begin again, drop the new table {table}");
             let names = source.names().map_err(untouched)?;
             let columns: Vec<_> = names.iter().map(|name| format!("{} TEXT", identifier(name))).collect();
             self.connection
@@ -252,7 +255,7 @@ impl Shell {
                 .await?;
         }
         layout.remarks.iter().for_each(|remark| warn(&options.describe(remark)));
-        self.copy_rows(source, &table, found.len()).await
+        self.copy_rows(source, &table, found.len(), &remedy).await
     }
 
     fn import_options(&self, words: &[&str]) -> Result<Options, String> {
@@ -289,7 +292,14 @@ impl Shell {
         Ok((format!("{schema}{table}"), columns?))
     }
 
-    async fn copy_rows(&mut self, mut source: Source<'_>, table: &str, size: u64) -> Result<(), Failure> {
+    /// Writes all rows. `remedy` is the advice if only some are committed.
+    async fn copy_rows(
+        &mut self,
+        mut source: Source<'_>,
+        table: &str,
+        size: u64,
+        remedy: &str,
+    ) -> Result<(), Failure> {
         let options = source.options;
         let is_nested = self.connection.is_in_transaction();
         let path = &options.path;
@@ -298,6 +308,12 @@ impl Shell {
         let failure = loop {
             let mut rows = Rows::default();
             let read = source.read(&mut rows);
+            if let Some(&line) = rows.lines.first().filter(|_| !is_nested && !writer.is_deferred()) {
+                self.left = Some(Leftover::new(format!(
+                    "{path} is imported above line {line}, and some rows from there on may be: look at the \
+                     data. {remedy}"
+                )));
+            }
             if let Err(failure) = writer.write(&rows).await {
                 break Some(failure);
             } else if let Err(problem) = read {
@@ -319,9 +335,9 @@ impl Shell {
             let state = match failure {
                 _ if is_nested => "The import is not complete".into(),
                 Failure::Client(Error::Unknown(_)) => {
-                    format!("Some rows from line {first} on may be imported: look at the data")
+                    format!("Some rows from line {first} on may be imported: look at the data. {remedy}")
                 }
-                _ => format!("The rows from line {first} on are missing"),
+                _ => format!("The rows from line {first} on are missing. {remedy}"),
             };
             return Err(format!("{path}: {}. {state}", failure.to_string().trim_end_matches('.')).into());
         }
