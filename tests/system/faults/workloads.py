@@ -16,6 +16,7 @@ import time
 from collections import Counter
 
 import follower_readers
+import one_request
 import replay
 import transactions
 from cluster import BUSY, BUSY_RECOVERY, OURS, Client, Refused, Session, Work, wait_for
@@ -273,6 +274,7 @@ BRANCHES = [
     *(f"bank: {what}" for what in ("a row", "without an answer", "a look at a leader", "a rush")),
     *("bank: a look twice in a transaction", "bank: a look into a database"),
     *follower_readers.BRANCHES,
+    *one_request.BRANCHES,
 ]
 
 
@@ -306,7 +308,9 @@ class Clients:
 
     def operate(self, client, name, member):
         """A leader with the C library may show what was true earlier."""
-        if member.library == OURS:
+        if member.library == OURS and random.random() < 0.15:
+            one_request.operate(self.workloads[0], client, name, NOT_DONE)
+        elif member.library == OURS:
             random.choice(self.workloads).operate(client, name, time.monotonic())
         else:
             random.choice(self.workloads[:3]).operate(client, name, 0.0)
