@@ -599,7 +599,6 @@ static void a_transaction_in_one_request_has_the_results_of_its_statements(void)
     begin_with("commit");
     memset(items, 0, sizeof items);
     items[0].stmt = prepare(db, "INSERT OR IGNORE INTO t VALUES (?, 'a')");
-    items[0].has_expected_changes = 1;
     items[0].expected_changes = 1;
     items[1].stmt = select = prepare(db, "SELECT max(id) FROM t");
     CHECK(dqlite_client_bind_int64(items[0].stmt, 1, 7), DQLITE_OK);

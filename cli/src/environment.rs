@@ -83,8 +83,10 @@ pub fn unknown_variables(definition: &Command, command: Option<&str>) -> Vec<Str
     let mut known = variable_names(definition);
     known.extend(OTHERS.iter().map(|name| name.to_string()));
     let is_service = matches!(command, Some("serve" | "mount" | "backup"));
-    let set = env::vars_os().filter(|(_, value)| !value.is_empty() && command != Some("run"));
-    set.filter_map(|(name, _)| doubt(&name.to_string_lossy(), &known, is_service)).collect()
+    let set = env::vars_os().filter(|(_, value)| !value.is_empty());
+    let doubts = set.filter_map(|(name, _)| doubt(&name.to_string_lossy(), &known, is_service));
+    // The variables of `run` are for its program, but a lock must not be left out in silence.
+    doubts.filter(|doubt| command != Some("run") || doubt.contains("mean DQLITE_LOCK")).collect()
 }
 
 fn doubt(name: &str, known: &[String], is_service: bool) -> Option<String> {

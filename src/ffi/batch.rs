@@ -14,9 +14,10 @@ use crate::client::Error;
 pub struct BatchItem {
     /// Statement with its parameters bound. It must be new or reset, and may occur only once.
     pub stmt: *mut StatementHandle,
-    /// Unless this is 0, the transaction fails if the statement does not change `expected_changes` rows.
-    pub has_expected_changes: c_int,
+    /// Unless this is 0, the transaction fails if the statement changes another number of rows.
     pub expected_changes: u64,
+    /// Unless this is 0, `expected_changes` is demanded also if it is 0.
+    pub has_expected_changes: c_int,
     /// Set by the call: the number of rows that the statement has changed.
     pub changes: i64,
     /// Set by the call: the row id of the last INSERT after the statement.
@@ -32,7 +33,8 @@ pub struct BatchItem {
 /// commit, all `changes` are -1, and dqlite_client_step returns DQLITE_ERROR.
 ///
 /// Other results are described at the top of this file; a wrong number of changes has the SQLite code 19.
-/// Unless `failed` is NULL, `*failed` is set to the position of the statement that has failed, or to -1.
+/// The statements then need no reset. Unless `failed` is NULL, `*failed` is set to the position of the
+/// statement that has failed, or to -1.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_commit(
     client: *mut ClientHandle,
@@ -57,8 +59,9 @@ pub unsafe extern "C" fn dqlite_client_commit(
                 execution.ok_or_else(|| Problem::misuse("a statement occurs twice: prepare it again"))?,
             );
         }
-        let expected =
-            items.iter().map(|item| (item.has_expected_changes != 0).then_some(item.expected_changes));
+        let expected = items.iter().map(|item| {
+            Some(item.expected_changes).filter(|changes| *changes != 0 || item.has_expected_changes != 0)
+        });
         let mut batch: Vec<_> = executions.iter_mut().map(|each| &mut each.statement).zip(expected).collect();
         let committed = session.commit(&mut batch, interruption);
         position = committed.as_ref().err().and_then(|error| error.statement);

@@ -81,11 +81,12 @@ pub async fn locks_of(client: &Client, leader: &str) -> (Vec<Lock>, Vec<String>)
         match read(&client.database(&name), &database).await {
             Ok(lock) if lock.holder.is_none() && lock.waiters.is_empty() => {}
             Ok(lock) => locks.push(lock),
+            Err(Error::NotCommitted(cause)) => {
+                warnings.push(format!("The locks cannot be read at the moment: {cause}"));
+                break;
+            }
             Err(error) => {
-                warnings.push(format!("The lock of {database:?} cannot be read: {}", explain_read(&error)));
-                if matches!(error, Error::NotCommitted(_)) {
-                    break;
-                }
+                warnings.push(format!("The lock of {database:?} cannot be read: {}", explain_read(&error)))
             }
         }
     }

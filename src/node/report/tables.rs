@@ -17,6 +17,7 @@ use crate::wire::request::STATUS_TABLES;
 use crate::wire::rows::{RowsEnd, RowsFrame};
 use crate::wire::tuple::Value;
 use bytes::BytesMut;
+use dqlite_protocol::lock_database::is_lock_database;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -531,7 +532,8 @@ fn totals(sources: &Sources) -> Rows {
             text_or_null(if sources.timeouts.hides_sql() { b"" } else { &subject.shape }),
         ]
     };
-    sources.latency.totals.all().into_iter().map(row).collect()
+    let all = sources.latency.totals.all().into_iter();
+    all.filter(|totals| !is_lock_database(&totals.subject.database)).map(row).collect()
 }
 
 /// Returns the measured stages with their names.

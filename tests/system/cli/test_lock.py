@@ -140,6 +140,7 @@ def test_the_program_inherits_and_ends_as_without_a_lock(serve, stage, work):
 
 def test_variables_for_other_commands_do_not_disturb_a_run_without_a_lock(run, stage, dqlite):
     run(stage.program, "run", "true", env={"DQLITE_SERVERS": "?", "DQLITE_CERT": "?", "DQLITE_LOCK_TIMEOUT": "?"})
+    assert "DQLITE_LOCK?" in run(stage.program, "run", "true", env={"DQLITE_LOKC": "app"})
     assert "--lock" in dqlite("run", "-s", "127.0.0.1:1", "true", code=2)
     assert "--servers" in dqlite("run", "--lock", "app", "true", code=2)
     assert "1s to 1h" in dqlite("run", "-s", "127.0.0.1:1", "--lock", "a", "--lock-timeout", 10000, "true", code=2)

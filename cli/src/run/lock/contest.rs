@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dqlite::tooling::lock_database::lock_database_of;
 use dqlite::tooling::result_codes::{AUTH, READONLY};
-use dqlite::{Client, Database, Error, Watch};
+use dqlite::{Cause, Client, Database, Error, Watch};
 
 use super::clock::now;
 use super::rules::{Change, Contender, Holder, Step, Time};
@@ -165,7 +165,7 @@ impl Contest {
         let cause = match error {
             _ if self.has_written || self.rules.deadline().is_some() => return None,
             Error::Sql(refusal) if matches!(refusal.code, AUTH | READONLY) => {
-                "that needs the right read-write to this database, and a leader after release 0.1.2".into()
+                "that needs the right read-write to this database: check the name and the rights file".into()
             }
             Error::NotCommitted(cause) if cause.is_certificate() => explain_read(error),
             _ => return None,
@@ -175,7 +175,10 @@ impl Contest {
 
     async fn back_off(&mut self, error: &Error) {
         let problem = match error {
-            Error::NotCommitted(cause @ dqlite::Cause::Timeout) | Error::Unknown(cause) => cause.to_string(),
+            Error::NotCommitted(cause @ Cause::Timeout) | Error::Unknown(cause @ Cause::Timeout) => {
+                format!("{cause}. If the cluster is slow, raise --lock-timeout")
+            }
+            Error::Unknown(cause) => cause.to_string(),
             error => explain_read(error),
         };
         if now() >= self.warn_at {

@@ -108,8 +108,11 @@ fn identity(timeout: Duration, program: &OsStr) -> io::Result<Identity> {
 /// Warns of a name that may be mistyped, because instances with different names do not exclude each other.
 async fn warn_unless_existing(client: Client, name: String) {
     if databases(&client).await.is_ok_and(|all| all.iter().all(|database| database.name != name)) {
-        let name = shown(&name);
-        print_warning(&format!("there is no database {name} yet. All instances must lock the same name"));
+        let advice = match name.contains('/') || Path::new(&name).exists() {
+            true => "--lock takes the name of the database, not a path",
+            false => "All instances must lock the same name",
+        };
+        print_warning(&format!("there is no database {} yet. {advice}", shown(&name)));
     }
 }
 
