@@ -99,7 +99,7 @@ spec:
           image: *image
           imagePullPolicy: IfNotPresent
           command: [dumb-init, --, dqlite, run, --lock, gitea, --]
-          args: [env, -u, LD_PRELOAD, /usr/local/bin/docker-entrypoint.sh]
+          args: [/usr/local/bin/docker-entrypoint.sh]
           env:
             - *servers
             - *cert

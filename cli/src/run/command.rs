@@ -26,7 +26,8 @@ const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// it cannot be started.
 ///
 /// With --lock, this process first waits for the lock, and then stays to renew it and to pass on signals. If
-/// it loses the lock, it kills the program and all its children, and the exit code is 75.
+/// it loses the lock, it kills the program and all its children, and the exit code is 75. It preloads
+/// nothing if the libraries are not installed.
 #[derive(clap::Args)]
 #[command(mut_arg("certificate", |certificate| certificate.requires("lock")))]
 pub struct Arguments {
@@ -66,19 +67,23 @@ impl Arguments {
     pub fn run(&self) -> Outcome {
         let (program, arguments) = self.command.split_first().expect("clap demands a program");
         let found = libraries(self.libraries.as_deref());
-        let (variables, directory) = match found.and_then(|found| Ok((preloading(&found)?, found))) {
-            Ok(found) => found,
-            Err(problem) => return failed(false, &problem),
-        };
-        let error = match &self.lock {
-            None => {
+        let found = found.and_then(|directory| Ok((preloading(&directory)?, directory)));
+        let error = match (&self.lock, found) {
+            (None, Ok((variables, _))) => {
                 inherited::set_variables(&variables);
                 inherited::exec(Command::new(program).args(arguments))
             }
-            Some(database) => match launch::check(program) {
-                Ok(()) => return failed(false, &self.run_locked(database, &directory)),
-                Err(error) => error,
-            },
+            // A program on a mount needs no libraries.
+            (Some(database), found) if found.is_ok() || self.libraries.is_none() => {
+                match launch::check(program) {
+                    Ok(()) => {
+                        let directory = found.map(|(_, directory)| directory).unwrap_or_default();
+                        return failed(false, &self.run_locked(database, &directory));
+                    }
+                    Err(error) => error,
+                }
+            }
+            (_, found) => return failed(false, &found.err().unwrap_or_default()),
         };
         let (problem, code) = launch::failure(program, &error);
         failed(false, &problem);

@@ -6,6 +6,7 @@ import json
 import os
 import pty
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -262,3 +263,10 @@ def test_the_commands_of_the_manual(serve, run, stage, work, dqlite):
     for command in (page["sh"], re.sub(r"-s \S+", "-s $ALL", unit)):
         run("sh", "-c", command, cwd=work, env=env)
     assert cluster.query("SELECT count(*) FROM sqlite_master", "shop") == [(2,)]
+
+
+def test_a_lock_needs_no_libraries(serve, run, stage, work):
+    (work / "bin").mkdir()
+    shutil.copy(stage.program, work / "bin")
+    output = run(work / "bin/dqlite", "run", "-s", serve(1).servers, "--lock", "app", "env")
+    assert "PATH=" in output and "preload.so" not in output

@@ -52,7 +52,8 @@ pub enum Report {
     NotStarted(i32),
 }
 
-/// Starts the guard, which inherits all that the program shall inherit. There must be no other thread.
+/// Starts the guard, which inherits all that the program shall inherit. `libraries` is empty if nothing is
+/// preloaded. There must be no other thread.
 pub fn start(libraries: &Path, command: &[OsString]) -> io::Result<UnixStream> {
     let (own, other) = UnixStream::pair()?;
     fcntl_setfd(&other, FdFlags::empty())?;
@@ -86,9 +87,8 @@ fn receive(mut socket: &UnixStream) -> io::Result<Order> {
 pub fn main(arguments: &[OsString]) -> ExitCode {
     let [descriptor, libraries, program, arguments @ ..] = arguments else { return ExitCode::FAILURE };
     let socket = descriptor.to_str().and_then(|number| inherited::socket(number.parse().ok()?));
-    let (Some(socket), Ok(variables), Ok(descendants)) =
-        (socket, preloading(Path::new(libraries)), Descendants::adopt())
-    else {
+    let variables = if libraries.is_empty() { Ok(Vec::new()) } else { preloading(Path::new(libraries)) };
+    let (Some(socket), Ok(variables), Ok(descendants)) = (socket, variables, Descendants::adopt()) else {
         return ExitCode::FAILURE;
     };
     // It would be "exe" otherwise.
