@@ -9,6 +9,7 @@ use dqlite::tooling::units;
 
 use crate::backup::continuous::{self, ANSWER_TIMEOUT, Settings};
 use crate::backup::copy;
+use crate::backup::encryption::{Key, KeyArgument};
 use crate::backup::inspect::{self, Depth};
 use crate::backup::storage::{PART_SIZE_MAX, PART_SIZE_MIN};
 use crate::cluster::arguments::{AgeArgument, ClusterArguments};
@@ -76,6 +77,8 @@ pub struct Arguments {
     #[arg(long)]
     quick: bool,
     #[command(flatten)]
+    encryption: KeyArgument,
+    #[command(flatten)]
     extensions: ExtensionArguments,
     /// Print the result as JSON. A continuous backup prints a line for each event.
     #[arg(long)]
@@ -137,35 +140,46 @@ impl Arguments {
 
 /// Runs the command.
 pub fn run(arguments: &Arguments) -> Outcome {
+    let Arguments { database, continuous, all, json, .. } = arguments;
+    let has_events = (continuous.is_some() || *all) && arguments.inspection().is_none();
+    execute(arguments).unwrap_or_else(|problem| {
+        if !(*json && has_events) {
+            return failed(*json, &problem);
+        }
+        continuous::tell_failure(database.as_deref().filter(|_| !all), &problem);
+        Outcome::Bad
+    })
+}
+
+fn execute(arguments: &Arguments) -> Result<Outcome, String> {
     let Arguments { database, file, quick, json, .. } = arguments;
     let cluster = &arguments.cluster.arguments;
-    let done = if let Err(problem) = arguments.extensions.load() {
-        Err(problem)
-    } else if let Some((place, depth)) = arguments.inspection() {
-        inspect::run(&place.to_string_lossy(), depth, *json)
-    } else if arguments.cluster.source.is_none() {
+    arguments.extensions.load()?;
+    let key = arguments.encryption.load()?;
+    if let Some((place, depth)) = arguments.inspection() {
+        return inspect::run(&place.to_string_lossy(), key, depth, *json);
+    }
+    if arguments.cluster.source.is_none() {
         let program = program_name();
         eprintln!("{program}: a backup needs the servers of a cluster: -s <ADDRESS,...>\n\nUsage: {USAGE}");
-        Ok(Outcome::Unusable)
-    } else if arguments.all && database.is_some() == arguments.continuous.is_some() {
+        return Ok(Outcome::Unusable);
+    }
+    if arguments.all && database.is_some() == arguments.continuous.is_some() {
         eprintln!("{}: --all takes one PLACE, and no database\n\nUsage: {USAGE}", program_name());
-        Ok(Outcome::Unusable)
-    } else if let Some((database, file)) = database.as_ref().zip(file.as_ref()) {
-        let copied = cluster
-            .client()
-            .and_then(|client| copy::run(&client, database, arguments.age.mode(), file, *quick, *json));
-        copied.map(|()| Outcome::Good)
-    } else {
-        let Arguments { keep, copy_every, store_every, part_size, json, all, .. } = *arguments;
-        let answer_timeout = cluster.timeout().min(ANSWER_TIMEOUT);
-        let settings =
-            Settings { keep, copy_every, store_every, answer_timeout, part_size, json, is_all: all };
-        let location = arguments.continuous.as_ref().or(database.as_ref()).map_or("", String::as_str);
-        let database = database.as_deref().filter(|_| !all);
-        let once = arguments.continuous.is_none().then(|| cluster.timeout());
-        let ended =
-            cluster.client().and_then(|client| continuous::run(&client, database, location, settings, once));
-        ended.map(|()| Outcome::Good)
-    };
-    done.unwrap_or_else(|problem| failed(*json, &problem))
+        return Ok(Outcome::Unusable);
+    }
+    key.into_iter().try_for_each(Key::check_encrypts)?;
+    let client = cluster.client()?;
+    if let Some((database, file)) = database.as_ref().zip(file.as_ref()) {
+        copy::run(&client, database, arguments.age.mode(), file, key, *quick, *json)?;
+        return Ok(Outcome::Good);
+    }
+    let Arguments { keep, copy_every, store_every, part_size, json, all, .. } = *arguments;
+    let answer_timeout = cluster.timeout().min(ANSWER_TIMEOUT);
+    let settings =
+        Settings { keep, copy_every, store_every, answer_timeout, part_size, key, json, is_all: all };
+    let location = arguments.continuous.as_ref().or(database.as_ref()).map_or("", String::as_str);
+    let database = database.as_deref().filter(|_| !all);
+    let once = arguments.continuous.is_none().then(|| cluster.timeout());
+    continuous::run(&client, database, location, settings, once).map(|()| Outcome::Good)
 }

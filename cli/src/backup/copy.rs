@@ -1,6 +1,7 @@
 //! Copy of a database of a running cluster, as a plain SQLite file.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, BufReader, Read};
 use std::path::Path;
 use std::time::Instant;
 
@@ -8,11 +9,13 @@ use dqlite::{Client, Database, Dump, Error, Position, ReadMode};
 use serde::Serialize;
 use tokio::runtime::Handle;
 
-use crate::backup::partial::Partial;
+use crate::backup::encryption::Key;
+use crate::backup::partial::{JournalMode, Partial};
 use crate::backup::{notice, signals};
 use crate::cluster::arguments::{explain_read, runtime};
 use crate::output::print_json;
 use crate::output::progress::{Progress, megabytes};
+use crate::sqlite_file::CheckedFile;
 
 /// Number of times that a copy is begun. Each may wait for another leader.
 const ATTEMPTS_MAX: u32 = 5;
@@ -40,6 +43,7 @@ pub fn run(
     database: &str,
     mode: ReadMode,
     file: &Path,
+    key: Option<&Key>,
     is_quick: bool,
     json: bool,
 ) -> Result<(), String> {
@@ -47,8 +51,13 @@ pub fn run(
     let begun = Instant::now();
     let partial = Partial::create(file)?;
     signals::remove_at_the_end(partial.path.clone())?;
-    let position = copy(&db.with_read_mode(mode), &partial, !json)?;
-    let (size, verdict) = partial.complete(is_quick, !json)?;
+    let encrypting = key.map(|key| Partial::temporary().map(|plain| (plain, key))).transpose()?;
+    let received = encrypting.as_ref().map_or(&partial, |(plain, _)| plain);
+    let position = copy(&db.with_read_mode(mode), received, !json)?;
+    let (size, verdict) = match encrypting {
+        Some((plain, key)) => complete_encrypted(&plain, key, partial, is_quick)?,
+        None => partial.complete(is_quick, !json)?,
+    };
     runtime()?.block_on(notice::tell_copy(client, database, mode, begun));
     let unchecked = verdict.unchecked;
     let file = file.to_string_lossy().into_owned();
@@ -71,6 +80,28 @@ pub fn run(
         );
     }
     Ok(())
+}
+
+/// Does the work of [`Partial::complete`] for a file that gets the content of `plain`, encrypted.
+fn complete_encrypted(
+    plain: &Partial,
+    key: &Key,
+    mut partial: Partial,
+    is_quick: bool,
+) -> Result<(u64, CheckedFile), String> {
+    let verdict =
+        plain.check(JournalMode::Delete, is_quick).map_err(|problem| format!("the copy {problem}"))?;
+    let mut store = || {
+        let mut from = BufReader::with_capacity(1 << 16, File::open(&plain.path)?);
+        let mut out = key.encrypt(&partial.file)?;
+        while io::copy(&mut from.by_ref().take(SYNC_SIZE as u64), &mut out)? > 0 {
+            partial.file.sync_data()?;
+        }
+        out.finish()?;
+        partial.rename()
+    };
+    let size = store().map_err(|error| format!("cannot write {}: {error}", partial.path.display()))?;
+    Ok((size, verdict))
 }
 
 /// Receives a database, and returns its position unless a C server has sent it.

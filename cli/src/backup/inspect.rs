@@ -7,8 +7,8 @@ use std::thread;
 use serde::Serialize;
 
 use crate::backup::archive::{self, Archive, Contents, Gap, Opener, Point, Stretch, Target, Untimed};
+use crate::backup::encryption::Key;
 use crate::backup::partial::{JournalMode, Partial};
-use crate::backup::signals;
 use crate::backup::time::utc;
 use crate::output::progress::{Progress, counted, megabytes};
 use crate::output::table::aligned;
@@ -115,10 +115,10 @@ impl From<Untimed> for Span {
 
 /// Runs one of the commands. The outcome is bad if a backup is not readable, and for `verify` also if it has
 /// damage, a gap or no state at all.
-pub fn run(location: &str, depth: Depth, json: bool) -> Result<Outcome, String> {
+pub fn run(location: &str, key: Option<&'static Key>, depth: Depth, json: bool) -> Result<Outcome, String> {
     // A list of a bucket mostly waits. `verify` needs space in `TMPDIR` for each database.
     let at_once = if depth == Depth::List && location.starts_with("s3://") { LISTED_AT_ONCE } else { 1 };
-    let mut archives = archive::archives(location)?.into_iter();
+    let mut archives = archive::archives(location, key, depth != Depth::List)?.into_iter();
     let mut databases = Vec::new();
     while archives.len() > 0 {
         for report in examine_together(archives.by_ref().take(at_once), depth, !json) {
@@ -150,7 +150,8 @@ fn examine_together(
     depth: Depth,
     shows_progress: bool,
 ) -> Vec<Report> {
-    let begin = |open: Opener| thread::Builder::new().spawn(move || examine(&open()?, depth, shows_progress));
+    let begin =
+        |open: Opener| thread::Builder::new().spawn(move || examine(&*open()?, depth, shows_progress));
     let threads: Vec<_> = archives.map(|(database, open)| (database, begin(open))).collect();
     let reports = threads.into_iter().map(|(database, thread)| {
         let thread = thread.map_err(|error| format!("cannot start a thread: {error}"));
@@ -182,10 +183,10 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
     let copy = |copy: &Point| Copy {
         moment: (*copy).into(),
         size: size_of(&copy.copy_name()),
-        file: copy.copy_name(),
+        file: archive.stored_name(&copy.copy_name()),
     };
     let mut report = Report {
-        database: archive.database.clone(),
+        database: archive.database().into(),
         location: Some(archive.location().into()),
         format: Some(archive.version()),
         cluster_id: archive.cluster().ok().flatten().map(|cluster| cluster.to_string()),
@@ -219,10 +220,7 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
 /// Restores the newest state into a temporary file, and lets SQLite check it.
 fn check_newest(archive: &Archive, contents: &Contents, is_quick: bool) -> Result<CheckedFile, String> {
     let index = contents.stretches().last().map_or(u64::MAX, |stretch| stretch.last.index());
-    let name = tempfile::Builder::new().prefix("dqlite-verify-").tempfile();
-    let name = name.map_err(|error| format!("cannot write a temporary file: {error}"))?.path().to_owned();
-    let partial = Partial::create(&name)?;
-    signals::remove_at_the_end(partial.path.clone())?;
+    let partial = Partial::temporary()?;
     archive.restore(contents, Target::Index(index), &partial.file)?;
     let checked = partial.check(JournalMode::Delete, is_quick);
     checked.map_err(|problem| format!("the state of index {index} {problem}"))

@@ -4,6 +4,7 @@ pub mod archive;
 pub mod command;
 mod continuous;
 pub mod copy;
+pub mod encryption;
 mod inspect;
 mod notice;
 pub mod partial;

@@ -10,6 +10,8 @@ use dqlite::DumpPiece;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 use rustix::fs::{FlockOperation, OFlags, flock, fstat};
 
+use crate::backup::encryption::is_encrypted;
+use crate::backup::signals;
 use crate::files::{beside, create, is_link_file, remove, remove_companions};
 use crate::output::progress::Progress;
 use crate::sqlite_file::{CheckedFile, check, with_safe_schema};
@@ -92,11 +94,25 @@ fn is_foreign(path: &Path) -> bool {
         return false;
     };
     let mut magic = [0; 16];
-    let read = File::open(path).and_then(|file| file.read_exact_at(&mut magic, 0));
-    found.mode() & 0o077 != 0 || read.is_err() || magic != *b"SQLite format 3\0"
+    let is_database = |file: File| {
+        is_encrypted(&file) || file.read_exact_at(&mut magic, 0).is_ok() && magic == *b"SQLite format 3\0"
+    };
+    found.mode() & 0o077 != 0 || !File::open(path).is_ok_and(is_database)
 }
 
 impl Partial {
+    /// Returns a new file in `TMPDIR` that only its owner can read. It is removed with the result, or at a
+    /// signal.
+    pub fn temporary() -> Result<Partial, String> {
+        let reserved = tempfile::Builder::new().prefix("dqlite-").suffix(".partial").tempfile();
+        let reserved = reserved.map_err(|error| format!("cannot create a file in TMPDIR: {error}"))?;
+        let file = Partial::in_place_of(&reserved.path().with_extension(""))?;
+        // From here on, `file` removes it.
+        reserved.keep().map_err(|error| error.to_string())?;
+        signals::remove_at_the_end(file.path.clone())?;
+        Ok(file)
+    }
+
     /// Creates an empty file beside the one that it replaces in the end.
     pub fn create(target: &Path) -> Result<Partial, String> {
         Partial::in_place_of(&resolve(target)?)

@@ -7,11 +7,12 @@ use std::time::SystemTime;
 use serde::Serialize;
 
 use crate::backup::archive::{Archive, Restored, Target};
+use crate::backup::encryption::Key;
 use crate::backup::partial::{self, Partial};
 use crate::backup::signals;
 use crate::backup::time::{self, utc};
 use crate::output::consent::{self, Consent};
-use crate::output::{Outcome, failed, print_json};
+use crate::output::{Outcome, print_json};
 use crate::sqlite_file::{CheckedFile, unchecked_note};
 
 /// Options that name a state of a continuous backup.
@@ -46,14 +47,9 @@ struct Written {
     unchecked: Option<String>,
 }
 
-/// Runs the command.
-pub fn run(location: &str, file: &Path, target: Target, consent: &Consent) -> Outcome {
-    write_state(location, file, target, consent).unwrap_or_else(|problem| failed(consent.json, &problem))
-}
-
 /// Opens the backup that `restore` reads.
-pub fn open(location: &str) -> Result<Archive, String> {
-    Archive::open(location).map_err(|problem| {
+pub fn open(location: &str, key: Option<&'static Key>) -> Result<Archive, String> {
+    Archive::open(location, key).map_err(|problem| {
         if location.contains("://") || Path::new(location).is_dir() {
             return problem;
         }
@@ -83,8 +79,8 @@ pub fn unknown_time_note(target: Target, known_ms: u64) -> Option<String> {
     ))
 }
 
-fn write_state(location: &str, file: &Path, target: Target, consent: &Consent) -> Result<Outcome, String> {
-    let archive = open(location)?;
+/// Runs the command.
+pub fn run(archive: &Archive, file: &Path, target: Target, consent: &Consent) -> Result<Outcome, String> {
     let contents = archive.contents()?;
     // Nobody is asked about a state that does not exist.
     contents.plan(target)?;
@@ -99,7 +95,9 @@ fn write_state(location: &str, file: &Path, target: Target, consent: &Consent) -
     }
     let partial = Partial::create(file)?;
     signals::remove_at_the_end(partial.path.clone())?;
-    let Restored { index, time_ms, digest, known_ms } = archive.restore(&contents, target, &partial.file)?;
+    let restored = archive.restore(&contents, target, &partial.file)?;
+    restored.tell_deletion();
+    let Restored { index, time_ms, digest, known_ms, .. } = restored;
     let (size, CheckedFile { unchecked, .. }) = partial.complete(false, !consent.json)?;
     let file = file.display().to_string();
     let time = utc(time_ms);

@@ -4,11 +4,12 @@ use serde::Serialize;
 
 use super::list::{demand_existing, shown};
 use crate::backup::copy::copy;
+use crate::backup::partial::Partial;
 use crate::cluster::arguments::{ClusterArguments, runtime};
 use crate::extensions::ExtensionArguments;
 use crate::files::refuse_link_as_database;
 use crate::import::Way;
-use crate::import::delivery::{Delivered, Delivery, temporary_file};
+use crate::import::delivery::{Delivered, Delivery};
 use crate::output::consent::Consent;
 use crate::output::print_json;
 
@@ -62,7 +63,7 @@ impl Arguments {
         if runtime()?.block_on(demand_existing(cluster, &client, source))?.is_none() {
             return Err(format!("{origin} has no tables, so there is nothing to copy"));
         }
-        let file = temporary_file()?;
+        let file = Partial::temporary()?;
         let position = copy(&client.database(source), &file, !json)?;
         let consent = Consent { yes: *yes, json: *json };
         let delivery = Delivery { cluster, database: target, origin: &origin, way, consent, refusal: None };

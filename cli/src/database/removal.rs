@@ -8,9 +8,9 @@ use dqlite::{Client, Database, Error, params};
 use serde::Serialize;
 
 use super::list::{demand_existing, shown};
+use crate::backup::partial::Partial;
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
 use crate::failure::needing;
-use crate::import::delivery::temporary_file;
 use crate::import::restore::{Destination, Existing, content_of};
 use crate::import::source::Source;
 use crate::import::{Way, may_have_c_server};
@@ -101,7 +101,7 @@ impl ResetArguments {
                 Error::Sql(_) => Ok("UTF-8".into()),
                 error => Err(explain(&error)),
             })?;
-        let file = temporary_file()?;
+        let file = Partial::temporary()?;
         let path = &file.path;
         write_empty(path, &encoding).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
         let source = Source::open(path, false)?;

@@ -8,24 +8,10 @@ use serde::Serialize;
 use super::pages::Way;
 use super::restore::{Destination, Existing};
 use super::source::Source;
-use crate::backup::partial::Partial;
-use crate::backup::signals;
 use crate::cluster::arguments::ClusterArguments;
 use crate::output::consent::{self, Consent};
 use crate::output::printable;
 use crate::output::progress::{counted, megabytes};
-
-/// Returns a new file in `TMPDIR` that only its owner can read. It is removed with the result, or at a
-/// signal.
-pub fn temporary_file() -> Result<Partial, String> {
-    let reserved = tempfile::Builder::new().prefix("dqlite-").suffix(".partial").tempfile();
-    let reserved = reserved.map_err(|error| format!("cannot create a file in TMPDIR: {error}"))?;
-    let file = Partial::in_place_of(&reserved.path().with_extension(""))?;
-    // From here on, `file` removes it.
-    reserved.keep().map_err(|error| error.to_string())?;
-    signals::remove_at_the_end(file.path.clone())?;
-    Ok(file)
-}
 
 /// Job of giving a database the content of a temporary file.
 pub struct Delivery<'a> {

@@ -3,6 +3,7 @@
 //! Where it is possible, they copy the [`pages`] of the file. Otherwise everything is copied through SQL,
 //! which every release of dqlite understands, and is then read back and compared with the file.
 
+mod all_databases;
 mod compare;
 pub mod delivery;
 mod existing;

@@ -19,7 +19,7 @@ use crate::files::{refuse_link_as_database, warn_of_link_as_database};
 use crate::output::{printable, program_name};
 
 /// Options that the positional form does not have.
-const EXPLICIT: [&str; 4] = ["from_file", "from_backup", "to_database", "to_file"];
+const EXPLICIT: [&str; 5] = ["from_file", "from_backup", "to_database", "to_file", "all"];
 
 /// Arguments that name source and destination.
 #[derive(clap::Args)]
@@ -29,7 +29,7 @@ pub struct Operands {
         conflicts_with_all = ["from_backup", "at", "index", "to_file"])]
     from_file: Option<PathBuf>,
     /// Source: a continuous backup, in a directory or in s3://BUCKET/PREFIX. Needs --at or --index. In a
-    /// backup of all databases, name the folder of one.
+    /// backup of all databases, name the folder of one, or use --all.
     #[arg(long, value_name = "PLACE", requires = "Moment")]
     from_backup: Option<String>,
     #[command(flatten)]
@@ -37,11 +37,16 @@ pub struct Operands {
     /// Destination: a database of the cluster. It is created if it does not exist. The state of a continuous
     /// backup passes through a file in TMPDIR.
     #[arg(long, value_name = "NAME", requires = "servers", conflicts_with = "to_file",
-        required_unless_present_any = ["to_file", "second"])]
+        required_unless_present_any = ["to_file", "all", "second"])]
     to_database: Option<String>,
     /// Destination: a plain SQLite file. Needs no cluster.
     #[arg(long, value_name = "FILE")]
     to_file: Option<PathBuf>,
+    /// Destination: every database that the backup has at that time, under its own name and with its size
+    /// limit. Other databases of the cluster stay. After an interruption, run the same command again.
+    #[arg(long, requires_all = ["servers", "from_backup"],
+        conflicts_with_all = ["from_file", "to_database", "to_file"])]
+    all: bool,
     #[arg(hide = true, value_name = "ARGUMENT", conflicts_with_all = EXPLICIT)]
     first: Option<String>,
     #[arg(hide = true, value_name = "ARGUMENT")]
@@ -55,6 +60,7 @@ pub struct Operands {
 pub enum Job<'a> {
     FileToDatabase { file: &'a Path, database: &'a str },
     BackupToDatabase { location: &'a str, target: Target, database: &'a str, replaces: bool },
+    BackupToCluster { location: &'a str, target: Target },
     BackupToFile { location: &'a str, target: Target, file: &'a Path },
 }
 
@@ -80,6 +86,7 @@ impl Operands {
                 Ok(Job::BackupToDatabase { location, target, database, replaces: true })
             }
             (_, Some((location, target)), _, Some(file)) => Ok(Job::BackupToFile { location, target, file }),
+            (_, Some((location, target)), ..) if self.all => Ok(Job::BackupToCluster { location, target }),
             _ => Err("name a source and a destination, as --help shows".into()),
         }
     }

@@ -3,9 +3,10 @@
 
 use serde::Serialize;
 
-use super::delivery::{Delivered, Delivery, temporary_file};
+use super::delivery::{Delivered, Delivery};
 use super::pages::Way;
-use crate::backup::archive::{Restored, Target};
+use crate::backup::archive::{Archive, Restored, Target};
+use crate::backup::partial::Partial;
 use crate::backup::state;
 use crate::backup::time::utc;
 use crate::cluster::arguments::ClusterArguments;
@@ -15,8 +16,7 @@ use crate::output::print_json;
 /// Point-in-time recovery of one database.
 pub struct Recovery<'a> {
     pub cluster: &'a ClusterArguments,
-    /// Place of the continuous backup.
-    pub location: &'a str,
+    pub archive: Archive,
     pub target: Target,
     pub database: &'a str,
     pub way: &'a Way,
@@ -43,19 +43,20 @@ struct Recovered<'a> {
 impl Recovery<'_> {
     /// Restores the state, and prints the result.
     pub fn run(self) -> Result<(), String> {
-        let Recovery { cluster, location, target, database, way, replaces, consent } = self;
+        let Recovery { cluster, archive, target, database, way, replaces, consent } = self;
         let json = consent.json;
-        let archive = state::open(location)?;
         let contents = archive.contents()?;
-        let file = temporary_file()?;
-        let Restored { index, time_ms, known_ms, .. } = archive.restore(&contents, target, &file.file)?;
+        let file = Partial::temporary()?;
+        let restored = archive.restore(&contents, target, &file.file)?;
+        restored.tell_deletion();
+        let Restored { index, time_ms, known_ms, .. } = restored;
         let time = utc(time_ms);
         let known = utc(known_ms);
         // This comes before the question, because it may change the answer.
         if !json && let Some(note) = state::unknown_time_note(target, known_ms) {
             println!("{note}");
         }
-        let origin = &format!("the state of {} at index {index} ({time} UTC)", archive.database);
+        let origin = &format!("the state of {} at index {index} ({time} UTC)", archive.database());
         let advice = "Name a new database. To replace this one, use --from-backup PLACE --to-database NAME";
         let refusal = if replaces { None } else { Some(advice) };
         let delivered = Delivery { cluster, database, origin, way, consent, refusal }.run(&file.path)?;

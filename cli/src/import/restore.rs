@@ -2,6 +2,8 @@
 //! file, at once: by its pages, or through SQL in one transaction. Its other forms read a continuous backup.
 
 use std::collections::HashSet;
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use clap::parser::ValueSource;
@@ -10,6 +12,7 @@ use dqlite::{Client, Database, Error, Transaction, params};
 use serde::Serialize;
 use tokio::runtime::Runtime;
 
+use super::all_databases::AllDatabases;
 use super::operands::{Job, Operands};
 use super::pages::{Copied, Copy, Way, with_reason};
 use super::point_in_time::Recovery;
@@ -18,8 +21,10 @@ use super::schema::{RELOAD, SEQUENCES, key};
 use super::source::{Kind, Source, Table, unreadable};
 use super::target::{self, Method, about, begin, edit_schema};
 use super::{compare, reading};
+use crate::backup::encryption::{self, Key, KeyArgument};
+use crate::backup::partial::Partial;
 use crate::backup::state;
-use crate::cluster::arguments::{ClusterArguments, explain, runtime};
+use crate::cluster::arguments::{ClusterArguments, explain, explain_read, runtime};
 use crate::extensions::ExtensionArguments;
 use crate::failure::{Failure, needing};
 use crate::output::consent::{self, Consent};
@@ -37,6 +42,7 @@ const BATCH_SIZE: usize = 1 << 20;
 
 const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> --from-file <FILE> --to-database <NAME>
        dqlite restore [OPTIONS] -s <ADDRESS,...> --from-backup <PLACE> --at <TIME> --to-database <NAME>
+       dqlite restore [OPTIONS] -s <ADDRESS,...> --from-backup <PLACE> --at <TIME> --all
        dqlite restore [OPTIONS] --from-backup <PLACE> --at <TIME> --to-file <FILE>";
 
 /// Gives a database the content of a SQLite file, or a state of a continuous backup
@@ -62,6 +68,8 @@ pub struct Arguments {
     #[command(flatten)]
     way: Way,
     #[command(flatten)]
+    encryption: KeyArgument,
+    #[command(flatten)]
     extensions: ExtensionArguments,
     /// Replace a database or a file without a question.
     #[arg(long)]
@@ -85,17 +93,24 @@ struct Restored<'a> {
 
 /// Runs the command. `servers` is the origin of that option.
 pub fn run(arguments: Arguments, servers: Option<ValueSource>) -> Outcome {
-    if let Err(problem) = arguments.extensions.load() {
-        return failed(arguments.json, &problem);
-    }
+    let key = match arguments.extensions.load().and_then(|()| arguments.encryption.load()) {
+        Ok(key) => key,
+        Err(problem) => return failed(arguments.json, &problem),
+    };
     let Arguments { cluster, operands, way, .. } = &arguments;
     let json = arguments.json;
     let consent = Consent { yes: arguments.yes, json };
     let done = operands.job(servers).and_then(|job| match job {
-        Job::FileToDatabase { file, database } => Ok(restore_file(&arguments, file, database)),
-        Job::BackupToFile { location, target, file } => Ok(state::run(location, file, target, &consent)),
+        Job::FileToDatabase { file, database } => Ok(restore_file(&arguments, file, key, database)),
+        Job::BackupToFile { location, target, file } => {
+            state::run(&state::open(location, key)?, file, target, &consent)
+        }
+        Job::BackupToCluster { location, target } => {
+            AllDatabases { cluster, location, key, target, way, consent }.run()
+        }
         Job::BackupToDatabase { location, target, database, replaces } => {
-            let recovery = Recovery { cluster, location, target, database, way, replaces, consent };
+            let archive = state::open(location, key)?;
+            let recovery = Recovery { cluster, archive, target, database, way, replaces, consent };
             recovery.run().map(|()| Outcome::Good)
         }
     });
@@ -103,8 +118,16 @@ pub fn run(arguments: Arguments, servers: Option<ValueSource>) -> Outcome {
 }
 
 /// Restores a file, and prints the result.
-fn restore_file(arguments: &Arguments, file: &Path, database: &str) -> Outcome {
-    match restore(arguments, file, database) {
+fn restore_file(arguments: &Arguments, file: &Path, key: Option<&Key>, database: &str) -> Outcome {
+    let name = file.to_string_lossy();
+    let restored = match key {
+        Some(key) => decrypt(file, key).and_then(|plain| {
+            let restored = restore(arguments, &plain.path, &name, database);
+            restored.map_err(|problem| problem.replace(&*plain.path.to_string_lossy(), &name))
+        }),
+        None => restore(arguments, file, &name, database),
+    };
+    match restored {
         Ok(Some(restored)) if arguments.json => print_json(&restored),
         Ok(Some(Restored { database, file, tables, size, notes })) => {
             println!(
@@ -120,10 +143,28 @@ fn restore_file(arguments: &Arguments, file: &Path, database: &str) -> Outcome {
     Outcome::Good
 }
 
-/// Restores the file. Returns `None` if the operator does not agree.
+/// Returns a temporary file with the plaintext of an encrypted one.
+fn decrypt(path: &Path, key: &Key) -> Result<Partial, String> {
+    let plain = Partial::temporary()?;
+    let copy = || {
+        let file = File::open(path)?;
+        if path.is_file() && !encryption::is_encrypted(&file) {
+            let remedy = "leave out --encryption-key or DQLITE_ENCRYPTION_KEY";
+            return Err(io::Error::other(format!("it is not encrypted: {remedy}")));
+        }
+        let mut out = BufWriter::with_capacity(BATCH_SIZE, &plain.file);
+        io::copy(&mut key.decrypt_any(file)?, &mut out).map_err(encryption::changed)?;
+        out.flush()
+    };
+    copy().map_err(|error| format!("cannot decrypt {} into TMPDIR: {error}", path.display()))?;
+    Ok(plain)
+}
+
+/// Restores the file, which the user knows by `name`. Returns `None` if the operator does not agree.
 fn restore<'a>(
     arguments: &Arguments,
     file: &Path,
+    name: &str,
     database: &'a str,
 ) -> Result<Option<Restored<'a>>, String> {
     let Arguments { cluster, way, yes, json, .. } = arguments;
@@ -140,9 +181,8 @@ fn restore<'a>(
     let notes = destination.fill(&source, file, way, existing, !json)?.ok_or_else(|| {
         format!("{database} was not restored: another client has created tables in it meanwhile")
     })?;
-    let file = file.display().to_string();
     let tables = source.user_tables().count() as u64;
-    Ok(Some(Restored { database, file, tables, size: source.size, notes }))
+    Ok(Some(Restored { database, file: name.into(), tables, size: source.size, notes }))
 }
 
 /// Fate of the tables and views that a database has.
@@ -168,10 +208,24 @@ impl Destination {
         Ok(Destination { db: client.database(database), client, runtime: runtime()? })
     }
 
-    /// Returns words for its tables and views, if it has any. Then it refuses a file that has none.
+    /// Returns another database of the cluster, which shares the connections.
+    pub fn sibling(&self, database: &str) -> Destination {
+        Destination { db: self.client.database(database), client: self.client.clone(), ..*self }
+    }
+
+    /// Fails unless the cluster has a leader.
+    pub fn check_cluster(&self) -> Result<(), String> {
+        self.runtime.block_on(self.client.leader()).map(drop).map_err(|error| explain_read(&error))
+    }
+
+    /// Returns words for its tables and views, if it has any.
+    pub fn tables(&self) -> Result<Option<String>, String> {
+        self.runtime.block_on(content_of(&self.db)).map_err(|problem| needing(Right::ReadWrite, &problem))
+    }
+
+    /// Does the same, and refuses a file without tables if it has some.
     pub fn content(&self, source: &Source, file: &Path) -> Result<Option<String>, String> {
-        let content = self.runtime.block_on(content_of(&self.db));
-        let content = content.map_err(|problem| needing(Right::ReadWrite, &problem))?;
+        let content = self.tables()?;
         if content.is_some() && source.objects.is_empty() {
             // A copy that lacks its write-ahead log can look like this.
             let database = self.db.name();

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::collections::HashMap;
+use std::fs::File;
 use std::path::Path;
 
 use rusqlite::types::ValueRef;
@@ -17,6 +18,7 @@ use super::schema::{
     STATISTICS,
 };
 use super::schema::{VirtualRows, all, key};
+use crate::backup::encryption::is_encrypted;
 use crate::failure::Failure;
 use crate::files::is_link_file;
 use crate::output::progress::Progress;
@@ -71,6 +73,10 @@ impl Source {
         if is_link_file(path) {
             let problem = "is a link to a database of a cluster, and has no data: `backup` copies that";
             return Err(format!("{} {problem}", path.display()));
+        }
+        if path.is_file() && File::open(path).is_ok_and(|file| is_encrypted(&file)) {
+            let remedy = "`restore` takes its key with --encryption-key, and `age --decrypt` opens it";
+            return Err(format!("{} is encrypted: {remedy}", path.display()));
         }
         let _progress = Progress::new(&format!("checking {}", path.display()), shows_progress);
         let read = connect(path).and_then(|(db, verdict)| {

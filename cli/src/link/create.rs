@@ -8,6 +8,7 @@ use dqlite::tooling::rights::Right;
 use serde::Serialize;
 
 use super::access::Access;
+use super::cluster_id;
 use super::move_back::MoveBack;
 use super::move_in::{Move, Moved};
 use super::parameters::Parameters;
@@ -119,13 +120,22 @@ impl Arguments {
         {
             uri.set(CLUSTER_PARAMETER, &cluster.to_string());
         }
+        let awaits_id = cluster.is_none() && !self.parameters.names_cluster();
         let mut of_move = self.moves.then(OfMove::default);
         if has_data {
-            let job =
-                Move { cluster: &self.cluster, path: &path, replaces: self.yes, shows_progress: !self.json };
+            let job = Move {
+                cluster: &self.cluster,
+                path: &path,
+                replaces: self.yes,
+                awaits_id,
+                shows_progress: !self.json,
+            };
             let Moved { kept, notes } = job.run(&mut uri)?;
             of_move = Some(OfMove { moved: true, kept: Some(kept.to_string_lossy().into()), notes });
         } else {
+            if awaits_id {
+                cluster_id::add_when_settled(&self.cluster, &mut uri)?;
+            }
             // A program may have created its database while the cluster was asked.
             let replaced = check_place(&path)?;
             warn_of_dropped_parameters(&path, &uri);

@@ -9,6 +9,7 @@ use dqlite::tooling::link_files::Uri;
 use dqlite::tooling::page_copy::PageCopy;
 
 use super::access::Access;
+use super::cluster_id;
 use super::original::Original;
 use super::writing::Prepared;
 use crate::backup::partial::Partial;
@@ -30,6 +31,8 @@ pub struct Move<'a> {
     pub path: &'a Path,
     /// Whether other content of the database may be replaced.
     pub replaces: bool,
+    /// Whether the link needs the id of the cluster, which has none yet.
+    pub awaits_id: bool,
     pub shows_progress: bool,
 }
 
@@ -86,6 +89,9 @@ impl Move<'_> {
             uri.name
         )));
         remove_companions(&copy.path);
+        if self.awaits_id {
+            cluster_id::add_when_settled(self.cluster, uri)?;
+        }
         let link = Prepared::new(self.path, uri, Some(&access));
         let link = link.map_err(|error| format!("cannot write the link: {error}"))?;
         original.check_alone()?;

@@ -27,7 +27,9 @@ def test_link_writes_one_line_that_a_program_can_open(serve, dqlite, work):
     servers = cluster.servers
     code, output = dqlite("link", "a b?", "db", DQLITE_SERVERS=servers)
     assert code == 0 and "which the first write will create" in output
-    assert (work / "db").read_text() == f"file:a%20b%3F?vfs=dqlite&servers={servers}&_original={work}/db\n"
+    ((cluster_id,),) = cluster.query("SELECT cluster_id FROM dqlite_status", "a b?")
+    line = f"file:a%20b%3F?vfs=dqlite&servers={servers}&_cluster={cluster_id}&_original={work}/db\n"
+    assert (work / "db").read_text() == line
     assert dqlite("run", "--", "sqlite3", "db", "CREATE TABLE t AS SELECT 1 AS a") == (0, "")
     assert cluster.query("SELECT a FROM t", "a b?") == [(1,)]
 

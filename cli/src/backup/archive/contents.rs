@@ -1,5 +1,6 @@
 //! States that a continuous backup can restore, and its gaps, as far as the names of its files tell.
 
+use std::collections::HashSet;
 use std::fmt;
 
 use dqlite::Position;
@@ -111,8 +112,14 @@ impl Point {
         format!("deleted-{}", self.in_name())
     }
 
-    fn in_name(self) -> String {
+    /// Returns its numbers as the names of files have them.
+    pub(super) fn in_name(self) -> String {
         format!("{:012}-{}-{}", self.index(), self.position.term, self.time_ms)
+    }
+
+    /// Reverses [`Point::in_name`].
+    pub(super) fn parse(text: &str) -> Option<Point> {
+        numbers_of(text, "", "").map(|[index, term, time_ms]| Point::new(index, term, time_ms))
     }
 
     /// Returns the key by which points are sorted.
@@ -192,8 +199,13 @@ impl Progress {
 
     /// Whether it continues one of these files, and knows more than they do.
     pub fn extends(self, contents: &Contents) -> bool {
-        contents.points().any(|point| point.index() == self.piece.after)
+        self.continues(contents)
             && contents.newest().is_some_and(|newest| newest.order() < self.piece.end.order())
+    }
+
+    /// Whether it begins where one of these files ends.
+    pub fn continues(self, contents: &Contents) -> bool {
+        contents.points().any(|point| point.index() == self.piece.after)
     }
 }
 
@@ -203,6 +215,14 @@ impl Target {
         match self {
             Target::Index(last) => index <= last,
             Target::Time(last_ms) => time_ms <= last_ms,
+        }
+    }
+
+    /// Whether the state is that of a point, or an earlier one.
+    pub(super) fn is_by(self, point: Point) -> bool {
+        match self {
+            Target::Index(index) => index <= point.index(),
+            Target::Time(time_ms) => time_ms <= point.time_ms,
         }
     }
 
@@ -229,8 +249,7 @@ impl Contents {
             } else if let Some([after, index, term, time_ms]) = numbers_of(&entry.name, "changes-", ".lz4") {
                 contents.pieces.push(Piece { after, end: Point::new(index, term, time_ms) });
             } else {
-                let deletion = numbers_of(&entry.name, "deleted-", "");
-                contents.deletions.extend(deletion.map(|[index, term, ms]| Point::new(index, term, ms)));
+                contents.deletions.extend(entry.name.strip_prefix("deleted-").and_then(Point::parse));
                 contents.untimed.extend(Untimed::of(&entry.name));
                 continue;
             }
@@ -272,6 +291,19 @@ impl Contents {
         self.deletions.last().copied().filter(is_last)
     }
 
+    /// Returns the deletion after which the backup has no state until the target.
+    pub(super) fn deletion_before(&self, target: Target) -> Option<Point> {
+        let is_early = |point: &&Point| target.includes(point.index(), point.time_ms);
+        let deletion = *self.deletions.iter().rfind(is_early)?;
+        let has_copy = self.copies.iter().filter(is_early).any(|copy| copy.order() > deletion.order());
+        (!has_copy && !self.leads_through(deletion)).then_some(deletion)
+    }
+
+    /// Whether a piece goes on after a deletion, with the next database of this name.
+    fn leads_through(&self, deletion: Point) -> bool {
+        self.pieces.iter().any(|piece| (piece.after..piece.end.index()).contains(&deletion.index()))
+    }
+
     /// Follows the pieces from a copy towards a state, as far as they have no gap.
     pub fn follow(&self, copy: Point, target: Target) -> Plan {
         let mut pieces = Vec::new();
@@ -297,6 +329,13 @@ impl Contents {
             end = Point { time_ms: end.time_ms.max(quiet.end.time_ms), ..quiet.end };
         }
         Plan { copy, pieces, end }
+    }
+
+    /// Returns the size of the files of a plan in bytes.
+    pub fn size_of(&self, plan: &Plan) -> u64 {
+        let names = plan.pieces.iter().map(|piece| piece.name()).chain([plan.copy.copy_name()]);
+        let names: HashSet<String> = names.collect();
+        self.files.iter().filter(|file| names.contains(&file.name)).map(|file| file.size).sum()
     }
 
     /// Returns the ranges that can be restored, oldest first.
@@ -353,11 +392,7 @@ impl Contents {
         }
         let plan = self.follow(*copy, target);
         let end = plan.end;
-        let is_known = match target {
-            Target::Index(index) => index <= end.index(),
-            Target::Time(time_ms) => time_ms <= end.time_ms,
-        };
-        if is_known {
+        if target.is_by(end) {
             return Ok(plan);
         }
         match (self.interruptions().into_iter().find(|gap| gap.after.index() == end.index()), target) {
@@ -380,10 +415,7 @@ impl Contents {
     pub fn oldest_needed(&self, since_ms: u64) -> Option<Point> {
         let by_time = self.copies.iter().rfind(|copy| copy.time_ms <= since_ms).copied();
         // The time after a deletion has no states, unless pieces lead through it.
-        let is_end = |deletion: &&Point| {
-            let is_passed = |piece: &Piece| (piece.after..piece.end.index()).contains(&deletion.index());
-            deletion.time_ms <= since_ms && !self.pieces.iter().any(is_passed)
-        };
+        let is_end = |deletion: &&Point| deletion.time_ms <= since_ms && !self.leads_through(**deletion);
         let next_copy = |end: &Point| self.copies.iter().find(|copy| copy.order() > end.order()).copied();
         self.deletions.iter().filter(is_end).filter_map(next_copy).chain(by_time).max_by_key(Point::order)
     }

@@ -1,39 +1,34 @@
 //! Continuous backup of one database: how it is opened, and how files are added and removed.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Read, Seek, Write};
 use std::path::PathBuf;
 
 use dqlite::tooling::census::ClusterId;
 use lz4_flex::frame::BlockMode;
 
-use super::contents::{Contents, Piece, Point, Progress, Untimed};
+use super::contents::{Contents, Piece, Point, Progress, Target, Untimed};
 use super::digest::{Digest, PAGE_SIZE};
+use super::naming::{CLOSED, CLUSTER, CREATED, DATABASE, DATABASES, DIVERGED};
 use super::piece::{CopyReader, PieceReader, PieceWriter, encoder};
-use super::place::{Access, DATABASE, DATABASES, Place, at};
-use super::progress::SetProgress;
-use crate::backup::storage::LOCK;
+use super::place::{Access, Place, at};
+use super::progress::{SINGLE_NOTE, SetProgress};
+use crate::backup::encryption::{Key, Sink};
+use crate::backup::partial::Partial;
+use crate::backup::storage::{LOCK, temporary};
 use crate::files::{create, remove};
 
 /// Number of copied bytes between two syncs. A single one at the end would delay the log of a node on the
 /// same disk.
 const SYNC_SIZE: u64 = 4 << 20;
-/// File of version 1 with the reason why the backup must not be continued.
-const CLOSED: &str = "closed";
-/// Content of that file in a folder of a backup of all databases in a bucket, while that runs. A writer of
+/// Content of [`CLOSED`] in a folder of a backup of all databases in a bucket, while that runs. A writer of
 /// 0.1.0 would take the folder's lease for expired, and is refused with this text instead.
 const IN_SET: &str = "another backup is writing to this folder, as a part of all databases. If that one has \
     ended, use its release, or remove the file \"closed\"";
-/// File that exists since a cluster with another history was met, until one with this history is.
-const DIVERGED: &str = "diverged";
-/// File with the id of the cluster that has this history.
-const CLUSTER: &str = "cluster";
 
 /// Files of the backup of one database.
 pub struct Archive {
     pub(super) place: Place,
-    /// Name of the database.
-    pub database: String,
     /// Whether it is of version 1 and must not be continued.
     is_closed: bool,
     /// Progress that the last writer had noted when the backup was opened.
@@ -42,15 +37,16 @@ pub struct Archive {
 
 impl Archive {
     /// Opens the backup at this location to read it.
-    pub fn open(location: &str) -> Result<Archive, String> {
-        Archive::read(Place::open(location)?, None)
+    pub fn open(location: &str, key: Option<&'static Key>) -> Result<Archive, String> {
+        Archive::read(Place::open(location, key)?, None)
     }
 
     /// Reads the small files of an open place. `set` has the progress of a set around it, if that is read.
-    pub(super) fn read(place: Place, set: Option<&SetProgress>) -> Result<Archive, String> {
+    pub(super) fn read(mut place: Place, set: Option<&SetProgress>) -> Result<Archive, String> {
         let location = &place.location;
         match place.text(DATABASE)? {
             Some(database) => {
+                place.database.clone_from(&database);
                 // The file of a set may have gone meanwhile.
                 let is_closed = place.text(CLOSED).is_ok_and(|text| text.is_some_and(|text| text != IN_SET));
                 let note = match set {
@@ -58,11 +54,12 @@ impl Archive {
                     None if place.has(LOCK) => SetProgress::read(&place).of(&database),
                     None => None,
                 };
-                Ok(Archive { place, database, is_closed, note })
+                Ok(Archive { place, is_closed, note })
             }
             None if place.has(DATABASES) => Err(format!(
-                "{location} has a backup of all databases. Name the folder of one, as in {}",
-                place.shown("DATABASE")
+                "{location} has a backup of all databases. Name the folder of one, as in {}, or use \
+                 `restore --all`",
+                place.below("DATABASE")
             )),
             None => Err(format!("{location} is no continuous backup: it has no file {DATABASE:?}")),
         }
@@ -70,16 +67,22 @@ impl Archive {
 
     /// Opens the backup of this database to continue it, or begins a new one.
     pub fn write(location: &str, database: &str, access: Access) -> Result<Archive, String> {
-        Archive::write_to(Place::at(location, access.part_size)?, database, access.waiting)
+        Archive::write_to(Place::at(location, access.part_size, access.key)?, database, access.waiting)
     }
 
-    pub(super) fn write_to(place: Place, database: &str, waiting: &dyn Fn(&str)) -> Result<Archive, String> {
+    pub(super) fn write_to(
+        mut place: Place,
+        database: &str,
+        waiting: &dyn Fn(&str),
+    ) -> Result<Archive, String> {
+        place.database = database.into();
         let place = place.write(DATABASE, waiting, |place| {
             let location = &place.location;
+            let found = place.text(DATABASE)?;
             if let Some(reason) = place.text(CLOSED)?.filter(|reason| reason != IN_SET) {
                 return Err(reason);
             }
-            match place.text(DATABASE)?.filter(|found| found != database) {
+            match found.filter(|found| found != database) {
                 // A mistyped name leaves a place without data, which may get another name.
                 Some(found) if !Contents::of(place.list()?).files.is_empty() => {
                     Err(format!("{location} has a backup of {found:?}: use another place"))
@@ -90,7 +93,7 @@ impl Archive {
         if place.text(DATABASE)?.as_deref() != Some(database) {
             place.add_text(DATABASE, database)?;
         }
-        let mut archive = Archive { place, database: database.into(), is_closed: false, note: None };
+        let mut archive = Archive { place, is_closed: false, note: None };
         archive.remove_incomplete();
         archive.take_over().inspect_err(|_| archive.release())?;
         Ok(archive)
@@ -102,22 +105,20 @@ impl Archive {
         let Some(notes) = self.place.notes() else {
             // A directory may be full, so the note only tells where to continue.
             if !is_in_set {
-                self.note = SetProgress::read(&self.place).of(&self.database);
+                self.note = SetProgress::read(&self.place).of(self.database());
             }
             return Ok(());
         };
-        let note = if is_in_set {
-            notes.lock().get(&self.database).and_then(|note| Progress::parse(note))
-        } else {
-            let notes = notes.lock().clone();
-            SetProgress::with_notes(&self.place, notes).of(&self.database)
-        };
+        let is_wanted = |(database, _): &(&String, &String)| !is_in_set || *database == self.database();
+        let owned = |(database, note): (&String, &String)| (database.clone(), note.clone());
+        let wanted = notes.lock().iter().filter(is_wanted).map(owned).collect();
+        let note = SetProgress::with_notes(&self.place, wanted).of(self.database());
         if let Some(note @ Progress { piece, digest }) = note
             && note.extends(&self.contents()?)
         {
             self.add_piece(self.begin_piece(piece.after)?, piece.end, digest)?;
         }
-        notes.lock().retain(|database, _| is_in_set && *database != self.database);
+        notes.lock().retain(|database, _| is_in_set && database != self.database());
         if is_in_set {
             return self.place.add_text(CLOSED, IN_SET);
         }
@@ -145,7 +146,8 @@ impl Archive {
     /// Removes the folder of a backup without states, and so ends the writing.
     pub fn remove_place(&self) -> Result<(), String> {
         self.remove_incomplete();
-        let is_own = |name: &str| [CLOSED, DIVERGED, CLUSTER].contains(&name) || name.starts_with("deleted-");
+        let is_own =
+            |name: &str| [CLOSED, DIVERGED, CLUSTER, CREATED].contains(&name) || name.starts_with("deleted-");
         self.place.remove_itself(is_own)
     }
 
@@ -160,6 +162,13 @@ impl Archive {
         ] {
             remove(&self.path(name));
         }
+        self.remove_private_directory();
+    }
+
+    fn remove_private_directory(&self) {
+        if let Some(directory) = self.place.private_directory().filter(|found| temporary::is_own(found)) {
+            let _ = fs::remove_dir_all(directory);
+        }
     }
 
     /// Ends the writing: removes incomplete files, and lets the next writer begin without a wait.
@@ -171,12 +180,23 @@ impl Archive {
 
     /// Gives up the descriptor of a folder of a set, until [`Archive::resume`].
     pub fn rest(&self) {
+        self.remove_private_directory();
         self.place.rest();
     }
 
     /// Prepares a folder of a set for writing again.
     pub fn resume(&self) -> Result<(), String> {
         self.place.resume()
+    }
+
+    /// Returns the name of the database.
+    pub fn database(&self) -> &str {
+        &self.place.database
+    }
+
+    /// Returns the name that a file has in the storage.
+    pub fn stored_name(&self, name: &str) -> String {
+        self.place.stored(name)
     }
 
     /// Returns the directory or the URL.
@@ -215,8 +235,20 @@ impl Archive {
     }
 
     /// Returns the path of an incomplete file.
-    pub fn path(&self, name: &str) -> PathBuf {
+    pub(super) fn path(&self, name: &str) -> PathBuf {
         self.place.path(name)
+    }
+
+    /// Returns the directory for files without a name, which are not encrypted.
+    pub fn spool_directory(&self) -> PathBuf {
+        if self.place.key.is_some() { std::env::temp_dir() } else { self.path("") }
+    }
+
+    /// Creates the plain file in which a copy is received and checked.
+    pub fn begin_copy(&self) -> Result<Partial, String> {
+        let private = self.place.private_directory();
+        private.iter().try_for_each(|path| temporary::create_private(path)).map_err(at(self.location()))?;
+        Partial::create(&private.unwrap_or_else(|| self.path("")).join("copy.db"))
     }
 
     /// Lists the copies and pieces.
@@ -229,7 +261,7 @@ impl Archive {
 
     /// Compresses a complete SQLite file, and adds it as a copy. Returns its digest.
     pub fn add_copy(&self, from: &File, point: Point) -> Result<Digest, String> {
-        self.add_copy_by("copy.partial", point, |to| compress(from, to))
+        self.add_copy_by("copy.partial", point, |to| self.compress(from, to, point))
     }
 
     /// Adds the copy that `write` puts into a new file, which has this name meanwhile. Returns its digest.
@@ -242,7 +274,7 @@ impl Archive {
         let partial = self.path(name);
         remove(&partial);
         let read_back = |file| {
-            let mut reader = CopyReader::new(file);
+            let mut reader = CopyReader::new(self.place.plaintext(&point.copy_name(), file)?);
             let mut digest = Digest::default();
             let mut page = [0; PAGE_SIZE];
             while reader.page(&mut page)? {
@@ -258,22 +290,45 @@ impl Archive {
     /// Begins a piece after this index.
     pub fn begin_piece(&self, after: u64) -> Result<PieceWriter, String> {
         let path = self.path("changes.partial");
-        PieceWriter::create(path.clone(), after).map_err(at(path.display()))
+        PieceWriter::create(path.clone(), after, self.place.key).map_err(at(path.display()))
     }
 
     /// Stores a piece that has everything up to this point. `digest` is that of the database there.
     pub fn add_piece(&self, mut writer: PieceWriter, end: Point, digest: u64) -> Result<Piece, String> {
-        let piece = writer.finish(end, digest).map_err(at(writer.path.display()))?;
-        self.place.add(&writer.path, &piece.name(), |file| PieceReader::new(file, piece).check())?;
-        self.place.notes().into_iter().for_each(|notes| drop(notes.lock().remove(&self.database)));
+        let piece = writer.until(end);
+        let name = &piece.name();
+        writer.finish(digest, &self.place.label(name)).map_err(at(writer.path.display()))?;
+        let read_back = |file| PieceReader::new(self.place.plaintext(name, file)?, piece).check();
+        self.place.add(&writer.path, name, read_back)?;
+        self.place.notes().into_iter().for_each(|notes| drop(notes.lock().remove(self.database())));
         Ok(piece)
     }
 
     /// Lets the next renewal of the lease store progress. Returns false if the storage has no leases.
     pub fn note_progress(&self, progress: Progress) -> bool {
         let Some(notes) = self.place.notes() else { return false };
-        notes.lock().insert(self.database.clone(), progress.note());
+        let Ok(note) = self.place.encode(SINGLE_NOTE, &progress.note()) else { return false };
+        notes.lock().insert(self.database().into(), note);
         true
+    }
+
+    /// Records that the database had no tables up to this point.
+    pub fn add_creation(&self, point: Point) -> Result<(), String> {
+        self.place.add_text(CREATED, &format!("{}\n", point.in_name()))
+    }
+
+    /// Returns the reason if the database is known to have no state at the target. That its backup begins
+    /// later is no such reason: older states may be pruned, or were never stored.
+    pub fn absence(&self, contents: &Contents, target: Target) -> Result<Option<String>, String> {
+        if let Some(deletion) = contents.deletion_before(target) {
+            self.place.check_texts()?;
+            return Ok(Some(format!("it was deleted by {deletion}")));
+        }
+        if contents.copies.first().is_some_and(|copy| target.includes(copy.index(), copy.time_ms)) {
+            return Ok(None);
+        }
+        let created = self.place.text(CREATED)?.and_then(|text| Point::parse(text.trim()));
+        Ok(created.filter(|point| target.is_by(*point)).map(|point| format!("it was created after {point}")))
     }
 
     /// Records that the database was deleted by this point.
@@ -290,14 +345,16 @@ impl Archive {
     pub fn remove_piece(&self, piece: Piece) -> Result<(), String> {
         self.place.remove(&piece.name())
     }
-}
 
-/// Writes a complete SQLite file in the form of a copy.
-pub(super) fn compress(mut from: &File, to: &File) -> io::Result<()> {
-    from.rewind()?;
-    let mut encoder = encoder(to, BlockMode::Independent);
-    while io::copy(&mut from.take(SYNC_SIZE), &mut encoder)? == SYNC_SIZE {
-        to.sync_data()?;
+    /// Writes a complete SQLite file in the form of the copy at this point.
+    pub(super) fn compress(&self, mut from: &File, to: &File, point: Point) -> io::Result<()> {
+        from.rewind()?;
+        let mut encoder = encoder(Sink::new(to.try_clone()?, self.place.key)?, BlockMode::Independent);
+        while io::copy(&mut from.take(SYNC_SIZE), &mut encoder)? == SYNC_SIZE {
+            to.sync_data()?;
+        }
+        let mut out = encoder.finish()?;
+        out.flush()?;
+        out.get_mut().finish(&self.place.label(&point.copy_name()))
     }
-    encoder.finish()?.flush()
 }

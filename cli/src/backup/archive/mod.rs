@@ -2,13 +2,14 @@
 //! format for users.
 //!
 //! ```text
-//! format                                     version of the format, "2"; version 1 has no such file
+//! format                                     version: "2", or "3" if encrypted; version 1 has no such file
 //! database                                   name of the database
 //! writer                                     lock or lease of the process that writes
 //! cluster                                    id of the cluster, once one has told it and proven its history
 //! diverged                                   exists while the last cluster seen had another history
 //! closed                                     version 1: reason why the backup must not be continued;
 //!                                            version 2: keeps writers of 0.1.0 out of a folder of a set
+//! .created                                   INDEX-TERM-TIME up to which a set knows that it had no tables
 //! deleted-INDEX-TERM-TIME                    the database was found deleted at this point
 //! copy-INDEX-TERM-TIME.db.lz4                SQLite file with the pages that servers had at this position
 //! changes-AFTER-INDEX-TERM-TIME.lz4          piece: what was committed after AFTER, up to INDEX
@@ -25,10 +26,14 @@
 //!
 //! A backup of all databases has `format`, `writer`, the list `databases`, and a folder with the files above
 //! for each database. In place of pieces without changes it has `.progress` and `.idle`: see [`progress`].
+//!
+//! In version 3, all files but `format` and `writer` are [encrypted](super::encryption), and so are the notes
+//! in a lease. Their names end with `.age`, except for `.progress`. See [`naming`] for their labels.
 
 mod contents;
 mod digest;
 mod files;
+mod naming;
 mod piece;
 mod place;
 mod progress;
@@ -45,4 +50,4 @@ pub use piece::PieceWriter;
 pub use place::Access;
 pub use rebase::is_full_disk;
 pub use replay::{Restored, Unreadable};
-pub use set::{DatabaseSet, Opener, archives};
+pub use set::{DatabaseSet, Folder, Opener, archives};

@@ -10,9 +10,7 @@
 //! The trailer is a skippable frame of LZ4. Pieces of version 1 have none. A piece with linked blocks must
 //! have one: version 1 has independent blocks, so the header tells whether a trailer was cut off.
 
-use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
-use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use dqlite::Change;
@@ -20,6 +18,7 @@ use lz4_flex::frame::{BlockMode, FrameDecoder, FrameEncoder, FrameInfo};
 
 use super::contents::{Piece, Point};
 use super::digest::{DigestChange, PAGE_SIZE, Page};
+use crate::backup::encryption::{Key, Plaintext, Sink};
 use crate::files::{create, remove};
 
 /// Largest number of pages in a change. A response of a server has fewer.
@@ -27,7 +26,7 @@ const PAGES_MAX: u64 = 1 << 23;
 /// Bytes of the trailer before the digest.
 const TRAILER: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 8, 0, 0, 0];
 /// Offset of the flags in an LZ4 frame, and the flag for independent blocks.
-const FLAGS_OFFSET: u64 = 4;
+const FLAGS_OFFSET: usize = 4;
 const INDEPENDENT_BLOCKS: u8 = 0x20;
 
 /// Returns a writer of an LZ4 frame with all checksums.
@@ -38,19 +37,26 @@ pub fn encoder<W: Write>(out: W, mode: BlockMode) -> FrameEncoder<BufWriter<W>> 
 
 type Decoder = BufReader<FrameDecoder<Uncut>>;
 
-fn decoder(file: File) -> Decoder {
-    BufReader::with_capacity(16 * PAGE_SIZE, FrameDecoder::new(Uncut(file)))
+fn decoder(file: Plaintext) -> Decoder {
+    BufReader::with_capacity(16 * PAGE_SIZE, FrameDecoder::new(Uncut { file, start: Vec::new() }))
 }
 
 /// File whose end is an error. The decoder notices the end of a frame before it, and would take the end of a
 /// file that was cut off between two blocks for that of the frame.
-struct Uncut(File);
+struct Uncut {
+    file: Plaintext,
+    /// Its bytes up to the flags.
+    start: Vec<u8>,
+}
 
 impl Read for Uncut {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        match self.0.read(out)? {
+        match self.file.read(out)? {
             0 if !out.is_empty() => Err(io::Error::other("it is cut off")),
-            size => Ok(size),
+            size => {
+                self.start.extend(out[..size].iter().take(FLAGS_OFFSET + 1 - self.start.len()));
+                Ok(size)
+            }
         }
     }
 }
@@ -63,7 +69,7 @@ pub struct CopyReader {
 
 impl CopyReader {
     /// Begins to read a file.
-    pub fn new(file: File) -> CopyReader {
+    pub fn new(file: Plaintext) -> CopyReader {
         CopyReader { from: decoder(file), is_empty: true }
     }
 
@@ -96,7 +102,7 @@ pub struct PieceReader {
 
 impl PieceReader {
     /// Begins to read a file.
-    pub fn new(file: File, piece: Piece) -> PieceReader {
+    pub fn new(file: Plaintext, piece: Piece) -> PieceReader {
         PieceReader { from: decoder(file), last: piece.after, end: piece.end.index() }
     }
 
@@ -134,13 +140,12 @@ impl PieceReader {
     pub fn finish(mut self) -> io::Result<Option<u64>> {
         // The checksum is after the last byte.
         let is_whole = self.from.fill_buf()?.is_empty();
-        let file = self.from.into_inner().into_inner().0;
-        let mut flags = [0];
+        let Uncut { file, start } = self.from.into_inner().into_inner();
+        let may_lack_trailer = start.get(FLAGS_OFFSET).is_some_and(|flags| flags & INDEPENDENT_BLOCKS != 0);
         let mut rest = Vec::new();
-        file.read_exact_at(&mut flags, FLAGS_OFFSET)?;
         file.take(17).read_to_end(&mut rest)?;
         match rest.strip_prefix(&TRAILER).map(<[u8; 8]>::try_from) {
-            None if is_whole && rest.is_empty() && flags[0] & INDEPENDENT_BLOCKS != 0 => Ok(None),
+            None if is_whole && rest.is_empty() && may_lack_trailer => Ok(None),
             Some(Ok(digest)) if is_whole => Ok(Some(u64::from_le_bytes(digest))),
             _ => Err(io::Error::other("its end is wrong")),
         }
@@ -161,14 +166,15 @@ pub struct PieceWriter {
     pub path: PathBuf,
     after: u64,
     size: usize,
-    out: FrameEncoder<BufWriter<File>>,
+    out: FrameEncoder<BufWriter<Sink>>,
 }
 
 impl PieceWriter {
     /// Begins a piece after this index.
-    pub fn create(path: PathBuf, after: u64) -> io::Result<PieceWriter> {
+    pub fn create(path: PathBuf, after: u64, key: Option<&'static Key>) -> io::Result<PieceWriter> {
         remove(&path);
-        Ok(PieceWriter { out: encoder(create(&path)?, BlockMode::Linked), path, after, size: 0 })
+        let sink = Sink::new(create(&path)?, key).inspect_err(|_| remove(&path))?;
+        Ok(PieceWriter { out: encoder(sink, BlockMode::Linked), path, after, size: 0 })
     }
 
     /// Returns the number of bytes so far, before their compression.
@@ -205,14 +211,19 @@ impl PieceWriter {
         self.out.write_all(bytes)
     }
 
-    /// Completes the file, which has everything up to this point. `digest` is that of the database there.
-    pub fn finish(&mut self, end: Point, digest: u64) -> io::Result<Piece> {
+    /// Returns the piece that it is if it ends at this point.
+    pub fn until(&self, end: Point) -> Piece {
+        Piece { after: self.after, end }
+    }
+
+    /// Completes the file. `digest` is that of the database at its end, and `label` is for its seal.
+    pub fn finish(&mut self, digest: u64, label: &str) -> io::Result<()> {
         self.out.write_all(&[0; 8])?;
         self.out.try_finish()?;
         let file = self.out.get_mut();
         file.write_all(&[TRAILER, digest.to_le_bytes()].concat())?;
         file.flush()?;
-        Ok(Piece { after: self.after, end })
+        file.get_mut().finish(label)
     }
 }
 

@@ -9,19 +9,14 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use rustix::fs::{Advice, FlockOperation, fadvise, flock};
 
-use crate::backup::storage::{self, Entry, LOCK, Lock, Notes, Storage};
+use super::naming::{self, DATABASE, DATABASES, FORMAT, OWN_FILES};
+use crate::backup::encryption::{Key, Plaintext};
+use crate::backup::storage::{self, Entry, LOCK, Lock, Notes, Storage, temporary};
 use crate::files::remove;
 
-/// Version of the format that this program writes. It reads all up to this one.
-const VERSION: u32 = 2;
-/// File with the version.
-const FORMAT: &str = "format";
-/// File with the name of the database, in a backup of one.
-pub const DATABASE: &str = "database";
-/// File with the names of the databases, in a backup of all.
-pub const DATABASES: &str = "databases";
-/// Names that a place has besides copies, pieces and folders.
-pub const OWN_FILES: [&str; 4] = [FORMAT, LOCK, DATABASE, DATABASES];
+/// Versions of the format that this program writes. It reads all up to these.
+const PLAIN_VERSION: u32 = 2;
+const ENCRYPTED_VERSION: u32 = 3;
 /// Number of bytes that are read of a small file.
 const TEXT_SIZE_MAX: u64 = 16 << 20;
 
@@ -30,6 +25,7 @@ const TEXT_SIZE_MAX: u64 = 16 << 20;
 pub struct Access<'a> {
     /// Size in bytes above which a bucket gets a file in parts.
     pub part_size: u64,
+    pub key: Option<&'static Key>,
     /// Receiver of a sentence if it takes time to find out whether another writer is alive.
     pub waiting: &'a dyn Fn(&str),
 }
@@ -39,6 +35,9 @@ pub struct Place {
     /// Name of the place for error messages.
     pub location: String,
     pub storage: Box<dyn Storage>,
+    pub key: Option<&'static Key>,
+    /// Name of the database, once it is known. A set has none.
+    pub database: String,
     /// Version of the format when the place was opened.
     pub version: u32,
     /// Whether it was reached as a folder of a backup of all databases.
@@ -74,24 +73,34 @@ fn is_harmless(name: &str) -> bool {
 
 impl Place {
     /// Returns a place that is not open yet.
-    pub fn at(location: &str, part_size: u64) -> Result<Place, String> {
-        Ok(Place::in_storage(location.into(), storage::at(location, part_size).map_err(at(location))?))
+    pub fn at(location: &str, part_size: u64, key: Option<&'static Key>) -> Result<Place, String> {
+        Ok(Place::in_storage(location.into(), storage::at(location, part_size).map_err(at(location))?, key))
     }
 
-    fn in_storage(location: String, storage: Box<dyn Storage>) -> Place {
-        let names = Mutex::default();
-        Place { location, storage, version: 1, is_in_set: false, set_notes: None, names, writer: None }
+    fn in_storage(location: String, storage: Box<dyn Storage>, key: Option<&'static Key>) -> Place {
+        Place {
+            location,
+            storage,
+            key,
+            database: String::new(),
+            version: 1,
+            is_in_set: false,
+            set_notes: None,
+            names: Mutex::default(),
+            writer: None,
+        }
     }
 
     /// Returns a folder of this set, which is not open yet.
     pub fn folder(&self, name: &str) -> Place {
         let set_notes = self.writer.as_ref().and_then(|_| self.notes().cloned());
-        Place { is_in_set: true, set_notes, ..Place::in_storage(self.shown(name), self.storage.folder(name)) }
+        let folder = Place::in_storage(self.below(name), self.storage.folder(name), self.key);
+        Place { is_in_set: true, set_notes, ..folder }
     }
 
     /// Opens the place at a location to read it.
-    pub fn open(location: &str) -> Result<Place, String> {
-        Place::at(location, storage::PART_SIZE)?.read()
+    pub fn open(location: &str, key: Option<&'static Key>) -> Result<Place, String> {
+        Place::at(location, storage::PART_SIZE, key)?.read()
     }
 
     /// Opens the place to read it.
@@ -114,7 +123,7 @@ impl Place {
         let work_lock = place.lock(&work)?;
         // A set keeps only its own lock all the time.
         let above = work.join("..");
-        if !place.is_in_set && [DATABASES, LOCK].iter().all(|name| above.join(name).is_file()) {
+        if !place.is_in_set && [DATABASES, LOCK].iter().all(|name| above.join(place.stored(name)).is_file()) {
             place.lock(&above.join(LOCK))?;
         }
         place.check_kind(kind)?;
@@ -125,7 +134,35 @@ impl Place {
         let begun = place.check_kind(kind).and_then(|()| check(&place));
         let begun = begun.and_then(|()| if place.has(kind) { Ok(()) } else { place.upgrade() });
         begun.inspect_err(|_| place.release())?;
+        if place.key.is_some_and(Key::has_several) {
+            place.encrypt_texts_again();
+        }
         Ok(place)
+    }
+
+    /// Lets a new identity of the key open the small files, which no pruning replaces. The backup is right
+    /// without, as on a full disk, and `verify` with the new identity alone names what is left.
+    fn encrypt_texts_again(&self) {
+        for name in self.secret_texts() {
+            if let Ok(Some(text)) = self.text(&name) {
+                let _ = self.add_text(&name, &text);
+            }
+        }
+    }
+
+    /// Returns the names of the small files that are encrypted.
+    fn secret_texts(&self) -> Vec<String> {
+        let is_set = self.has(DATABASES);
+        let is_secret = |name: &&String| self.key.is_some() && naming::is_secret(name, is_set);
+        self.names.lock().iter().filter(is_secret).cloned().collect()
+    }
+
+    /// Fails if an encrypted small file was changed. A running backup may have removed some.
+    pub fn check_texts(&self) -> Result<(), String> {
+        self.secret_texts().iter().try_for_each(|name| match self.read_text(name) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(at(self.shown(name))(error)),
+            _ => Ok(()),
+        })
     }
 
     /// Locks a file or a directory until the result is dropped.
@@ -156,25 +193,42 @@ impl Place {
     /// Records the version that this program writes. An existing place is opened without that, so that it can
     /// be pruned on a full disk.
     pub fn upgrade(&self) -> Result<(), String> {
-        if self.version == VERSION { Ok(()) } else { self.add_text(FORMAT, &format!("{VERSION}\n")) }
+        let version = if self.key.is_some() { ENCRYPTED_VERSION } else { PLAIN_VERSION };
+        if self.version == version { Ok(()) } else { self.add_text(FORMAT, &format!("{version}\n")) }
     }
 
     /// Reads the names and the version. Returns all files.
     fn look(&mut self) -> Result<Vec<Entry>, String> {
-        let entries = self.list()?;
-        let names = entries.iter().map(|entry| &entry.name);
-        *self.names.get_mut() = names.filter(|name| !name.ends_with(".lz4")).cloned().collect();
-        if let Some(text) = self.text(FORMAT)? {
-            let version = text.trim().parse().ok().filter(|version| (1..=VERSION).contains(version));
+        let location = &self.location;
+        let stored = self.storage.list().map_err(at(location))?;
+        let has = |name: &str| stored.iter().any(|entry| entry.name == name);
+        if has(FORMAT) {
+            let text = self.read_text(FORMAT).map_err(at(self.shown(FORMAT)))?;
+            let version = text.trim().parse().ok().filter(|found| (1..=ENCRYPTED_VERSION).contains(found));
             self.version = version.ok_or_else(|| {
                 let shown: String = text.trim().chars().take(40).collect();
                 format!(
-                    "{} has the format {shown:?}, and this program knows the versions 1 to {VERSION}. Use \
-                     the release that has written it",
-                    self.location
+                    "{location} has the format {shown:?}, and this program knows the versions 1 to \
+                     {ENCRYPTED_VERSION}. Use the release that has written it"
                 )
             })?;
         }
+        let kinds = [DATABASE, DATABASES];
+        let is_plain = self.version < ENCRYPTED_VERSION && kinds.into_iter().any(has);
+        let is_encrypted = self.version == ENCRYPTED_VERSION
+            || !is_plain && kinds.iter().any(|kind| has(&naming::encrypted(kind)));
+        if is_encrypted && self.key.is_none() {
+            return Err(format!("{location} is encrypted: name its key with --encryption-key"));
+        }
+        if is_plain && self.key.is_some() {
+            return Err(format!(
+                "{location} is not encrypted. Leave out --encryption-key or DQLITE_ENCRYPTION_KEY to use it \
+                 as it is. An encrypted backup needs a new place"
+            ));
+        }
+        let entries = self.with_plain_names(stored)?;
+        let names = entries.iter().map(|entry| &entry.name);
+        *self.names.get_mut() = names.filter(|name| !name.ends_with(".lz4")).cloned().collect();
         Ok(entries)
     }
 
@@ -203,17 +257,68 @@ impl Place {
 
     /// Reads a small file, if the place has it.
     pub fn text(&self, name: &str) -> Result<Option<String>, String> {
-        let read = || io::read_to_string(self.storage.open(name)?.take(TEXT_SIZE_MAX));
-        self.has(name).then(read).transpose().map_err(at(self.shown(name)))
+        self.has(name).then(|| self.read_text(name)).transpose().map_err(at(self.shown(name)))
     }
 
-    /// Lists all files.
+    fn read_text(&self, name: &str) -> io::Result<String> {
+        self.decode(name, self.storage.open(&self.stored(name))?.take(TEXT_SIZE_MAX))
+    }
+
+    /// Returns the text of a small file or a note in the form in which it is stored.
+    pub fn encode(&self, name: &str, text: &str) -> io::Result<String> {
+        match self.key.filter(|_| name != FORMAT) {
+            Some(key) => key.close_text(&self.label(name), text),
+            None => Ok(text.into()),
+        }
+    }
+
+    /// Reverses [`Place::encode`].
+    pub fn decode(&self, name: &str, from: impl Read) -> io::Result<String> {
+        match self.key.filter(|_| name != FORMAT) {
+            Some(key) => key.open_text(&self.label(name), from),
+            None => io::read_to_string(from),
+        }
+    }
+
+    /// Returns the content of the copy or piece with this name.
+    pub fn plaintext(&self, name: &str, file: File) -> io::Result<Plaintext> {
+        let Some(key) = self.key else { return Ok(Box::new(file)) };
+        key.open_file(&self.label(name), file)
+    }
+
+    /// Returns the label for the seal of a file.
+    pub fn label(&self, name: &str) -> String {
+        naming::label(&self.database, name)
+    }
+
+    /// Lists all files, by the names that they have without encryption.
     pub fn list(&self) -> Result<Vec<Entry>, String> {
-        self.storage.list().map_err(at(&self.location))
+        self.with_plain_names(self.storage.list().map_err(at(&self.location))?)
+    }
+
+    fn with_plain_names(&self, stored: Vec<Entry>) -> Result<Vec<Entry>, String> {
+        let refusal = |name: &str, kind| format!("{} is {kind} backup: move it elsewhere", self.below(name));
+        if self.key.is_some() {
+            return naming::decrypted(stored).map_err(|name| refusal(&name, "a plain file in an encrypted"));
+        }
+        match naming::stray(&stored) {
+            Some(entry) => Err(refusal(&entry.name, "an encrypted file in a plain")),
+            None => Ok(stored),
+        }
+    }
+
+    /// Returns the name that a file has in the storage.
+    pub fn stored(&self, name: &str) -> String {
+        if self.key.is_some() { naming::encrypted(name) } else { name.into() }
     }
 
     /// Returns the name of a complete file for error messages.
     pub fn shown(&self, name: &str) -> String {
+        self.below(&self.stored(name))
+    }
+
+    /// Returns the location of a file or folder.
+    pub fn below(&self, name: &str) -> String {
         format!("{}/{name}", self.location.trim_end_matches('/'))
     }
 
@@ -226,10 +331,19 @@ impl Place {
         self.writer().work.join(name)
     }
 
+    /// Returns the directory in `TMPDIR` for plaintext, if the work directory is an encrypted place itself.
+    pub fn private_directory(&self) -> Option<PathBuf> {
+        let work = &self.writer().work;
+        let whole = || fs::canonicalize(work).unwrap_or_else(|_| work.clone());
+        let directory = || temporary::directory_of(whole().as_os_str().as_encoded_bytes());
+        (self.key.is_some() && self.notes().is_none()).then(directory)
+    }
+
     /// Stores a small file, or replaces it.
     pub fn add_text(&self, name: &str, text: &str) -> Result<(), String> {
         let partial = self.path(&format!("{name}.partial"));
-        fs::write(&partial, text).inspect_err(|_| remove(&partial)).map_err(at(partial.display()))?;
+        let written = self.encode(name, text).and_then(|text| fs::write(&partial, text));
+        written.inspect_err(|_| remove(&partial)).map_err(at(partial.display()))?;
         self.add(&partial, name, |_| Ok(()))?;
         self.names.lock().insert(name.into());
         Ok(())
@@ -251,14 +365,14 @@ impl Place {
         };
         let found = checked().map_err(at(partial.display()))?;
         self.confirm()?;
-        self.storage.add(partial, name).map_err(at(self.shown(name)))?;
+        self.storage.add(partial, &self.stored(name)).map_err(at(self.shown(name)))?;
         Ok(found)
     }
 
     /// Removes a file if it exists.
     pub fn remove(&self, name: &str) -> Result<(), String> {
         self.confirm()?;
-        self.storage.remove(name).map_err(at(self.shown(name)))?;
+        self.storage.remove(&self.stored(name)).map_err(at(self.shown(name)))?;
         self.names.lock().remove(name);
         Ok(())
     }

@@ -5,17 +5,18 @@
 //! many. Both are a [`Record`] in JSON. Without them the backup of an idle database merely ends earlier.
 
 use std::collections::BTreeMap;
-use std::io::BufReader;
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
 use super::contents::{Piece, Point, Progress};
-use super::place::{DATABASES, Place};
+use super::naming::{DATABASES, IDLE};
+use super::place::{Place, at};
 use crate::backup::storage::{SET_NOTE, SET_NOTE_FILE};
 use crate::backup::time::milliseconds;
 
-const TABLE: &str = ".idle";
+/// Name by which the note of a single database is sealed.
+pub(super) const SINGLE_NOTE: &str = "note";
 /// Number of databases in the note above which the table is rewritten.
 const NOTED_MAX: usize = 128;
 
@@ -31,6 +32,9 @@ struct Record {
     table: u64,
     /// Common end.
     end: Numbers,
+    /// Point at which the list had every database with tables. Only a note has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    listed: Option<Numbers>,
     /// Marks by the names of databases. `None` withdraws that of the table.
     databases: BTreeMap<String, Option<Mark>>,
 }
@@ -56,12 +60,21 @@ impl SetProgress {
 
     /// Does the same with notes that were read already.
     pub(super) fn with_notes(place: &Place, mut single: BTreeMap<String, String>) -> SetProgress {
-        let note = single.remove(SET_NOTE).and_then(|note| serde_json::from_str(&note).ok());
-        let note: Record = note.unwrap_or_default();
-        let name = if place.has(DATABASES) { TABLE.into() } else { format!("../{TABLE}") };
-        let read = || serde_json::from_reader(BufReader::new(place.storage.open(&name).ok()?)).ok();
+        let parse = |text: String| serde_json::from_str(&text).ok();
+        let decode = |name, note: String| place.decode(name, note.as_bytes()).ok();
+        let note = single.remove(SET_NOTE).and_then(|note| decode(SET_NOTE_FILE, note));
+        let note: Record = note.and_then(parse).unwrap_or_default();
+        let single = single.into_iter().filter_map(|(name, note)| Some((name, decode(SINGLE_NOTE, note)?)));
+        let name = place.stored(IDLE);
+        let name = if place.has(DATABASES) { name } else { format!("../{name}") };
+        let read = || parse(place.decode(IDLE, place.storage.open(&name).ok()?).ok()?);
         let table = if note.table == 0 { None } else { read() };
-        SetProgress { table: table.unwrap_or_default(), note, single }
+        SetProgress { table: table.unwrap_or_default(), note, single: single.collect() }
+    }
+
+    /// Returns a point at which the list had every database with tables.
+    pub(super) fn listed(&self) -> Option<Point> {
+        self.note.listed.map(|[index, term, time_ms]| Point::new(index, term, time_ms))
     }
 
     /// Returns the progress of a database.
@@ -88,6 +101,7 @@ impl SetProgress {
         &mut self,
         place: &Place,
         end: Point,
+        listed: Option<Point>,
         all: &BTreeMap<&str, Progress>,
     ) -> Result<(), String> {
         let marks = all.iter().map(|(name, Progress { piece, digest })| {
@@ -101,14 +115,17 @@ impl SetProgress {
         let text = |record: &Record| serde_json::to_string(record).map_err(|error| error.to_string());
         if databases.len() > NOTED_MAX {
             let version = milliseconds(SystemTime::now()).max(self.table.table.saturating_add(1));
-            let table = Record { table: version, end: numbers(end), databases: marks.map(owned).collect() };
-            place.add_text(TABLE, &text(&table)?)?;
+            let all = marks.map(owned).collect();
+            let table = Record { table: version, end: numbers(end), listed: None, databases: all };
+            place.add_text(IDLE, &text(&table)?)?;
             self.table = table;
             databases.clear();
         }
-        self.note = Record { table: self.table.table, end: numbers(end), databases };
+        let listed = listed.map(numbers);
+        self.note = Record { table: self.table.table, end: numbers(end), listed, databases };
         let note = text(&self.note)?;
         let Some(notes) = place.notes() else { return place.add_text(SET_NOTE_FILE, &note) };
+        let note = place.encode(SET_NOTE_FILE, &note).map_err(at(&place.location))?;
         notes.lock().insert(SET_NOTE.into(), note);
         Ok(())
     }
@@ -123,7 +140,7 @@ mod tests {
     #[test]
     fn a_short_note_moves_all_idle_databases_on_but_only_those_of_its_own_table() {
         let directory = tempfile::tempdir().unwrap();
-        let place = Place::at(directory.path().to_str().unwrap(), 0).unwrap();
+        let place = Place::at(directory.path().to_str().unwrap(), 0, None).unwrap();
         let place = place.write(DATABASES, &|_| (), |_| Ok(())).unwrap();
         place.add_text(DATABASES, "[]").unwrap();
         let names: Vec<String> = (0..2 * NOTED_MAX).map(|number| number.to_string()).collect();
@@ -132,18 +149,18 @@ mod tests {
         let all = |after, end| BTreeMap::from_iter(names.iter().map(|name| (&**name, idle(after, end))));
         let ends = || ["0", "1", "2"].map(|name| Some(SetProgress::read(&place).of(name)?.piece.end.index()));
         let mut progress = SetProgress::default();
-        progress.store(&place, point(10), &all(5, 10)).unwrap();
-        let first_table = fs::read(place.path(TABLE)).unwrap();
+        progress.store(&place, point(10), None, &all(5, 10)).unwrap();
+        let first_table = fs::read(place.path(IDLE)).unwrap();
         let mut later = all(5, 20);
         later.remove("0");
         later.insert("1", idle(5, 15));
-        progress.store(&place, point(20), &later).unwrap();
+        progress.store(&place, point(20), None, &later).unwrap();
         assert_eq!(ends(), [None, Some(15), Some(20)]);
-        assert_eq!(fs::read(place.path(TABLE)).unwrap(), first_table);
+        assert_eq!(fs::read(place.path(IDLE)).unwrap(), first_table);
         assert!(fs::read(place.path(SET_NOTE_FILE)).unwrap().len() < 100);
-        progress.store(&place, point(30), &all(25, 30)).unwrap();
+        progress.store(&place, point(30), None, &all(25, 30)).unwrap();
         assert_eq!(ends(), [Some(30); 3]);
-        fs::write(place.path(TABLE), first_table).unwrap();
+        fs::write(place.path(IDLE), first_table).unwrap();
         assert_eq!(ends(), [Some(10); 3]);
     }
 }

@@ -13,7 +13,7 @@ use std::path::Path;
 use rustix::io::Errno;
 
 use super::contents::{Contents, Piece, Point, Target};
-use super::files::{Archive, compress};
+use super::files::Archive;
 use super::place::at;
 use crate::backup::storage::{Directory, Storage, temporary};
 
@@ -45,9 +45,9 @@ impl Archive {
         let unwritable = |error: io::Error| in_tmpdir(error.to_string());
         let state = tempfile::tempfile().map_err(unwritable)?;
         self.restore(&contents, Target::Index(end.index()), &state).map_err(in_tmpdir)?;
-        let stash = self.stash_of(former)?;
+        let stash = stash_of(self.location(), former)?;
         temporary::create_private(&stash.0).map_err(unwritable)?;
-        let stashed = stash_copy(&stash, state, end, pieces_size);
+        let stashed = stash_copy(&stash, move |copy| self.compress(&state, copy, end), end, pieces_size);
         // This also removes a copy that is incomplete.
         let stored = self.store_stash(&contents, former)?;
         stashed.map_err(unwritable)?;
@@ -64,16 +64,10 @@ impl Archive {
         contents.copies.iter().find_map(|former| self.store_stash(&contents, *former).transpose()).transpose()
     }
 
-    /// Returns the stash for the successor of a copy. Another backup in the same place has another one.
-    fn stash_of(&self, former: Point) -> Result<Directory, String> {
-        let place = fs::canonicalize(self.path("")).map_err(at(self.location()))?;
-        Ok(Directory(temporary::directory_of(place.join(former.copy_name()).as_os_str().as_encoded_bytes())))
-    }
-
     /// Stores the successor of a copy if its stash has a complete one, and removes the stash. Returns the
     /// number of removed pieces if it has stored a copy.
     fn store_stash(&self, contents: &Contents, former: Point) -> Result<Option<usize>, String> {
-        let stash = self.stash_of(former)?;
+        let stash = stash_of(self.location(), former)?;
         if !temporary::is_own(&stash.0) {
             return Ok(None);
         }
@@ -121,16 +115,35 @@ impl Archive {
 
     /// Returns the bytes that the removal of a file frees.
     fn space_of(&self, name: &str) -> u64 {
-        let found = fs::metadata(self.path(name)).ok();
+        let found = fs::metadata(self.path(&self.stored_name(name))).ok();
         found.filter(|found| found.nlink() == 1).map_or(0, |found| found.blocks() * 512)
     }
 }
 
-/// Writes a state as a durable copy. Leaves it incomplete if it needs more than `space`.
-fn stash_copy(stash: &Directory, state: File, end: Point, space: u64) -> io::Result<()> {
+/// Returns the stash for the successor of a copy. Another backup in the same place has another one.
+fn stash_of(location: &str, former: Point) -> Result<Directory, String> {
+    let place = fs::canonicalize(location).map_err(at(location))?;
+    Ok(Directory(temporary::directory_of(place.join(former.copy_name()).as_os_str().as_encoded_bytes())))
+}
+
+/// Whether an interrupted [`Archive::rebase`] has left a stash.
+pub(super) fn has_stash(location: &str, contents: &Contents) -> bool {
+    contents
+        .copies
+        .iter()
+        .any(|copy| stash_of(location, *copy).is_ok_and(|stash| temporary::is_own(&stash.0)))
+}
+
+/// Makes the copy that `write` writes durable. Leaves it incomplete if it needs more than `space`.
+fn stash_copy(
+    stash: &Directory,
+    write: impl FnOnce(&File) -> io::Result<()>,
+    end: Point,
+    space: u64,
+) -> io::Result<()> {
     let partial = stash.0.join("base.partial");
     let copy = File::create(&partial)?;
-    compress(&state, &copy)?;
+    write(&copy)?;
     if copy.metadata()?.len() + MARGIN > space {
         return Ok(());
     }

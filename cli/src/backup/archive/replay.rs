@@ -10,6 +10,7 @@ use super::contents::{Contents, Piece, Plan, Point, Target};
 use super::digest::{Digest, DigestChange, PAGE_SIZE};
 use super::files::Archive;
 use super::piece::{CopyReader, PieceReader};
+use crate::backup::encryption::Plaintext;
 
 /// Number of older copies that are tried if a newer one is damaged.
 const FALLBACKS_MAX: usize = 3;
@@ -48,6 +49,19 @@ pub struct Restored {
     /// Time up to which the backup knows the history. It is earlier than the wanted time if the backup ends
     /// there.
     pub known_ms: u64,
+    /// Whether the last transaction in it has deleted the database.
+    pub is_deleted: bool,
+}
+
+impl Restored {
+    /// Says how to get the database if this state is that after its deletion.
+    pub fn tell_deletion(&self) {
+        if self.is_deleted {
+            let index = self.index;
+            let last = index - 1;
+            eprintln!("This state is empty: index {index} has deleted the database. --index {last} has it");
+        }
+    }
 }
 
 /// State that is being computed.
@@ -60,19 +74,18 @@ pub(super) struct Replay<'a> {
     out: Option<(&'a File, Target)>,
     /// State in the file.
     written: Restored,
-    /// Whether the last transaction in it has deleted the database.
-    is_written_deleted: bool,
     /// Digests that other copies have, with their names, by index and time.
     pub copies: BTreeMap<(u64, u64), (u64, String)>,
 }
 
 impl Archive {
-    fn open_file(&self, name: &str) -> Result<File, Unreadable> {
+    fn open_file(&self, name: &str) -> Result<Plaintext, Unreadable> {
         let place = self.place.shown(name);
-        self.place.storage.open(name).map_err(|error| match error.kind() {
+        let file = self.place.storage.open(&self.place.stored(name)).map_err(|error| match error.kind() {
             ErrorKind::NotFound => Unreadable::Damaged(format!("{place} is missing")),
             _ => Unreadable::Failed(format!("{place}: {error}")),
-        })
+        })?;
+        self.place.plaintext(name, file).map_err(|error| Unreadable::Damaged(format!("{place}: {error}")))
     }
 
     /// Opens a piece, or the longer one by which a running backup has replaced it since it was listed.
@@ -111,11 +124,6 @@ impl Archive {
             eprintln!("{problem}. An older copy takes its place");
         };
         plan.pieces.iter().try_for_each(|piece| replay.apply(*piece))?;
-        if replay.is_written_deleted {
-            let index = replay.written.index;
-            let last = index - 1;
-            eprintln!("This state is empty: index {index} has deleted the database. --index {last} has it");
-        }
         Ok(Restored { known_ms: end.time_ms, ..replay.written })
     }
 
@@ -151,9 +159,9 @@ impl<'a> Replay<'a> {
         writer.iter_mut().try_for_each(Write::flush).map_err(unwritable)?;
         let index = copy.index();
         let time_ms = copy.time_ms;
-        let written = Restored { index, time_ms, digest: digest.sum(), known_ms: time_ms };
+        let written = Restored { index, time_ms, digest: digest.sum(), known_ms: time_ms, is_deleted: false };
         let copies = BTreeMap::new();
-        Ok(Replay { archive, reached: index, digest, out, written, is_written_deleted: false, copies })
+        Ok(Replay { archive, reached: index, digest, out, written, copies })
     }
 
     /// Applies a piece that begins at the reached index or before it, and ends there or after it. The digest
@@ -188,8 +196,9 @@ impl<'a> Replay<'a> {
                 }
                 let index = head.index;
                 let time_ms = head.time_ms;
-                self.written = Restored { index, time_ms, digest: self.digest.sum(), known_ms: time_ms };
-                self.is_written_deleted = self.digest.reported().is_none();
+                let digest = self.digest.sum();
+                let is_deleted = self.digest.reported().is_none();
+                self.written = Restored { index, time_ms, digest, known_ms: time_ms, is_deleted };
             }
         }
         let recorded = reader.finish().map_err(&damaged)?;

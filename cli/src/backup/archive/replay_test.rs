@@ -30,7 +30,7 @@ fn at_index(index: u64) -> Point {
 }
 
 fn write(location: &str, database: &str) -> Result<Archive, String> {
-    Archive::write(location, database, Access { part_size: 0, waiting: &|_| () })
+    Archive::write(location, database, Access { part_size: 0, key: None, waiting: &|_| () })
 }
 
 fn add_copy(archive: &Archive, index: u64, pages: &[[u8; PAGE_SIZE]]) {
@@ -237,10 +237,12 @@ fn a_place_has_one_writer_one_database_and_a_known_version() {
     assert!(!incomplete.exists());
     assert!(refusal(directory.path().to_str().unwrap(), "app").contains("other files"));
     assert_eq!(fs::read_dir(&directory).unwrap().count(), 1, "a refused place gets no file");
-    for version in ["3\n", "0", ""] {
+    for version in ["4\n", "0", ""] {
         fs::write(format!("{path}/format"), version).unwrap();
-        assert!(refusal(&path, "app").contains("knows the versions 1 to 2"));
-        assert!(Archive::open(&path).is_err_and(|problem| problem.contains("knows the versions 1 to 2")));
+        assert!(refusal(&path, "app").contains("knows the versions 1 to 3"));
+        assert!(
+            Archive::open(&path, None).is_err_and(|problem| problem.contains("knows the versions 1 to 3"))
+        );
     }
 }
 
@@ -252,7 +254,7 @@ fn a_new_place_may_have_what_file_systems_and_failed_starts_leave() {
     [".keep", "database.partial"].iter().for_each(|name| fs::write(format!("{path}/{name}"), "").unwrap());
     drop(write(path, "mistyped").unwrap());
     drop(write(path, "app").unwrap());
-    assert_eq!(Archive::open(path).unwrap().database, "app");
+    assert_eq!(Archive::open(path, None).unwrap().database(), "app");
 }
 
 #[test]
@@ -302,5 +304,5 @@ fn a_closed_backup_is_restored_and_never_continued() {
     fs::write(archive.path("closed"), "another history").unwrap();
     drop(archive);
     assert_eq!(write(&location, "app").err().unwrap(), "another history");
-    assert_eq!(restore(&Archive::open(&location).unwrap(), Target::Index(18)), Ok((vec![7], 18)));
+    assert_eq!(restore(&Archive::open(&location, None).unwrap(), Target::Index(18)), Ok((vec![7], 18)));
 }

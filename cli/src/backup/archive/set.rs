@@ -5,24 +5,39 @@ use std::sync::Arc;
 
 use dqlite::tooling::census::ClusterId;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use ring::digest::{SHA256, digest};
 
-use super::contents::{Point, Progress};
+use super::contents::{Contents, Point, Progress, Target};
 use super::files::Archive;
-use super::place::{Access, DATABASES, OWN_FILES, Place};
+use super::naming::{AGE, DATABASE, DATABASES, DIVERGED, OWN_FILES};
+use super::place::{Access, Place};
 use super::progress::SetProgress;
+use super::rebase::has_stash;
+use crate::backup::encryption::Key;
 
 /// Characters of a database's name that are escaped in that of its folder.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+/// Longest name of a file in bytes, in most file systems and in MinIO.
+const NAME_MAX: usize = 255;
 
 /// Returns the name of the folder of a database. No name leads out of the place, or to one of its own files.
-fn folder(database: &str) -> String {
-    let name = utf8_percent_encode(database, ESCAPED).to_string();
+fn folder(database: &str, is_encrypted: bool) -> String {
+    let mut name = utf8_percent_encode(database, ESCAPED).to_string();
+    if let Some(start) = name.strip_suffix(AGE).filter(|_| is_encrypted) {
+        name = format!("{start}%2E{}", &AGE[1..]);
+    }
     let is_taken = OWN_FILES.contains(&name.strip_suffix(".partial").unwrap_or(&name));
     match name.as_bytes().first() {
         None => "%".into(),
         Some(first) if is_taken || *first == b'.' => format!("%{first:02X}{}", &name[1..]),
         Some(_) => name,
     }
+}
+
+/// Returns the beginning and a hash of the name of a folder that is too long. No other folder has a tilde.
+fn shortened(folder: &str) -> Option<String> {
+    let hash = || hex::encode(&digest(&SHA256, folder.as_bytes()).as_ref()[..16]);
+    (folder.len() > NAME_MAX).then(|| format!("{}~{}", &folder[..128], hash()))
 }
 
 fn names(place: &Place) -> Result<Option<BTreeSet<String>>, String> {
@@ -32,39 +47,91 @@ fn names(place: &Place) -> Result<Option<BTreeSet<String>>, String> {
 }
 
 /// Function that opens the backup of a database to read it.
-pub type Opener = Box<dyn FnOnce() -> Result<Archive, String> + Send>;
+pub type Opener = Box<dyn Fn() -> Result<Arc<Archive>, String> + Send + Sync>;
 
-/// Returns the backups at a location by the names of their databases: the only one, or that of each.
-pub fn archives(location: &str) -> Result<Vec<(String, Opener)>, String> {
-    let place = Place::open(location)?;
+/// Returns the backups at a location by the names of their databases: the only one, or that of each. With
+/// `is_strict`, also those files of a set must be intact without which it can be restored.
+pub fn archives(
+    location: &str,
+    key: Option<&'static Key>,
+    is_strict: bool,
+) -> Result<Vec<(String, Opener)>, String> {
+    let place = Place::open(location, key)?;
     let Some(names) = names(&place)? else {
-        let archive = Archive::read(place, None)?;
-        return Ok(vec![(archive.database.clone(), Box::new(|| Ok(archive)))]);
+        let archive = Arc::new(Archive::read(place, None)?);
+        return Ok(vec![(archive.database().into(), Box::new(move || Ok(Arc::clone(&archive))))]);
     };
+    if is_strict {
+        place.check_texts()?;
+    }
     let progress = Arc::new(SetProgress::read(&place));
     let place = Arc::new(place);
     let opener = |name: String| -> Opener {
         let place = Arc::clone(&place);
         let progress = Arc::clone(&progress);
-        Box::new(move || open_folder(&place, &name, &progress))
+        Box::new(move || Folder::of(&place, &name).read(&progress).map(Arc::new))
     };
     Ok(names.into_iter().map(|name| (name.clone(), opener(name))).collect())
-}
-
-fn open_folder(set: &Place, database: &str, progress: &SetProgress) -> Result<Archive, String> {
-    Archive::read(set.folder(&folder(database)).read()?, Some(progress))
 }
 
 /// Folder of a database, which any thread can open.
 pub struct Folder {
     place: Place,
-    database: String,
+    /// Folder with the whole name, if that is too long for most storages. 0.1.2 has used it in buckets.
+    long: Option<Place>,
 }
 
 impl Folder {
+    fn of(set: &Place, database: &str) -> Folder {
+        let at = |name: &str| {
+            let mut place = set.folder(name);
+            place.database = database.into();
+            place
+        };
+        let name = folder(database, set.key.is_some());
+        match shortened(&name) {
+            Some(short) => Folder { place: at(&short), long: Some(at(&name)) },
+            None => Folder { place: at(&name), long: None },
+        }
+    }
+
+    fn into_place(self) -> Place {
+        let is_used = |place: &Place| place.list().is_ok_and(|entries| !entries.is_empty());
+        self.long.filter(|long| is_used(long) && !is_used(&self.place)).unwrap_or(self.place)
+    }
+
+    fn read(self, progress: &SetProgress) -> Result<Archive, String> {
+        let database = self.place.database.clone();
+        let archive = Archive::read(self.into_place().read()?, Some(progress))?;
+        if archive.database() != database {
+            return Err(format!("{} has the backup of {:?}", archive.location(), archive.database()));
+        }
+        Ok(archive)
+    }
+
     /// Opens the backup to continue it, or begins a new one.
     pub fn write(self, waiting: &dyn Fn(&str)) -> Result<Archive, String> {
-        Archive::write_to(self.place, &self.database, waiting)
+        let database = self.place.database.clone();
+        Archive::write_to(self.into_place(), &database, waiting)
+    }
+
+    /// Returns the directory or the URL.
+    pub fn location(&self) -> &str {
+        &self.place.location
+    }
+
+    /// Lists the files of an idle database, and reads none. Returns them with the copy of the newest state,
+    /// if they lead up to `progress` and need no attention.
+    pub fn glance(&self, progress: Progress) -> Option<(Contents, Point)> {
+        let entries = self.place.list().ok()?;
+        let has = |name| entries.iter().any(|entry| entry.name == name);
+        let is_in_order = has(DATABASE) && !has(DIVERGED);
+        let contents = Contents::of(entries);
+        let newest = contents.newest()?.index();
+        let copy = contents.plan(Target::Index(newest)).ok()?.copy;
+        let is_reached = progress.continues(&contents) && newest <= progress.piece.end.index();
+        let is_busy = contents.deletion().is_some() || has_stash(self.location(), &contents);
+        (is_in_order && is_reached && !is_busy).then_some((contents, copy))
     }
 }
 
@@ -78,7 +145,8 @@ pub struct DatabaseSet {
 impl DatabaseSet {
     /// Opens the backup to continue it, or begins a new one.
     pub fn write(location: &str, access: Access) -> Result<DatabaseSet, String> {
-        let place = Place::at(location, access.part_size)?.write(DATABASES, access.waiting, |_| Ok(()))?;
+        let place = Place::at(location, access.part_size, access.key)?;
+        let place = place.write(DATABASES, access.waiting, |place| names(place).map(drop))?;
         if !place.has(DATABASES) {
             place.add_text(DATABASES, "[]\n")?;
         }
@@ -104,21 +172,29 @@ impl DatabaseSet {
         self.progress.of(database)
     }
 
-    /// Stores the progress of all databases, most of which have reached `end`.
-    pub fn store_progress(&mut self, end: Point, all: &BTreeMap<&str, Progress>) -> Result<(), String> {
-        self.progress.store(&self.place, end, all)
+    /// Returns a point at which the list had every database with tables.
+    pub fn listed(&self) -> Option<Point> {
+        self.progress.listed()
+    }
+
+    /// Stores the progress of all databases, most of which have reached `end`, and [`DatabaseSet::listed`].
+    pub fn store_progress(
+        &mut self,
+        end: Point,
+        listed: Option<Point>,
+        all: &BTreeMap<&str, Progress>,
+    ) -> Result<(), String> {
+        self.progress.store(&self.place, end, listed, all)
     }
 
     /// Returns the id of the cluster, as the first backup has it that can tell.
     pub fn cluster(&self) -> Option<ClusterId> {
-        self.names
-            .iter()
-            .find_map(|name| open_folder(&self.place, name, &self.progress).ok()?.cluster().ok()?)
+        self.names.iter().find_map(|name| self.folder(name).read(&self.progress).ok()?.cluster().ok()?)
     }
 
     /// Returns the folder of a database of the list.
     pub fn folder(&self, database: &str) -> Folder {
-        Folder { place: self.place.folder(&folder(database)), database: database.into() }
+        Folder::of(&self.place, database)
     }
 
     /// Changes the list. A database is added before its folder, and removed after it.
@@ -151,6 +227,8 @@ mod tests {
     fn every_database_has_a_folder_of_its_own_inside_the_place() {
         let names = ["app.db", "a/b", "a%2Fb", "..", "", "format", "writer.partial", "ü"];
         let folders = ["app.db", "a%2Fb", "a%252Fb", "%2E.", "%", "%66ormat", "%77riter.partial", "%C3%BC"];
-        assert_eq!(names.map(super::folder), folders);
+        assert_eq!(names.map(|name| super::folder(name, false)), folders);
+        let of_list = [false, true].map(|is_encrypted| super::folder("databases.age", is_encrypted));
+        assert_eq!(of_list, ["databases.age", "databases%2Eage"]);
     }
 }

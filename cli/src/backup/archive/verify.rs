@@ -9,7 +9,7 @@ use super::replay::{Replay, Unreadable};
 impl Archive {
     /// Reads every file, and returns what is wrong with them. `read` is called with the name of each.
     pub fn verify(&self, contents: &Contents, mut read: impl FnMut(&str)) -> Result<Vec<String>, String> {
-        let mut problems = Vec::new();
+        let mut problems = Vec::from_iter(self.place.check_texts().err());
         let mut note = |unreadable| match unreadable {
             Unreadable::Damaged(problem) => {
                 problems.push(problem);

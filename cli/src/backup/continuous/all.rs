@@ -3,7 +3,7 @@
 //! One [`feed`] brings the changes of all. A database gets a thread only for a *turn*, in which it stores its
 //! changes, makes a copy or prunes. In between it has no thread, socket or descriptor, and one note records
 //! the progress of all that are idle. Half of the threads are kept for changes, so a database that is large
-//! or fails does not stop the others.
+//! or fails does not stop the others. The folder of a database that is idle at the start is only listed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,14 +14,14 @@ use dqlite::Client;
 use tokio::runtime::Handle;
 
 use super::context::{Context, Settings, has_tables};
-use super::follower::{Turn, stopped};
+use super::follower::{Turn, continued, stopped};
 use super::history::Leader;
 use super::lifecycle::{Backup, Ended};
 use super::mailboxes::{Feed, Idle};
 use super::stream::PIECE_ENTRIES;
 use super::task::{Need, Outlook, State, Task};
 use super::{copier, feed, pruning};
-use crate::backup::archive::{Access, DatabaseSet, Point};
+use crate::backup::archive::{DatabaseSet, Point};
 use crate::backup::notice::{self, Notices};
 use crate::backup::signals;
 use crate::cluster::arguments::explain_read;
@@ -39,6 +39,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 const PROGRESS_PERIOD: Duration = Duration::from_secs(5);
 /// Time at the end in which folders get their own progress as a file. The others rely on the note.
 const CLOSING_TIME: Duration = Duration::from_secs(3);
+/// Longest time for which a new folder waits to learn when its database was created.
+const BACKLOG_WAIT: Duration = Duration::from_secs(5);
 
 /// Message of a thread that has ended.
 enum Message {
@@ -74,6 +76,8 @@ struct All<'a> {
     is_ending: bool,
     /// Whether all databases are known that must be stored before the end.
     has_all_names: bool,
+    /// Point at which each database had a task.
+    known_at: Option<Point>,
 }
 
 /// Follows all databases until a signal ends this, or until the backups of all have failed. With `once`, ends
@@ -86,7 +90,7 @@ pub fn run(
     once: Option<Duration>,
 ) -> Result<(), String> {
     let waiting = |text: &str| settings.tell(None, 0, "waiting", text);
-    let set = DatabaseSet::write(location, Access { part_size: settings.part_size, waiting: &waiting })?;
+    let set = DatabaseSet::write(location, settings.access(&waiting))?;
     let idle = |name| set.progress_of(name).map(|progress| Idle { progress, epoch: 0 });
     let tasks = set.names().iter().map(|name| (name.clone(), Task::new(State::Closed, idle(name)))).collect();
     let (sender, messages) = channel();
@@ -94,6 +98,7 @@ pub fn run(
         client,
         runtime,
         settings,
+        known_at: set.listed(),
         set,
         feed: Feed::default(),
         tasks,
@@ -119,6 +124,20 @@ pub fn run(
 /// Whether a name in a server's table is the real one. Bytes that are not UTF-8 are replaced there.
 fn is_exact(name: &str) -> bool {
     !name.contains(char::REPLACEMENT_CHARACTER)
+}
+
+/// Returns the point before the first change of a database that had no tables at `absent_until`. A feed that
+/// has just begun may not have reached that change yet.
+fn creation(feed: &Feed, name: &str, absent_until: Point) -> Point {
+    let begun = Instant::now();
+    loop {
+        let feed = feed.lock();
+        if feed.index() >= feed.leader.applied_index || begun.elapsed() >= BACKLOG_WAIT {
+            return feed.unchanged_until(name, absent_until);
+        }
+        drop(feed);
+        std::thread::sleep(PAUSE);
+    }
 }
 
 fn spawn(work: impl FnOnce() + Send + 'static) -> Result<(), String> {
@@ -295,26 +314,34 @@ impl All<'_> {
     fn read_feed(&mut self) -> Option<Outlook> {
         let mut feed = self.feed.lock();
         self.point = Some(feed.point.filter(|_| feed.epoch > 0)?);
+        let mut knows_all = true;
         for (name, last_change) in feed.last_changes() {
             match self.tasks.get_mut(name) {
                 Some(task) => task.last_change = last_change,
                 // New ones could keep the command from ending.
-                None if self.has_all_names => {}
+                None if self.has_all_names => knows_all = false,
                 None => {
-                    let task = Task { last_change, ..Task::new(State::Absent(None), None) };
+                    let absent_until = self.known_at;
+                    let task = Task { last_change, absent_until, ..Task::new(State::Absent(None), None) };
                     self.tasks.insert(name.into(), task);
                 }
             }
         }
         self.has_all_names = self.is_ending;
+        if knows_all {
+            self.known_at = self.point;
+        }
         for name in feed.urgent.drain(..) {
             self.tasks.entry(name).and_modify(|task| task.is_urgent = true);
         }
         for (name, task) in &mut self.tasks {
             match (&task.state, &mut task.idle) {
-                (State::Closed | State::Resting(_), Some(idle)) => {
+                (State::Closed | State::Dormant(_) | State::Resting(_), Some(idle)) => {
                     let is_idle = feed.advance(name, idle);
                     task.changed_at = if is_idle { None } else { task.changed_at.or(Some(self.planned_at)) };
+                }
+                (State::Absent(_), _) if !self.set.has(name) && task.last_change == task.seen => {
+                    task.absent_until = self.point;
                 }
                 // The next copy has these changes.
                 (State::Resting(_), None) => feed.discard(name, task.last_change),
@@ -385,6 +412,7 @@ impl All<'_> {
         let may_copy = need.is_slow() || self.is_ending && !signals::is_stopping();
         let turn = Turn { goal: self.feed.lock().index(), idle: task.idle, may_copy };
         let is_complete = !self.is_waiting;
+        let absent_until = task.absent_until.take_if(|_| !is_probe);
         let work: Box<dyn FnOnce() -> State + Send> = match state {
             State::Resting(backup) if need == Need::Close => {
                 Box::new(move || backup.close(turn.idle, is_complete).map_or_else(failed, |()| State::Closed))
@@ -392,7 +420,8 @@ impl All<'_> {
             State::Resting(backup) => Box::new(move || state_after(backup.run(Some(turn)))),
             State::Absent(prune_at_ms) if is_probe => Box::new(self.probe(name.clone(), prune_at_ms)),
             _ if is_probe => Box::new(self.probe(name.clone(), None)),
-            _ => Box::new(self.open(name.clone(), turn)),
+            State::Closed if need == Need::Upkeep => Box::new(self.glance(name.clone(), turn)),
+            _ => Box::new(self.open(name.clone(), turn, absent_until)),
         };
         self.running.insert(name.clone(), need);
         let sender = self.sender.clone();
@@ -418,8 +447,27 @@ impl All<'_> {
         }
     }
 
-    /// Returns the work of a turn that begins by opening the folder.
-    fn open(&self, name: String, turn: Turn) -> impl FnOnce() -> State + Send + use<> {
+    /// Returns the work of the first turn of an idle database, which opens the folder only if it must.
+    fn glance(&self, name: String, turn: Turn) -> impl FnOnce() -> State + Send + use<> {
+        let folder = self.set.folder(&name);
+        let settings = self.settings;
+        let open = self.open(name.clone(), turn, None);
+        move || {
+            let Some(Idle { progress, epoch: 1.. }) = turn.idle else { return open() };
+            let Some(dormant) = State::dormant(&folder, progress, settings) else { return open() };
+            let index = progress.piece.after;
+            settings.tell(Some(&name), index, "continued", &continued(folder.location(), index));
+            dormant
+        }
+    }
+
+    /// Returns the work of a turn that begins by opening the folder. See [`Task::absent_until`].
+    fn open(
+        &self,
+        name: String,
+        turn: Turn,
+        absent_until: Option<Point>,
+    ) -> impl FnOnce() -> State + Send + use<> {
         let folder = self.set.folder(&name);
         let client = self.client.clone();
         let runtime = self.runtime.clone();
@@ -427,6 +475,10 @@ impl All<'_> {
         let feed = Some(self.feed.clone());
         move || {
             let opened = folder.write(&|text| settings.tell(Some(&name), 0, "waiting", text));
+            let opened = opened.and_then(|archive| {
+                let created = feed.as_ref().zip(absent_until).map(|(feed, at)| creation(feed, &name, at));
+                created.into_iter().try_for_each(|point| archive.add_creation(point)).map(|()| archive)
+            });
             let opened = opened.inspect_err(|problem| _ = pruning::note_if_disk_is_full(problem));
             state_after(opened.and_then(|archive| {
                 Backup::new(Context { feed, ..Context::new(&client, &runtime, settings, archive) })
@@ -473,7 +525,9 @@ impl All<'_> {
                 task.idle = None;
                 self.feed.lock().discard(name, task.seen);
             }
-            State::Unlisted | State::Closed | State::Running => task.is_finished &= need != Some(Need::Probe),
+            State::Unlisted | State::Closed | State::Dormant(_) | State::Running => {
+                task.is_finished &= need != Some(Need::Probe)
+            }
         }
     }
 
@@ -506,7 +560,10 @@ impl All<'_> {
         let Some(point) = self.point else { return Ok(()) };
         self.noted = (Instant::now(), point.index());
         let all = self.tasks.iter().filter_map(|(name, task)| Some((name.as_str(), task.idle?.progress)));
-        unless_disk_is_full(self.set.store_progress(point, &all.collect()))?;
+        let unlisted = self.tasks.iter().filter(|(name, _)| !self.set.has(name));
+        let limits = unlisted.map(|(_, task)| task.absent_until).chain([self.known_at]);
+        let listed = limits.min_by_key(|limit| limit.as_ref().map(Point::order)).flatten();
+        unless_disk_is_full(self.set.store_progress(point, listed, &all.collect()))?;
         let time =
             |task: &Task| task.idle.filter(|idle| idle.epoch > 0).map(|idle| idle.progress.piece.end.time_ms);
         let times = self.tasks.iter().filter_map(|(name, task)| Some((name.as_str(), time(task)?)));

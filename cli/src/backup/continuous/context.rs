@@ -9,10 +9,11 @@ use serde::Serialize;
 use tokio::runtime::Handle;
 
 use super::mailboxes::Feed;
-use crate::backup::archive::Archive;
+use crate::backup::archive::{Access, Archive};
+use crate::backup::encryption::Key;
 use crate::backup::signals;
 use crate::backup::time::milliseconds;
-use crate::output::{announce, printable};
+use crate::output::{Undone, announce, printable};
 
 /// Longest time for an answer of the cluster, after which the program says that it waits.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,6 +31,7 @@ pub struct Settings {
     pub answer_timeout: Duration,
     /// Size in bytes above which a bucket gets a file in parts.
     pub part_size: u64,
+    pub key: Option<&'static Key>,
     /// Whether events are printed as JSON.
     pub json: bool,
     /// Whether all databases are followed, so that each event must name its own.
@@ -37,6 +39,11 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the settings for writing to a place.
+    pub fn access<'a>(&self, waiting: &'a dyn Fn(&str)) -> Access<'a> {
+        Access { part_size: self.part_size, key: self.key, waiting }
+    }
+
     /// Returns the time for which all states can be restored, in milliseconds.
     pub fn keep_ms(&self) -> u64 {
         self.keep.as_millis().try_into().unwrap_or(u64::MAX)
@@ -62,6 +69,19 @@ impl Settings {
     }
 }
 
+/// Prints the last event of a backup that fails. It also has the members of any failed command's JSON.
+pub fn tell_failure(database: Option<&str>, problem: &str) {
+    #[derive(Serialize)]
+    struct Details<'a> {
+        stored_index: u64,
+        database: Option<&'a str>,
+        #[serde(flatten)]
+        undone: Undone<'a>,
+    }
+    let undone = Undone { result: "failed", error: problem };
+    announce(true, "failed", problem, &Details { stored_index: 0, database, undone });
+}
+
 /// Database that is followed, and its backup.
 #[derive(Clone)]
 pub struct Context {
@@ -84,7 +104,7 @@ impl Context {
         Context {
             settings,
             client: client.with_timeout(settings.answer_timeout),
-            db: client.database(&archive.database),
+            db: client.database(archive.database()),
             archive: Arc::new(archive),
             runtime: runtime.clone(),
             feed: None,

@@ -105,7 +105,7 @@ fn receive(
     mut may_begin: impl FnMut(u64) -> bool,
     is_approved: impl Fn(Point) -> bool,
 ) -> Result<Received, String> {
-    let partial = Partial::create(&context.archive.path("copy.db"))?;
+    let partial = context.archive.begin_copy()?;
     let mut latest = None;
     let begun = |dump: &Dump| {
         latest = dump.position().map(|position| Point { position, time_ms: milliseconds(SystemTime::now()) });

@@ -40,24 +40,40 @@ pub struct Follower {
     reading: Option<Receiver<Result<Digest, Unreadable>>>,
     copy: Option<Copy>,
     next_copy_at: SystemTime,
-    /// Whether the event `continued` is still to come.
-    is_continuing: bool,
+    phase: Phase,
     /// Whether a cluster with another history was met. Then only a proof lets the backup go on, no gap.
     has_diverged: bool,
     /// Id of the cluster that the backup has recorded.
     cluster: Option<ClusterId>,
     is_waiting: bool,
-    /// Index that must be stored before the end, once a signal has asked for that. Is `Some(None)` if the
-    /// cluster does not tell.
-    goal: Option<Option<u64>>,
+    goal: Goal,
     pub pruner: Pruner,
     /// Whether the database is known to have existed. Otherwise its absence means a mistyped name.
     has_existed: bool,
-    /// Whether the database was found deleted, and everything before that is stored.
-    is_deleted: bool,
     may_copy: bool,
     /// Whether the last copy had to wait for a large one of another database.
     pub is_postponed: bool,
+}
+
+/// Stage that a follower has reached.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// A backup is continued, and no cluster has proven to have that history yet.
+    Continuing,
+    Following,
+    /// The database was found deleted, and everything before that is stored.
+    Deleted,
+}
+
+/// Condition on which a follower ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Goal {
+    /// No signal has come.
+    Endless,
+    /// A signal has come, and this index must be stored first.
+    Index(u64),
+    /// A signal has come, and the cluster does not tell its newest index.
+    Unknown,
 }
 
 /// Reason why a database is not followed any longer.
@@ -110,14 +126,13 @@ impl Follower {
             reading: None,
             copy: None,
             next_copy_at: SystemTime::UNIX_EPOCH,
-            is_continuing: false,
+            phase: Phase::Following,
             has_diverged: context.archive.has_diverged(),
             cluster: context.archive.cluster()?,
             is_waiting: false,
-            goal: None,
+            goal: Goal::Endless,
             pruner: Pruner::new(),
             has_existed: context.settings.is_all || contents.newest().or(contents.deletion()).is_some(),
-            is_deleted: false,
             may_copy: true,
             is_postponed: false,
             context,
@@ -140,7 +155,7 @@ impl Follower {
                     stream.skip(Idle { progress, epoch: 0 })?;
                 }
                 follower.reading = Some(digest);
-                follower.is_continuing = true;
+                follower.phase = Phase::Continuing;
             }
             Err(_) => follower.begin_again("damaged", FILE_IS_MISSING)?,
         }
@@ -151,19 +166,19 @@ impl Follower {
     pub fn run(&mut self) -> Result<End, Fault> {
         let mut notices = Notices::default();
         loop {
-            if signals::is_stopping() && self.goal.is_none() {
+            if signals::is_stopping() && self.goal == Goal::Endless {
                 let newest = self.context.runtime.block_on(Leader::newest_index(&self.context.client));
-                self.goal = Some(newest.ok());
+                self.goal = newest.map_or(Goal::Unknown, Goal::Index);
             }
             self.attend_reading()?;
             self.attend_copy()?;
             let before = self.received_index();
             let news = if self.is_at_goal() { None } else { self.attend_stream()? };
             self.notify(&mut notices);
-            if self.goal.is_some() && self.stop(news, self.received_index() != before)? {
+            if self.goal != Goal::Endless && self.stop(news, self.received_index() != before)? {
                 return Ok(End::Signal);
             }
-            if self.is_deleted {
+            if self.phase == Phase::Deleted {
                 return Ok(End::Deletion);
             }
         }
@@ -181,7 +196,7 @@ impl Follower {
             self.attend_copy()?;
             let news = self.attend_stream()?;
             self.notify(&mut notices);
-            if self.is_deleted {
+            if self.phase == Phase::Deleted {
                 return Ok(End::Deletion);
             }
             let is_silent = matches!(news, Some(News::Silence(_)));
@@ -226,7 +241,8 @@ impl Follower {
     }
 
     fn wants_copy(&self) -> bool {
-        let is_ready = self.stream.as_ref().is_none_or(|stream| stream.is_proven() && self.goal.is_none());
+        let is_endless = self.goal == Goal::Endless;
+        let is_ready = self.stream.as_ref().is_none_or(|stream| stream.is_proven() && is_endless);
         self.may_copy && is_ready && !self.has_deletion() && self.is_copy_due(SystemTime::now())
     }
 
@@ -266,8 +282,8 @@ impl Follower {
     /// Whether a signal has come, and no further change is needed or can be had.
     fn is_at_goal(&self) -> bool {
         match (self.goal, &self.stream) {
-            (Some(Some(goal)), Some(stream)) => stream.is_proven() && stream.end.index() >= goal,
-            (goal, _) => goal == Some(None),
+            (Goal::Index(goal), Some(stream)) => stream.is_proven() && stream.end.index() >= goal,
+            (goal, _) => goal == Goal::Unknown,
         }
     }
 
@@ -276,8 +292,8 @@ impl Follower {
         let is_proven = self.stream.as_ref().is_some_and(Stream::is_proven);
         // A leader before 0.1.2 also sends nothing while it passes over the entries of other databases.
         let is_drained = matches!(news, Some(News::Nothing)) && !has_moved;
-        let is_complete = is_proven && self.goal != Some(None) && (self.is_at_goal() || is_drained);
-        let is_stuck = self.goal == Some(None)
+        let is_complete = is_proven && self.goal != Goal::Unknown && (self.is_at_goal() || is_drained);
+        let is_stuck = self.goal == Goal::Unknown
             || matches!(news, Some(News::Silence(_)))
             || self.stream.is_none() && self.copy.is_none() && SystemTime::now() < self.next_copy_at;
         if self.lacks_beginning() {
@@ -310,7 +326,7 @@ impl Follower {
         }
         self.newest = self.stored();
         self.stream = None;
-        self.is_continuing = false;
+        self.phase = Phase::Following;
         self.next_copy_at = SystemTime::UNIX_EPOCH;
         Ok(())
     }
@@ -347,7 +363,7 @@ impl Follower {
         // The stream may be behind, and the database created again.
         if may_end && exists(&self.context)? == Some(false) {
             self.store_deletion()?;
-            self.is_deleted = true;
+            self.phase = Phase::Deleted;
         }
         Ok(Some(news))
     }
@@ -366,7 +382,7 @@ impl Follower {
     /// Ends the backup of a database that is gone although no change has told that. The deletion is recorded
     /// only on the word of the backup's own cluster, because all files are removed in the end.
     fn note_absence(&mut self) -> Result<(), String> {
-        self.is_deleted = true;
+        self.phase = Phase::Deleted;
         let archive = &self.context.archive;
         let is_own_cluster = self.cluster.is_some() && self.cluster == self.context.client.cluster();
         match self.newest {
@@ -393,12 +409,10 @@ impl Follower {
         let index = stream.stored.index();
         self.note_proof();
         self.record_cluster()?;
-        if std::mem::take(&mut self.is_continuing) {
+        if self.phase == Phase::Continuing {
+            self.phase = Phase::Following;
             self.pruner.is_wanted = true;
-            self.tell(
-                "continued",
-                &format!("{} continues behind index {index}", self.context.archive.location()),
-            );
+            self.tell("continued", &continued(self.context.archive.location(), index));
         }
         Ok(())
     }
@@ -552,6 +566,11 @@ impl Follower {
         }
         Ok(())
     }
+}
+
+/// Returns the text of the event `continued`.
+pub fn continued(location: &str, index: u64) -> String {
+    format!("{location} continues behind index {index}")
 }
 
 /// Returns the text of the event `stopped`.

@@ -174,6 +174,10 @@ fn await_creation(context: &Context) -> Result<Option<Ended>, Fault> {
             Some(false) if !signals::is_stopping() => {
                 if !std::mem::replace(&mut is_told, true) {
                     context.tell(index, "deleted", &describe(context, contents.deletion()));
+                    if contents.deletion().is_none() && !contents.files.is_empty() {
+                        let text = "The database is missing. Check that this is the right cluster";
+                        context.tell(index, "failed", text);
+                    }
                 }
                 if prune_at_ms.is_some_and(|due_ms| due_ms <= milliseconds(SystemTime::now())) {
                     prune_at_ms = prune_deleted(context, index)?;

@@ -1,8 +1,8 @@
 //! Changes of all databases, from their arrival until the backup of each has its turn.
 //!
-//! The mailbox of a database knows every change after its floor, up to the point of the feed. Where it lacks
-//! the pages, it says from where to fetch them: for a large transaction, after memory was short, and with a
-//! leader that cannot send all changes at once.
+//! The mailbox of a database knows every change after its low watermark, up to the position of the feed.
+//! Where it lacks the pages, it says from where to fetch them: for a large transaction, after memory was
+//! short, and with a leader that cannot send all changes at once.
 //!
 //! Each connection of the feed may lead to another history, and so has a new *epoch*. A database moves on to
 //! it only if it has the digest that this leader has told.
@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use super::history::{Leader, Period};
 use crate::backup::archive::{Point, Progress};
+use crate::backup::time::milliseconds;
 
 /// Number of pages that all mailboxes keep, which is 128 MiB. From half of it, all are stored at once.
 const PAGES_MAX: usize = if cfg!(test) { 8 } else { 32_768 };
@@ -43,7 +44,7 @@ struct Mail {
 #[derive(Default)]
 struct Mailbox {
     /// Index up to which changes may be missing here.
-    floor: u64,
+    low_watermark: u64,
     mails: VecDeque<Mail>,
     /// Digest at the beginning of the epoch, if the database existed.
     period: Option<Period>,
@@ -66,7 +67,7 @@ pub struct Mailboxes {
     /// Number of pages in them.
     pages: usize,
     /// Index after which the feed has missed nothing.
-    floor: u64,
+    low_watermark: u64,
     /// Point up to which it has read.
     pub point: Option<Point>,
     /// Number of the epoch, or 0 before the first.
@@ -90,7 +91,7 @@ impl Mail {
 
 impl Mailbox {
     fn last_change(&self) -> u64 {
-        self.mails.back().map_or(self.floor, |mail| mail.index)
+        self.mails.back().map_or(self.low_watermark, |mail| mail.index)
     }
 
     /// Adds a mail unless it is known. Returns the number of added pages.
@@ -108,7 +109,7 @@ impl Mailbox {
 
     fn pop(&mut self, pages: &mut usize) -> Option<Mail> {
         let mail = self.mails.pop_front()?;
-        self.floor = mail.index;
+        self.low_watermark = mail.index;
         *pages -= mail.pages();
         if self.mails.is_empty() {
             self.mails.shrink_to_fit();
@@ -142,7 +143,7 @@ impl Mailboxes {
             self.pages = 0;
         }
         if before.is_none() || skipped_from.is_some() {
-            self.floor = start.index();
+            self.low_watermark = start.index();
             self.all.retain(|name, mailbox| periods.contains_key(name) || !mailbox.mails.is_empty());
         }
         self.epoch += 1;
@@ -156,12 +157,16 @@ impl Mailboxes {
             }
         }
         for (name, period) in periods {
-            let floor = period.first.min(self.floor);
-            self.all.entry(name).or_insert(Mailbox { floor, mails: VecDeque::new(), period: Some(period) });
+            let low_watermark = period.first.min(self.low_watermark);
+            self.all.entry(name).or_insert(Mailbox {
+                low_watermark,
+                mails: VecDeque::new(),
+                period: Some(period),
+            });
         }
     }
 
-    /// Adds the next change after the point of the feed. One without pages must be fetched.
+    /// Adds the next change after the position of the feed. One without pages must be fetched.
     pub fn deliver(&mut self, database: String, after: Point, mut change: Change) {
         // A page would keep the memory of its whole response.
         change.pages.iter_mut().for_each(|(_, page)| *page = Bytes::copy_from_slice(page));
@@ -170,7 +175,10 @@ impl Mailboxes {
         if change.is_none() && !self.urgent.contains(&database) {
             self.urgent.push(database.clone());
         }
-        let mailbox = self.all.entry(database).or_insert(Mailbox { floor: self.floor, ..Mailbox::default() });
+        let mailbox = self
+            .all
+            .entry(database)
+            .or_insert(Mailbox { low_watermark: self.low_watermark, ..Mailbox::default() });
         self.pages += mailbox.push(Mail { after, index, change, epoch: self.epoch });
         if self.pages > PAGES_MAX {
             self.make_room();
@@ -214,11 +222,11 @@ impl Mailboxes {
     /// Returns the next step of a stream that has reached `end`, and is proven in `epoch`.
     pub fn next(&mut self, database: &str, end: Point, epoch: u64) -> Next {
         self.discard(database, end.index());
-        let mut absent = Mailbox { floor: self.floor, ..Mailbox::default() };
+        let mut absent = Mailbox { low_watermark: self.low_watermark, ..Mailbox::default() };
         let mailbox = self.all.get_mut(database).unwrap_or(&mut absent);
         let first = mailbox.mails.front();
         let reached = later(end, first.map(|mail| mail.after).or(self.point).unwrap_or(end));
-        if end.index() < mailbox.floor {
+        if end.index() < mailbox.low_watermark {
             return Next::Fetch(end);
         }
         if first.is_some_and(|mail| mail.change.is_none()) {
@@ -234,7 +242,20 @@ impl Mailboxes {
         }
     }
 
-    /// Moves a database on to the point of the feed if it is still idle. Returns whether it is.
+    /// Returns the last point up to which a database is known to be as it was at `since`.
+    pub fn unchanged_until(&self, database: &str, since: Point) -> Point {
+        let mailbox = self.all.get(database).filter(|mailbox| mailbox.low_watermark <= since.index());
+        let next = mailbox.and_then(|mailbox| mailbox.mails.iter().find(|mail| mail.index > since.index()));
+        let Some(Mail { after, change, .. }) = next else { return since };
+        let commit =
+            |change: &Change| Point { position: change.position, time_ms: milliseconds(change.time) };
+        let timed =
+            change.as_ref().map(commit).filter(|commit| self.leader.knows_time(*commit, after.time_ms));
+        let time_ms = timed.map_or(after.time_ms, |commit| commit.time_ms.saturating_sub(1));
+        later(since, Point { time_ms, ..*after })
+    }
+
+    /// Moves a database on to the position of the feed if it is still idle. Returns whether it is.
     pub fn advance(&mut self, database: &str, idle: &mut Idle) -> bool {
         let Progress { piece, digest } = &mut idle.progress;
         let Some((mailbox, point)) = self.all.get(database).zip(self.point) else { return false };

@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use dqlite::Client;
 
-pub use context::{ANSWER_TIMEOUT, Settings};
+pub use context::{ANSWER_TIMEOUT, Settings, tell_failure};
 
-use crate::backup::archive::{Access, Archive};
+use crate::backup::archive::Archive;
 use crate::backup::signals;
 use context::Context;
 use lifecycle::Backup;
@@ -38,8 +38,7 @@ pub fn run(
     let ended = match database {
         Some(database) => {
             let waiting = |text: &str| settings.tell(Some(database), 0, "waiting", text);
-            let access = Access { part_size: settings.part_size, waiting: &waiting };
-            let archive = Archive::write(location, database, access)?;
+            let archive = Archive::write(location, database, settings.access(&waiting))?;
             Backup::new(Context::new(client, runtime, settings, archive)).run(None).map(drop)
         }
         None => all::run(client, runtime, location, settings, once),

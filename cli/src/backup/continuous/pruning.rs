@@ -32,6 +32,11 @@ pub fn note_if_disk_is_full(problem: &str) -> bool {
     is_full
 }
 
+/// Whether this process has ever met a full disk.
+pub fn has_met_full_disk() -> bool {
+    FULL_DISKS.load(Ordering::Relaxed) > 0
+}
+
 /// Prints how many files were removed, or why none were. Returns the number.
 pub fn tell(context: &Context, stored_index: u64, removed: Result<usize, String>) -> usize {
     let tell = |event, text: String| context.tell(stored_index, event, &text);

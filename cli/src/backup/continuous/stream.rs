@@ -84,7 +84,7 @@ pub struct Stream {
 }
 
 fn changes_after(context: &Context, point: Point) -> Changes {
-    let directory = context.archive.path("");
+    let directory = context.archive.spool_directory();
     let changes = context.db.with_timeout(context.settings.answer_timeout).changes(point.position);
     changes.spooling(move || tempfile::tempfile_in(&directory))
 }

@@ -2,9 +2,12 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use super::context::Settings;
 use super::lifecycle::Backup;
 use super::mailboxes::Idle;
+use super::pruning;
 use super::stream::PIECE_ENTRIES;
+use crate::backup::archive::{Folder, Point, Progress};
 use crate::backup::time::milliseconds;
 
 /// Time after which the backup of a database that has failed is begun again.
@@ -20,6 +23,8 @@ pub enum State {
     Removed,
     /// Its folder is not open.
     Closed,
+    /// The database is idle, and its folder need not be opened before this time, in milliseconds.
+    Dormant(u64),
     Running,
     Resting(Box<Backup>),
     /// Failure with this text, at this time.
@@ -69,6 +74,22 @@ pub struct Task {
     pub is_urgent: bool,
     /// Whether it has had its last turn before the end of the command.
     pub is_finished: bool,
+    /// Point up to which it had no tables, until its first folder has recorded that.
+    pub absent_until: Option<Point>,
+}
+
+impl State {
+    /// Returns [`State::Dormant`] if the names in the folder of an idle database show that nothing is due.
+    /// The leader has the digest of `progress`, so no file need be read.
+    pub fn dormant(folder: &Folder, progress: Progress, settings: Settings) -> Option<State> {
+        let (contents, copy) = folder.glance(progress)?;
+        let now_ms = milliseconds(SystemTime::now());
+        let since_ms = settings.kept_since_ms();
+        let copy_every_ms = settings.copy_every.as_millis().try_into().unwrap_or(u64::MAX);
+        let due_ms = copy.time_ms.min(now_ms).saturating_add(copy_every_ms);
+        let outdated = contents.oldest_needed(since_ms).map(|oldest| contents.outdated(oldest, since_ms));
+        (now_ms < due_ms && outdated.is_none_or(|names| names.is_empty())).then_some(State::Dormant(due_ms))
+    }
 }
 
 impl Need {
@@ -89,6 +110,7 @@ impl Task {
             rested_at: Instant::now(),
             is_urgent: false,
             is_finished: false,
+            absent_until: None,
         }
     }
 
@@ -103,6 +125,10 @@ impl Task {
             State::Failed(_, failed_at) => (failed_at.elapsed() >= RETRY).then_some(Need::Upkeep),
             State::Closed if self.idle.is_none() => Some(Need::Begin),
             State::Closed => Some(if self.changed_at.is_some() { Need::Store } else { Need::Upkeep }),
+            State::Dormant(_) if self.changed_at.is_some() => Some(Need::Store),
+            State::Dormant(due_ms) => {
+                (*due_ms <= milliseconds(outlook.now) || pruning::has_met_full_disk()).then_some(Need::Upkeep)
+            }
             State::Resting(_) if self.must_store(outlook) => Some(Need::Store),
             State::Resting(_) => self.slow_need(outlook),
         }

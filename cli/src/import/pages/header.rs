@@ -62,6 +62,16 @@ impl Header {
         header
     }
 
+    /// Does the same for the commit that replaces the content. A database that never had a schema gets the
+    /// counters of the file, if they are news to its connections. So it has the digest of the original.
+    pub fn replacing(&self, before: &Header, size: u32) -> Header {
+        let differs = |offset| self.get(offset) != before.get(offset);
+        if before.get(SCHEMA_COOKIE) == 0 && differs(SCHEMA_COOKIE) && differs(CHANGE_COUNTER) {
+            return self.following(self, 0, size);
+        }
+        self.following(before, 1, size)
+    }
+
     /// Returns this page of an empty database, for one with `size` pages of which `free` are in the list that
     /// begins at the page `trunk`.
     pub fn with_free_pages(&self, size: u32, free: u32, trunk: u32) -> Header {

@@ -285,7 +285,7 @@ impl Transfer<'_> {
         body: u64,
     ) -> Result<bool, CommitError> {
         let image = self.image;
-        let header = self.image.header.following(before, 1, self.image.size);
+        let header = self.image.header.replacing(before, self.image.size);
         let shows_all = self.appended == 0;
         let read = |number, page: &mut Page| {
             if shows_all {

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 
 use super::bucket::machine;
 use super::directory::{files, outrun};
-use super::mock::Mock;
+use super::mock::{Mock, Request};
 use crate::scene::{Scene, exec, with_value};
 use crate::support::*;
 
@@ -81,6 +81,38 @@ fn a_single_run_brings_all_up_to_date_or_fails() {
         node.stop();
         run("200ms", 1);
     }
+}
+
+#[test]
+fn an_idle_database_costs_a_run_one_listing_unless_it_lacks_a_file_or_needs_a_copy() {
+    let mock = Mock::start(None);
+    let scene = machine(&mock);
+    let node = with_value("a");
+    ["calm", "lacking"].iter().for_each(|name| exec(&node, name, "CREATE TABLE t AS SELECT 'c' AS v"));
+    let address = node.address.to_string();
+    let run = |copy_every| {
+        mock.state.lock().seen.clear();
+        let (code, text) = scene.run(&["backup", "-s", &address, "--all", "s3://b/all", copy_every]);
+        assert_eq!(code, 0, "{text}");
+        text
+    };
+    run("--copy-every=1d");
+    mock.state.lock().objects.retain(|key, _| !key.starts_with("all/lacking/copy-"));
+    for value in ["b", "c"] {
+        exec(&node, "app", &format!("INSERT INTO t VALUES ('{value}')"));
+        let text = run("--copy-every=1d");
+        assert_eq!(text.contains("lacking: copy of"), value == "b", "{text}");
+        assert_eq!(mock.count(|request| request.path.contains("/calm/")), 0);
+        let is_calm = |request: &Request| request.query.get("prefix").is_some_and(|at| at == "all/calm/");
+        assert_eq!(
+            mock.count(|request| is_calm(request) && !request.query.contains_key("continuation-token")),
+            1
+        );
+    }
+    exec(&node, "calm", "INSERT INTO t VALUES ('d')");
+    assert!(!run("--copy-every=1d").contains("copy of"));
+    assert_eq!(["app", "calm"].map(|name| scene.newest(&format!("s3://b/all/{name}"))), ["a,b,c", "c,d"]);
+    assert!(run("--copy-every=1ms").contains("calm: copy of"));
 }
 
 #[test]

@@ -6,3 +6,4 @@ mod deletion;
 mod directory;
 mod many;
 mod mock;
+mod restore_all;

@@ -1,0 +1,281 @@
+//! Encryption of backups, in the format of age (<https://age-encryption.org/v1>).
+//!
+//! A file is encrypted for every identity of the key, and any of them opens it. age does not tell who wrote
+//! a file, or under which name. So in a continuous backup the plaintext ends with a *seal*:
+//!
+//! ```text
+//! text          content, seal                             in age's ASCII armor
+//! copy, piece   content, u32 0x184d2a51, u32 size, seal   a skippable frame of LZ4, little-endian
+//! seal          "\n", a tag for each identity
+//! tag           first 16 bytes of HMAC-SHA256(identity as text, label of the file), in hexadecimal
+//! ```
+//!
+//! The seal need not cover the content: only who has an identity can read a tag, or change the file.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use age::armor::{ArmoredReader, ArmoredWriter, Format};
+use age::stream::{StreamReader, StreamWriter};
+use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, NoCallbacks};
+use ring::hmac;
+
+/// First bytes of a file of age, in binary and in ASCII armor.
+const BEGINNINGS: [&str; 2] = ["age-encryption.org/", "-----BEGIN AGE ENCRYPTED FILE"];
+/// First characters of an identity.
+const SECRET: &str = "AGE-SECRET-KEY-";
+/// Number of bytes that are read of a key file.
+const KEY_FILE_SIZE_MAX: u64 = 1 << 20;
+const IDENTITIES_MAX: usize = 64;
+/// Length of a tag in characters.
+const TAG_SIZE: usize = 32;
+/// Magic number of the frame around a seal, and the size of the frame's header.
+const SEAL_FRAME: u32 = 0x184d_2a51;
+const SEAL_FRAME_SIZE: u64 = 8;
+
+/// Option with the key of a backup.
+#[derive(clap::Args)]
+pub struct KeyArgument {
+    /// File with the identity of age with which the backup is encrypted, as `age-keygen -o FILE` writes it.
+    /// With several identities, any of them opens what is written.
+    #[arg(long, value_name = "FILE")]
+    encryption_key: Option<PathBuf>,
+}
+
+impl KeyArgument {
+    /// Reads the key, which lasts as long as the process.
+    pub fn load(&self) -> Result<Option<&'static Key>, String> {
+        self.encryption_key.as_deref().map(Key::read).transpose()
+    }
+}
+
+/// Identities of a key file.
+pub struct Key {
+    /// Name of the file for error messages.
+    name: String,
+    file: IdentityFile<NoCallbacks>,
+    identities: Vec<Box<dyn Identity + Send + Sync>>,
+    seal_keys: Vec<hmac::Key>,
+}
+
+/// Plaintext of a file.
+pub type Plaintext = Box<dyn Read + Send>;
+
+/// Whether a file begins like one of age.
+pub fn is_encrypted(file: &File) -> bool {
+    let mut start = [0; 32];
+    file.read_exact_at(&mut start, 0).is_ok()
+        && BEGINNINGS.iter().any(|beginning| start.starts_with(beginning.as_bytes()))
+}
+
+/// Says what a line of a key file is in place of an identity. The line may be secret, so it is not shown.
+fn mistake(line: &str) -> &'static str {
+    match line {
+        _ if BEGINNINGS.iter().any(|beginning| line.starts_with(beginning)) => {
+            "is encrypted, as with a passphrase. Decrypt it first: age --decrypt -o NEW FILE"
+        }
+        _ if line.starts_with("age1") || line.starts_with("Public key:") => {
+            "is a public key (a recipient). A backup reads its own files, so it needs the secret one"
+        }
+        _ if line.starts_with("ssh-") || line.contains("OPENSSH") => "is an SSH key, which is not supported",
+        _ if line.starts_with("-----BEGIN") => "is a key or certificate in PEM, as for --key and --cert",
+        _ if line.starts_with("AGE-PLUGIN-") => "is the identity of a plugin, which is not supported",
+        _ if line.starts_with(SECRET) => "is an identity with a wrong or missing character",
+        _ => "is no identity of age",
+    }
+}
+
+impl Key {
+    /// Reads a file of identities, which may be a pipe.
+    pub fn read(path: &Path) -> Result<&'static Key, String> {
+        let name = path.display().to_string();
+        if name.contains(SECRET) {
+            return Err("--encryption-key takes the name of a file, not the key itself".into());
+        }
+        let mut bytes = Vec::new();
+        let read = File::open(path).and_then(|file| file.take(KEY_FILE_SIZE_MAX).read_to_end(&mut bytes));
+        read.map_err(|error| format!("cannot read the encryption key {name}: {error}"))?;
+        let refusal = |problem: &str| {
+            format!(
+                "the encryption key {name} {problem}. An identity is a line that begins with {SECRET}, as \
+                 `age-keygen -o FILE` writes it"
+            )
+        };
+        // This follows a byte order mark, also that of UTF-16.
+        let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
+        let lines = (1..).zip(text.lines().map(str::trim));
+        let mut secrets = Vec::new();
+        for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
+            if IdentityFile::from_buffer(line.as_bytes()).is_err() {
+                return Err(refusal(&format!("cannot be used: line {number} {}", mistake(line))));
+            }
+            secrets.push(line);
+        }
+        if !(1..=IDENTITIES_MAX).contains(&secrets.len()) {
+            return Err(refusal(&format!(
+                "has {} identities, and needs 1 to {IDENTITIES_MAX}",
+                secrets.len()
+            )));
+        }
+        let text = secrets.join("\n");
+        let parse = || IdentityFile::from_buffer(text.as_bytes()).map_err(|error| error.to_string());
+        let identities = parse()?.into_identities().map_err(|error| error.to_string())?;
+        let seal_key = |secret: &&str| hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
+        let seal_keys = secrets.iter().map(seal_key).collect();
+        Ok(Box::leak(Box::new(Key { name, file: parse()?, identities, seal_keys })))
+    }
+
+    /// Whether it has more than one identity, as during a change of the key.
+    pub fn has_several(&self) -> bool {
+        self.identities.len() > 1
+    }
+
+    /// Fails if it can only decrypt, because age does not encrypt one file for identities of both kinds.
+    pub fn check_encrypts(&self) -> Result<(), String> {
+        self.encrypt(io::sink()).map(drop).map_err(|_| {
+            format!(
+                "the encryption key {} mixes post-quantum identities with others: keep one kind",
+                self.name
+            )
+        })
+    }
+
+    /// Begins to encrypt. The result is complete only after its `finish`.
+    pub fn encrypt<W: Write>(&self, out: W) -> io::Result<StreamWriter<W>> {
+        let encryptor = self.file.to_recipients().and_then(|recipients| {
+            Encryptor::with_recipients(recipients.iter().map(|recipient| &**recipient as _))
+        });
+        encryptor.map_err(io::Error::other)?.wrap_output(out)
+    }
+
+    /// Begins to decrypt, with or without armor.
+    pub fn decrypt_any<R: Read>(&self, from: R) -> io::Result<impl Read + use<R>> {
+        self.decrypt(ArmoredReader::new(from))
+    }
+
+    fn decrypt<R: BufRead>(&self, from: R) -> io::Result<StreamReader<R>> {
+        let identities = self.identities.iter().map(|identity| &**identity as _);
+        let opened = Decryptor::new_buffered(from).and_then(|file| file.decrypt(identities));
+        opened.map_err(|error| match error {
+            DecryptError::NoMatchingKeys => {
+                io::Error::other(format!("it is encrypted with another key than {}", self.name))
+            }
+            DecryptError::Io(error) if error.raw_os_error().is_some() => error,
+            _ => io::Error::other("it is not encrypted, or its beginning was changed"),
+        })
+    }
+
+    fn tags(&self, label: &str) -> impl Iterator<Item = String> {
+        let tag = |key| hex::encode(&hmac::sign(key, label.as_bytes()).as_ref()[..TAG_SIZE / 2]);
+        self.seal_keys.iter().map(tag)
+    }
+
+    fn seal(&self, label: &str) -> String {
+        format!("\n{}", self.tags(label).collect::<String>())
+    }
+
+    /// Checks the seal at the end of these bytes, and returns where it begins.
+    fn find_seal(&self, label: &str, bytes: &[u8]) -> io::Result<usize> {
+        let is_right = |start: &usize| {
+            let found = || bytes[start + 1..].chunks(TAG_SIZE);
+            self.tags(label).any(|own| found().any(|tag| tag == own.as_bytes()))
+        };
+        let problem = "it was written under another name, for another database, or not by this backup";
+        memchr::memrchr(b'\n', bytes).filter(is_right).ok_or_else(|| io::Error::other(problem))
+    }
+
+    /// Encrypts a text with a seal.
+    pub fn close_text(&self, label: &str, text: &str) -> io::Result<String> {
+        let mut out = self.encrypt(ArmoredWriter::wrap_output(Vec::new(), Format::AsciiArmor)?)?;
+        write!(out, "{text}{}", self.seal(label))?;
+        String::from_utf8(out.finish()?.finish()?).map_err(io::Error::other)
+    }
+
+    /// Reverses [`Key::close_text`].
+    pub fn open_text(&self, label: &str, from: impl Read) -> io::Result<String> {
+        let mut text = io::read_to_string(self.decrypt_any(from)?).map_err(changed)?;
+        text.truncate(self.find_seal(label, text.as_bytes())?);
+        Ok(text)
+    }
+
+    /// Checks the seal of a file that a [`Sink`] has written, and returns its content.
+    pub fn open_file(&self, label: &str, file: File) -> io::Result<Plaintext> {
+        let mut from = self.decrypt(BufReader::new(file))?;
+        let size = from.seek(SeekFrom::End(0)).map_err(changed)?;
+        let tail_start = size.saturating_sub((1 + IDENTITIES_MAX * TAG_SIZE) as u64);
+        let mut tail = Vec::new();
+        from.seek(SeekFrom::Start(tail_start)).and_then(|_| from.read_to_end(&mut tail)).map_err(changed)?;
+        let seal_start = tail_start + self.find_seal(label, &tail)? as u64;
+        from.rewind().map_err(changed)?;
+        Ok(Box::new(from.take(seal_start.saturating_sub(SEAL_FRAME_SIZE))))
+    }
+}
+
+/// Explains an error in the encrypted content, unless it is one of the system.
+pub fn changed(error: io::Error) -> io::Error {
+    if error.raw_os_error().is_some() { error } else { io::Error::other("it was changed or cut off") }
+}
+
+/// Copy or piece that is being written, and is encrypted if there is a key.
+pub enum Sink {
+    Plain(File),
+    Encrypted(Box<StreamWriter<File>>, &'static Key),
+    Finished,
+}
+
+impl Sink {
+    /// Begins to write into an empty file.
+    pub fn new(file: File, key: Option<&'static Key>) -> io::Result<Sink> {
+        let Some(key) = key else { return Ok(Sink::Plain(file)) };
+        Ok(Sink::Encrypted(Box::new(key.encrypt(file)?), key))
+    }
+
+    /// Completes the file, which opens only with this label.
+    pub fn finish(&mut self, label: &str) -> io::Result<()> {
+        let Sink::Encrypted(mut out, key) = std::mem::replace(self, Sink::Finished) else { return Ok(()) };
+        let seal = key.seal(label);
+        out.write_all([SEAL_FRAME, seal.len() as u32].map(u32::to_le_bytes).as_flattened())?;
+        out.write_all(seal.as_bytes())?;
+        out.finish().map(drop)
+    }
+}
+
+impl Write for Sink {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self {
+            Sink::Plain(file) => file.write(bytes),
+            Sink::Encrypted(out, _) => out.write(bytes),
+            Sink::Finished => Err(io::Error::other("the file is complete")),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use age::secrecy::ExposeSecret;
+
+    use super::*;
+
+    #[test]
+    fn a_seal_is_found_wherever_a_chunk_of_age_ends() {
+        let identity = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&identity, age::pq::Identity::generate().to_string().expose_secret()).unwrap();
+        let key = Key::read(identity.path()).unwrap();
+        let whole_chunk = (64 << 10) - SEAL_FRAME_SIZE as usize - 1 - TAG_SIZE;
+        for size in [0, whole_chunk - 1, whole_chunk, whole_chunk + 1, 64 << 10] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let content = "\n".repeat(size);
+            let mut sink = Sink::new(file.reopen().unwrap(), Some(key)).unwrap();
+            sink.write_all(content.as_bytes()).unwrap();
+            sink.finish("a").unwrap();
+            let read = |label| key.open_file(label, file.reopen().unwrap()).and_then(io::read_to_string);
+            assert!(read("a").unwrap() == content && read("b").is_err(), "{size}");
+        }
+    }
+}

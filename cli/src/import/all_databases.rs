@@ -1,0 +1,292 @@
+//! `dqlite restore --all`: gives a cluster every database that a continuous backup has at one moment.
+//!
+//! Each database is replaced at once, or filled while it shows no tables. Nothing else records the progress:
+//! a later run finds by their digests which databases are done. Without `--yes`, a first pass finds those
+//! that have other content, so that one question precedes all changes.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+
+use dqlite::tooling::size_limits::LIMITS_DATABASE;
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use super::pages::Way;
+use super::restore::{Destination, Existing};
+use super::source::Source;
+use crate::backup::archive::{self, Archive, Opener, Restored, Target};
+use crate::backup::encryption::Key;
+use crate::backup::partial::Partial;
+use crate::backup::state;
+use crate::backup::time::{NEWEST, utc};
+use crate::cluster::arguments::ClusterArguments;
+use crate::output::consent::{self, Consent};
+use crate::output::progress::{Progress, counted, megabytes};
+use crate::output::{Outcome, print_json, printable, program_name};
+
+/// Number of databases that are restored at the same time. Small ones mostly wait for answers.
+const WORKERS: usize = 8;
+/// Size in bytes of the files of a state above which it needs the [`LARGE_TURN`].
+const LARGE_SIZE: u64 = 8 << 20;
+/// Number of databases that a sentence names.
+const NAMED_MAX: usize = 20;
+
+/// Turn for a large database. Several of them would need space in `TMPDIR` for all.
+static LARGE_TURN: Mutex<()> = Mutex::new(());
+
+/// Restore of all databases.
+pub struct AllDatabases<'a> {
+    pub cluster: &'a ClusterArguments,
+    /// Place of the continuous backup.
+    pub location: &'a str,
+    pub key: Option<&'static Key>,
+    pub target: Target,
+    pub way: &'a Way,
+    pub consent: Consent,
+}
+
+/// State of the work on one database.
+#[derive(Serialize)]
+#[serde(tag = "result", rename_all = "snake_case")]
+enum Fate {
+    /// The database is not examined yet, or the cluster has no tables in it.
+    Pending,
+    /// The cluster has other content, which is replaced with the operator's consent.
+    Differs,
+    Done(Done),
+    /// The database did not exist at that time.
+    Absent {
+        reason: String,
+    },
+    Failed {
+        error: String,
+    },
+}
+
+/// Database that has the wanted state.
+#[derive(Serialize)]
+struct Done {
+    index: u64,
+    /// Time at which the state was committed.
+    time: String,
+    /// Time up to which the backup knows that this was the newest state.
+    known: String,
+    #[serde(skip)]
+    known_ms: u64,
+    tables: u64,
+    /// Size of the content in bytes.
+    size: u64,
+    /// Sentences about what is not carried over or not checked.
+    notes: Vec<String>,
+}
+
+/// Database of the backup.
+#[derive(Serialize)]
+struct Item {
+    database: String,
+    #[serde(skip)]
+    open: Opener,
+    #[serde(flatten)]
+    fate: Fate,
+}
+
+/// Result of the command.
+#[derive(Serialize)]
+struct Report<'a> {
+    result: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'a str>,
+    databases: &'a [Item],
+}
+
+/// Pass over the databases.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    /// Those with tables are compared with the backup. Nothing is changed.
+    Compare,
+    Restore,
+}
+
+/// State that the threads share.
+struct Shared {
+    /// Connections of each thread.
+    destinations: Vec<Destination>,
+    total: usize,
+    /// Number of databases whose fate is told.
+    told: AtomicUsize,
+    /// Failure of cluster or storage, which each further database would meet too.
+    outage: OnceLock<String>,
+}
+
+/// Returns the names of the databases with some fate, for a sentence.
+fn named(items: &[Item], has_fate: impl Fn(&Fate) -> bool) -> Option<String> {
+    let names: Vec<_> =
+        items.iter().filter(|item| has_fate(&item.fate)).map(|item| &*item.database).collect();
+    let shown = names[..names.len().min(NAMED_MAX)].join(", ");
+    let more = if names.len() > NAMED_MAX { ", ..." } else { "" };
+    (!names.is_empty()).then(|| format!("{} ({shown}{more})", counted(names.len() as u64, "database")))
+}
+
+impl AllDatabases<'_> {
+    /// Restores the databases, and prints the result.
+    pub fn run(&self) -> Result<Outcome, String> {
+        let archives = archive::archives(self.location, self.key, false)?;
+        let item = |(database, open)| Item { database, open, fate: Fate::Pending };
+        let mut items: Vec<Item> = archives.into_iter().map(item).collect();
+        // A database may be larger than its limit, so the limits come last.
+        items.sort_by_key(|item| item.database == LIMITS_DATABASE);
+        let destinations = (0..WORKERS).map(|_| Destination::new(self.cluster, ""));
+        let destinations = destinations.collect::<Result<Vec<_>, _>>()?;
+        destinations[0].check_cluster()?;
+        let shared = &Shared { destinations, total: items.len(), told: 0.into(), outage: OnceLock::new() };
+        if !self.consent.yes {
+            self.pass(Pass::Compare, &mut items, shared)?;
+            let others = named(&items, |fate| matches!(fate, Fate::Differs));
+            if let Some(others) = others.filter(|_| shared.outage.get().is_none()) {
+                let question = format!("The backup will replace other content of {others}.");
+                consent::demand(&self.consent, &question)?;
+            }
+        }
+        let count = items.partition_point(|item| item.database != LIMITS_DATABASE);
+        self.pass(Pass::Restore, &mut items[..count], shared)?;
+        self.pass(Pass::Restore, &mut items[count..], shared)?;
+        self.report(&items, shared.outage.get())
+    }
+
+    fn pass(&self, pass: Pass, items: &mut [Item], shared: &Shared) -> Result<(), String> {
+        let is_open = |item: &&mut Item| matches!(item.fate, Fate::Pending | Fate::Differs);
+        let queue = &Mutex::new(items.iter_mut().filter(is_open));
+        let next = || queue.lock().next().filter(|_| shared.outage.get().is_none());
+        let work = |cluster: &Destination| {
+            while let Some(item) = next() {
+                item.fate =
+                    self.attend(pass, item, &cluster.sibling(&item.database)).unwrap_or_else(|error| {
+                        if let Err(outage) = cluster.check_cluster().and_then(|()| self.check_storage()) {
+                            let _ = shared.outage.set(outage);
+                        }
+                        Fate::Failed { error }
+                    });
+                self.tell(item, shared);
+            }
+        };
+        thread::scope(|scope| {
+            shared.destinations.iter().try_for_each(|cluster| {
+                let thread = thread::Builder::new().spawn_scoped(scope, || work(cluster));
+                thread.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
+            })
+        })
+    }
+
+    fn check_storage(&self) -> Result<(), String> {
+        archive::archives(self.location, self.key, false).map(drop)
+    }
+
+    /// Does the work of a pass for one database.
+    fn attend(&self, pass: Pass, item: &Item, destination: &Destination) -> Result<Fate, String> {
+        if pass == Pass::Compare && destination.tables()?.is_none() {
+            return Ok(Fate::Pending);
+        }
+        let archive: &Archive = &*(item.open)()?;
+        let contents = archive.contents()?;
+        if let Some(reason) = archive.absence(&contents, self.target)? {
+            return Ok(Fate::Absent { reason });
+        }
+        let is_large = contents.size_of(&contents.plan(self.target)?) > LARGE_SIZE;
+        let _turn = is_large.then(|| LARGE_TURN.lock());
+        let file = Partial::temporary()?;
+        let restored = archive.restore(&contents, self.target, &file.file)?;
+        let Restored { index, time_ms, known_ms, is_deleted, .. } = restored;
+        if is_deleted {
+            return Ok(Fate::Absent { reason: format!("it was deleted by index {index}") });
+        }
+        let with_state = |problem: String| {
+            problem.replace(&*file.path.to_string_lossy(), &format!("the state of index {index}"))
+        };
+        let source = Source::open(&file.path, false).map_err(with_state)?;
+        if source.objects.is_empty() {
+            return Ok(Fate::Absent { reason: "it had no tables".into() });
+        }
+        let may_replace = self.consent.yes || matches!(item.fate, Fate::Differs);
+        let existing = if may_replace { Existing::Replaced } else { Existing::Kept };
+        let shows_progress = is_large && !self.consent.json;
+        let notes = match pass {
+            Pass::Compare => destination.recognise(&source, &file.path, self.way),
+            Pass::Restore => destination.fill(&source, &file.path, self.way, existing, shows_progress),
+        };
+        match notes.map_err(with_state)? {
+            Some(notes) => {
+                let tables = source.user_tables().count() as u64;
+                let size = source.size;
+                Ok(Fate::Done(Done {
+                    index,
+                    time: utc(time_ms),
+                    known: utc(known_ms),
+                    known_ms,
+                    tables,
+                    size,
+                    notes,
+                }))
+            }
+            None if pass == Pass::Compare => Ok(Fate::Differs),
+            None => Err("another client has created tables in it meanwhile. Stop that".into()),
+        }
+    }
+
+    /// Prints the fate of a database, once it is final.
+    fn tell(&self, Item { database, fate, .. }: &Item, shared: &Shared) {
+        let text = match fate {
+            _ if self.consent.json => return,
+            Fate::Pending | Fate::Differs => return,
+            Fate::Done(Done { index, time, size, notes, .. }) => {
+                let state = format!("has the state of index {index} ({time} UTC), {} MB", megabytes(*size));
+                [&[state], &notes[..]].concat().join(". ")
+            }
+            Fate::Absent { reason } => format!("is left out: {reason}"),
+            Fate::Failed { error } => format!("has failed: {error}"),
+        };
+        let number = shared.told.fetch_add(1, Ordering::Relaxed) + 1;
+        let line = printable(&format!("{number}/{} {database} {text}", shared.total));
+        // This removes the line of a large database, which comes back with its next update.
+        drop(Progress::new("", true));
+        if matches!(fate, Fate::Failed { .. }) { eprintln!("{line}") } else { println!("{line}") }
+    }
+
+    fn report(&self, items: &[Item], outage: Option<&String>) -> Result<Outcome, String> {
+        let done = items.iter().filter_map(|item| match &item.fate {
+            Fate::Done(done) => Some(done),
+            _ => None,
+        });
+        let missing = named(items, |fate| !matches!(fate, Fate::Done(_) | Fate::Absent { .. }));
+        let error = match missing {
+            Some(missing) => {
+                let cause = outage.map_or("", |outage| outage.trim_end_matches('.'));
+                let cause = if cause.is_empty() { String::new() } else { format!(": {cause}") };
+                Some(format!(
+                    "could not restore {missing}{cause}. Mend the cause, and run the same command again"
+                ))
+            }
+            None if done.clone().next().is_none() => Some(format!(
+                "{0} has no database at that time. To see what it has: {1} backup list {0}",
+                self.location,
+                program_name()
+            )),
+            None => None,
+        };
+        if self.consent.json {
+            let result = if error.is_some() { "failed" } else { "done" };
+            print_json(&Report { result, error: error.as_deref(), databases: items });
+            return Ok(if error.is_some() { Outcome::Bad } else { Outcome::Good });
+        }
+        if let Some(known_ms) = done.clone().map(|done| done.known_ms).min() {
+            let size = megabytes(done.clone().map(|done| done.size).sum());
+            println!("Restored {}, {size} MB", counted(done.count() as u64, "database"));
+            if matches!(self.target, Target::Time(NEWEST)) {
+                println!("They have all commits up to {} UTC", utc(known_ms));
+            } else if let Some(note) = state::unknown_time_note(self.target, known_ms) {
+                println!("{note}");
+            }
+        }
+        error.map_or(Ok(Outcome::Good), Err)
+    }
+}
