@@ -40,7 +40,7 @@ DURATION_S    = $(if $(MINUTES),$(shell awk 'BEGIN { print int($(MINUTES) * 60) 
 # Every target is described after its prerequisites. `make help` leaves out those of these three lists: campaigns and
 # measurements are chosen by name, and the line of another target mentions each variant.
 CAMPAIGNS    := nightly sim-long sim-databases life chaos faults client-faults drivers kill9 sqllogictest sqlite-suites fuzz torture \
-	served-chaos large-chaos pauses lock-chaos late-packets forged-pages coverage mutants mixed go deb-swap lxd incus vm kubernetes architectures
+	served-chaos large-chaos soak pauses lock-chaos late-packets forged-pages coverage mutants mixed go deb-swap lxd incus vm kubernetes architectures
 MEASUREMENTS := bank habits website growth pages memory failover vanishing elections read-times waiters copies compare compare-store peers
 VARIANTS     := install-strip install-cowsql static-library deps-build
 DESCRIPTIONS := sed -n 's/^\([a-z0-9-]*\):.*\#\# /\1\t/p' $(lastword $(MAKEFILE_LIST))
@@ -223,6 +223,9 @@ waiters: deps stage ## Measure what 1000 waiters for commits cost, and how soon 
 
 kill9: deps stage ## Kill a node with kill -9 while clients write: 200 rounds, and 1000 with tiny segments (KILL9_ROUNDS=, KILL9_SMALL=, SEED= or KILL9_SEED=)
 	@$(FULL_SIZE) tests/system/faults/test_kill9.py
+
+soak: deps stage ## Check that no process grows through 100,000 connections, 10,000 dropped databases and 1,000 leaders (SOAK_STEPS=)
+	@$(FULL_SIZE) tests/system/faults/test_soak.py
 
 forged-pages: deps stage ## Commit damaged and crafted pages, and use them through SQL, status tables and backups (MINUTES=, 20; SEED= or FORGED_SEED=, FORGED_FIRST=)
 	@FORGED_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_forged_pages.py
