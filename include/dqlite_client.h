@@ -110,10 +110,13 @@ typedef struct dqlite_client_batch_item {
      */
     struct dqlite_client_stmt *stmt;
     /**
-     * Unless this is 0, the transaction fails if the statement does not change `expected_changes` rows.
+     * Unless this is 0, the transaction fails if the statement changes another number of rows.
+     */
+    uint64_t expected_changes;
+    /**
+     * Unless this is 0, `expected_changes` is demanded also if it is 0.
      */
     int has_expected_changes;
-    uint64_t expected_changes;
     /**
      * Set by the call: the number of rows that the statement has changed.
      */
@@ -419,7 +422,8 @@ DQLITE_API size_t dqlite_client_column_bytes(struct dqlite_client_stmt *stmt, in
  * commit, all `changes` are -1, and dqlite_client_step returns DQLITE_ERROR.
  *
  * Other results are described at the top of this file; a wrong number of changes has the SQLite code 19.
- * Unless `failed` is NULL, `*failed` is set to the position of the statement that has failed, or to -1.
+ * The statements then need no reset. Unless `failed` is NULL, `*failed` is set to the position of the
+ * statement that has failed, or to -1.
  */
 DQLITE_API
 int dqlite_client_commit(struct dqlite_client *client,
