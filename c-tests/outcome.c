@@ -121,7 +121,7 @@ static void write_with_fault(dqlite_client *db)
     dqlite_client_finalize(stmt);
     CHECK(countdown <= 0, 1);
 
-    countdown = 3;
+    countdown = 1;
     CHECK(dqlite_client_exec(db, "INSERT INTO t VALUES (3); INSERT INTO t VALUES (3)"), DQLITE_OK);
     CHECK(dqlite_client_last_insert_rowid(db), 5);
     CHECK(countdown <= 0, 1);

@@ -99,7 +99,9 @@ pub fn die_of(signal: i32) -> ! {
     let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
     // SAFETY: this installs no handler.
     unsafe { libc::signal(signal, libc::SIG_DFL) };
-    send_signal(rustix::process::getpid(), signal);
+    // A signal to the process could be taken by another thread, which waits for signals.
+    // SAFETY: the call takes only a number.
+    unsafe { libc::raise(signal) };
     let _ = SigSet::all().thread_unblock();
     // The first process of a container does not die of its own signals. Shells use this code.
     process::exit(128 + signal)

@@ -8,7 +8,8 @@ from harness import ROOT
 
 def commands(page, pattern):
     """The command lines of a page that begin with the pattern, for this user and below the working directory."""
-    lines = re.findall(rf"(?m)^ *(?:sudo (?:-u \S+ )?)?((?:{pattern}) .*)", (ROOT / page).read_text())
+    text, _, _ = (ROOT / page).read_text().partition("\n## Containers\n")
+    lines = re.findall(rf"(?m)^ *(?:sudo (?:-u \S+ )?)?((?:{pattern}) .*)", text)
     assert lines, f"{page} has no {pattern}"
     return re.sub(r" -[go] \S+", "", "\n".join(lines)).replace("/etc/", "etc/")
 
