@@ -151,8 +151,7 @@ int wire_commit(struct wire_client *client, const struct step *steps, size_t cou
     int result;
     for (i = 0; i < count; i++) {
         items[i].stmt = bound(client, steps[i].statement, steps[i].count, steps[i].values);
-        items[i].has_expected_changes = !steps[i].is_query;
-        items[i].expected_changes = 1;
+        items[i].expected_changes = !steps[i].is_query;
     }
     result = result_of(client, dqlite_client_commit(connection_of(client)->database, items, (int)count, NULL));
     for (i = 0; i < count; i++) {

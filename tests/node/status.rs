@@ -75,12 +75,17 @@ fn the_columns_tell_how_far_a_transaction_has_come_that_waits_for_a_server() {
         "match_index = last_index AND lag + lag_size + lag_ms = 0 AND transfer IS NULL AND library = 'Rust' \
          FROM dqlite_servers AS other, dqlite_status WHERE other.id = 2",
         "id > 0 AND requests > 3 AND connected_ms > request_ms FROM dqlite_connections WHERE busy",
-        "wal_size = 8192 AND pending_transactions + pending_size = 0 FROM dqlite_databases",
         "total_ms > 0 AND total_ms >= longest_us / 1000 FROM dqlite_latency WHERE stage = 'request'",
         "number = 1 AND level = 'info' AND julianday('now') - julianday(time) < 1 FROM dqlite_events",
     ] {
         client.wait_for(&format!("SELECT {condition}"), 1);
     }
+    // A checkpoint may empty the WAL at any moment.
+    wait_until("a commit in the WAL", || {
+        client.exec("INSERT INTO t VALUES (0)").unwrap();
+        let is_in_wal = "wal_size IN (4096, 12288) AND pending_transactions + pending_size = 0";
+        client.integer(&format!("SELECT {is_in_wal} FROM dqlite_databases")) == 1
+    });
     cluster[1].stop();
     client.send(exec_sql("INSERT INTO t VALUES (1)")).unwrap();
     wait_until("the entry is stored and not committed", || {

@@ -17,7 +17,7 @@ use twox_hash::XxHash3_64;
 
 /// Longest part of the text of a request that operators see, in bytes.
 const SQL_SHOWN_SIZE_MAX: usize = 200;
-/// Number of texts whose totals a connection finds without the table.
+/// Number of shapes whose totals a connection finds without the table.
 const RECENT_TEXTS: usize = 32;
 
 /// Stage of a request. All stages of a request together last as long as the request.
@@ -108,7 +108,7 @@ struct Current {
     /// Time of the earlier statements of the request, and its part in SQLite.
     counted_ns: (u64, u64),
     client: ClientName,
-    /// Totals of recent texts with their hashes, each at the place that its hash gives.
+    /// Totals of recent shapes with their hashes, each at the place that its hash gives.
     recent: Vec<Option<(u64, Arc<Totals>)>>,
 }
 
@@ -189,12 +189,19 @@ impl Progress {
         let text = if self.timeouts.hides_sql() { b"" } else { text };
         let hash = XxHash3_64::oneshot(&text[..text.len().min(SCANNED_SIZE_MAX)]);
         current.recent.resize(RECENT_TEXTS, None);
-        let place = &mut current.recent[hash as usize % RECENT_TEXTS];
-        let (_, totals) = match place {
+        let place = |hash: u64| hash as usize % RECENT_TEXTS;
+        let shape = match &current.recent[place(hash)] {
+            Some((known, _)) if *known == hash => None,
+            _ => Some(shape(text)),
+        };
+        // Texts with values in them seldom repeat, but their shapes do.
+        let hash = shape.as_deref().map_or(hash, XxHash3_64::oneshot);
+        let recent = &mut current.recent[place(hash)];
+        let (_, totals) = match recent {
             Some(recent) if recent.0 == hash => recent,
             _ => {
-                let subject = Subject::new(&self.database, &current.client, shape(text));
-                place.insert((hash, self.latency.totals.of(Arc::new(subject))))
+                let subject = Subject::new(&self.database, &current.client, shape.unwrap_or_default());
+                recent.insert((hash, self.latency.totals.of(Arc::new(subject))))
             }
         };
         self.latency.totals.refresh(totals);

@@ -10,7 +10,7 @@ const LIST: &[u8] = b"?, ...";
 
 /// Returns the text with `?` for each value and parameter. Lists of them, and of rows, lose their length.
 pub fn shape_of(sql: &[u8]) -> Vec<u8> {
-    let mut shape = Vec::new();
+    let mut shape = Vec::with_capacity(sql.len().min(SHAPE_SIZE_MAX));
     let mut rest = sql;
     while shape.len() < SHAPE_SIZE_MAX && sql.len() - rest.len() < SCANNED_SIZE_MAX {
         let before = rest;

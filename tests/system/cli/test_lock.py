@@ -22,7 +22,7 @@ from instances import Instance, frozen, send
 LOCK_DATABASE = "app.lock_7f3a9c1e"
 LOST = 75
 # For tests in which a lock expires. The others take one that outlasts them.
-SHORT_S = 2 * PATIENCE
+SHORT_S = 4 * PATIENCE
 
 
 @pytest.fixture
