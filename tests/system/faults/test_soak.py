@@ -156,11 +156,10 @@ def sample(cluster, dqlite, others):
         yield from ((name, *each) for each in usage(*place).items())
 
 
-@pytest.mark.long
-@pytest.mark.takes(200)
+@pytest.mark.campaign
 @pytest.mark.timeout(0)
 def test_resources_level_off(serve, mount_host, stage, work, run, dqlite, setting):
-    steps = setting("SOAK_STEPS", 240, campaign=1000)
+    steps = setting("SOAK_STEPS", 1000)
     cluster = serve(3)
     for member in cluster.members:
         cluster.lead(member)
