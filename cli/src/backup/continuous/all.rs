@@ -410,7 +410,8 @@ impl All<'_> {
         task.is_urgent = false;
         task.is_finished = self.is_ending;
         let may_copy = need.is_slow() || self.is_ending && !signals::is_stopping();
-        let turn = Turn { goal: self.feed.lock().index(), idle: task.idle, may_copy };
+        let absent_since = matches!(state, State::Absent(_)).then_some(task.last_change);
+        let turn = Turn { goal: self.feed.lock().index(), idle: task.idle, may_copy, absent_since };
         let is_complete = !self.is_waiting;
         let absent_until = task.absent_until.take_if(|_| !is_probe);
         let work: Box<dyn FnOnce() -> State + Send> = match state {

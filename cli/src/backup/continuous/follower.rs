@@ -104,6 +104,8 @@ pub struct Turn {
     pub idle: Option<Idle>,
     /// Whether a copy may begin.
     pub may_copy: bool,
+    /// Index of the last change that the feed knows, if an earlier turn has found the database deleted.
+    pub absent_since: Option<u64>,
 }
 
 impl Follower {

@@ -9,7 +9,7 @@ use super::follower::{COPY_RETRY, End, Follower, Turn, stopped};
 use super::mailboxes::Idle;
 use super::stream::{Fault, exists, silence};
 use super::{copier, pruning};
-use crate::backup::archive::Point;
+use crate::backup::archive::{Contents, Point};
 use crate::backup::signals;
 use crate::backup::time::{milliseconds, utc};
 
@@ -100,8 +100,12 @@ impl Backup {
         let mut is_deleted = false;
         if self.follower.is_none() {
             let contents = self.context.archive.contents()?;
-            // If the changes lead up to a deletion, the log may tell of a database that has come and gone.
-            is_deleted = contents.deletion().is_some_and(|deletion| Some(deletion) != contents.newest());
+            // If the changes lead up to a deletion, the log may tell of a database that has come and gone. The
+            // feed has seen that log, which the leader would read again for each deleted database.
+            let absent_since = turn.and_then(|turn| turn.absent_since);
+            let is_last = |deletion: Point| absent_since.is_some_and(|index| index <= deletion.index());
+            let deletion = contents.deletion();
+            is_deleted = deletion.is_some_and(is_last) || deletion.is_some() && deletion != contents.newest();
         }
         loop {
             if is_deleted && let Some(ended) = await_creation(&self.context)? {
@@ -173,7 +177,7 @@ fn await_creation(context: &Context) -> Result<Option<Ended>, Fault> {
             Some(true) => return Ok(None),
             Some(false) if !signals::is_stopping() => {
                 if !std::mem::replace(&mut is_told, true) {
-                    context.tell(index, "deleted", &describe(context, contents.deletion()));
+                    context.tell(index, "deleted", &describe(context, &contents));
                     if contents.deletion().is_none() && !contents.files.is_empty() {
                         let text = "The database is missing. Check that this is the right cluster";
                         context.tell(index, "failed", text);
@@ -201,8 +205,11 @@ fn await_creation(context: &Context) -> Result<Option<Ended>, Fault> {
     }
 }
 
-fn describe(context: &Context, deletion: Option<Point>) -> String {
-    let Some(deletion) = deletion else {
+fn describe(context: &Context, contents: &Contents) -> String {
+    if contents.files.is_empty() {
+        return "The cluster does not have the database, and its backup has no states".into();
+    }
+    let Some(deletion) = contents.deletion() else {
         return "The cluster does not have the database. Nothing proves that it was deleted, so its backup \
                 ends and keeps its last states"
             .into();

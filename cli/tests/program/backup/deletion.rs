@@ -100,3 +100,15 @@ fn a_backup_of_all_removes_the_folder_of_a_database_whose_deletion_the_log_has_f
     assert!(!scene.path("all/app").exists() && !backup.stop().contains("failed"));
     assert_eq!(scene.json(&["backup", "list", "all"]).1["databases"][0]["database"], json!("other"));
 }
+
+#[test]
+fn a_backup_of_all_removes_the_folder_of_a_deleted_database_without_reading_the_log_again() {
+    let scene = Scene::new();
+    let node = with_value("a");
+    let arguments = ["--all", "--continuous", "all", "--keep", "3s"];
+    let backup = scene.start(&[], &node.address.to_string(), &arguments).after("copied");
+    exec(&node, "app", DELETE);
+    wait_until("the removal", || !scene.path("all/app").exists());
+    let output = backup.stop();
+    assert!(!output.contains("\"continued\"") && !output.contains("failed"), "{output}");
+}
