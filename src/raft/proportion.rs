@@ -15,7 +15,7 @@
 //! [`READER_FACTOR`] times as much: followers that answer, and clients that ask for changes.
 
 use super::types::{Index, Time};
-use crate::config::{PAGE_SIZE, SEGMENT_SIZE};
+use crate::config::{LOG_FOLLOWED_MS, PAGE_SIZE, SEGMENT_SIZE};
 
 /// Garbage that is worth a snapshot, as a multiple of its file.
 const GARBAGE_FACTOR: u64 = 2;
@@ -29,7 +29,7 @@ const EARLY_GARBAGE_BYTES_MIN: u64 = 64 << 20;
 const TRAILING_BYTES_MIN: u64 = 256 << 20;
 /// Log that is kept for readers at work, as a multiple of the limit of the trailing log.
 const READER_FACTOR: u64 = 4;
-/// Growth of the log for which the position of a client is remembered at least, in bytes.
+/// Growth of the log after which the positions of clients are noted anew, in bytes.
 const READER_WINDOW_BYTES: u64 = 64 << 20;
 /// Growth of the log after which the data is measured again, in bytes. That visits every database.
 const MEASURE_BYTES: u64 = 4 << 20;
@@ -110,13 +110,15 @@ impl Sizes {
 }
 
 /// Oldest positions from which clients have recently read the log. The core cannot tell clients apart, so it
-/// has one position for all, in each of two windows of [`READER_WINDOW_BYTES`].
+/// has one position for all, in each of two windows. A window ends after [`READER_WINDOW_BYTES`], or after
+/// [`LOG_FOLLOWED_MS`], in which each client that is at work asks again.
 #[derive(Debug, Clone, Default)]
 pub struct ClientPositions {
     current: Option<Index>,
     previous: Option<Index>,
     /// Growth of the log since the current window began, in bytes.
     window_bytes: u64,
+    window_began_at: Time,
 }
 
 impl ClientPositions {
@@ -126,9 +128,10 @@ impl ClientPositions {
     }
 
     /// Notes that a client reads the entries after an index.
-    pub fn note(&mut self, after: Index) {
-        if self.window_bytes >= READER_WINDOW_BYTES {
+    pub fn note(&mut self, now: Time, after: Index) {
+        if self.window_bytes >= READER_WINDOW_BYTES || now.0 >= self.window_began_at.0 + LOG_FOLLOWED_MS {
             self.window_bytes = 0;
+            self.window_began_at = now;
             self.previous = self.current.take();
         }
         self.current = Some(self.current.map_or(after, |oldest| oldest.min(after)));

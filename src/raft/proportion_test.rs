@@ -145,3 +145,15 @@ fn readers_keep_their_part_of_the_log_within_a_limit_and_while_they_are_at_work(
         assert_eq!(kept(500, 700), 256);
     }
 }
+
+#[test]
+fn a_client_that_keeps_up_with_a_slow_log_holds_only_its_last_two_windows() {
+    let mut clients = ClientPositions::default();
+    let window_s = LOG_FOLLOWED_MS / 1000;
+    for second in 0..3600 {
+        clients.log_grew(PAGE);
+        clients.note(Time(second * 1000), Index(second));
+        let held_s = second - clients.oldest().unwrap().0;
+        assert!((window_s.min(second)..2 * window_s).contains(&held_s), "{held_s} s after {second} s");
+    }
+}

@@ -111,7 +111,7 @@ impl Raft {
         }
         self.followed_at = Some(self.now);
         if after.0 >= self.log.first_index().0 - 1 {
-            self.snapshots.clients.note(after);
+            self.snapshots.clients.note(self.now, after);
         }
     }
 
