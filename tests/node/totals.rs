@@ -42,6 +42,19 @@ fn the_write_lock_counts_for_the_statement_that_took_it_also_while_its_client_is
 }
 
 #[test]
+fn the_write_lock_also_counts_for_the_connection_that_held_it() {
+    let node = lone_node();
+    let mut holder = node.open("test.db");
+    holder.exec("BEGIN IMMEDIATE").unwrap();
+    std::thread::sleep(HOLD);
+    holder.exec("ROLLBACK").unwrap();
+    let mut reader = node.open("test.db");
+    let held_ms = |sum| format!("SELECT {sum}(write_lock_ms) FROM dqlite_connections");
+    assert!(reader.integer(&held_ms("max")) >= HOLD.as_millis() as i64);
+    assert_eq!(reader.integer(&held_ms("min")), 0);
+}
+
+#[test]
 fn hidden_sql_leaves_the_totals_of_each_program() {
     let node = lone_node();
     let mut client = node.open("test.db");

@@ -108,6 +108,8 @@ struct Current {
     /// Time of the earlier statements of the request, and its part in SQLite.
     counted_ns: (u64, u64),
     client: ClientName,
+    /// Time for which the client has held the write lock, also of databases that it had open earlier.
+    write_lock_ns: Arc<AtomicU64>,
     /// Totals of recent shapes with their hashes, each at the place that its hash gives.
     recent: Vec<Option<(u64, Arc<Totals>)>>,
 }
@@ -173,10 +175,11 @@ impl Progress {
         u64::try_from(time.saturating_duration_since(self.origin).as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Names the client of the later requests.
-    pub fn set_client(&self, client: ClientName) {
+    /// Names the client of the later requests, and the sum of its times with the write lock.
+    pub fn set_client(&self, client: ClientName, write_lock_ns: &Arc<AtomicU64>) {
         let mut current = self.current.lock();
         current.client = client;
+        current.write_lock_ns = write_lock_ns.clone();
         current.recent.clear();
     }
 
@@ -249,7 +252,12 @@ impl Progress {
 
     /// Notes that the statement has taken the write lock at this time. Dropping the result ends that.
     pub fn hold_write_lock(&self, since: Instant) -> Option<WriteLockTime> {
-        Some(WriteLockTime { totals: self.current.lock().totals.clone()?, since })
+        let current = self.current.lock();
+        Some(WriteLockTime {
+            totals: current.totals.clone()?,
+            client_ns: current.write_lock_ns.clone(),
+            since,
+        })
     }
 
     /// Adds the statement to its totals. Its last stage must have ended.

@@ -93,15 +93,18 @@ pub struct Totals {
     is_evicted: AtomicBool,
 }
 
-/// Hold on the write lock, which is added to the totals of a statement when it is dropped.
+/// Hold on the write lock, which is added to the sums of its statement and its client when it is dropped.
 pub struct WriteLockTime {
     pub(super) totals: Arc<Totals>,
+    pub(super) client_ns: Arc<AtomicU64>,
     pub(super) since: Instant,
 }
 
 impl Drop for WriteLockTime {
     fn drop(&mut self) {
-        self.totals.write_lock_ns.fetch_add(self.since.elapsed().as_nanos() as u64, Relaxed);
+        let held_ns = self.since.elapsed().as_nanos() as u64;
+        self.totals.write_lock_ns.fetch_add(held_ns, Relaxed);
+        self.client_ns.fetch_add(held_ns, Relaxed);
     }
 }
 

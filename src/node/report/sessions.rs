@@ -49,6 +49,7 @@ pub struct Activity {
     last_request_ms: AtomicU64,
     is_busy: AtomicBool,
     is_in_transaction: AtomicBool,
+    write_lock_ns: Arc<AtomicU64>,
 }
 
 /// State of a session at one moment.
@@ -68,6 +69,8 @@ pub struct SessionState {
     pub is_busy: bool,
     /// Whether the client had an open transaction before the current request.
     pub is_in_transaction: bool,
+    /// Time for which its ended transactions have held the write lock.
+    pub write_lock: Duration,
 }
 
 /// Blocker with its session.
@@ -133,6 +136,7 @@ impl Sessions {
             last_request_ms: AtomicU64::new(0),
             is_busy: AtomicBool::new(false),
             is_in_transaction: AtomicBool::new(false),
+            write_lock_ns: Arc::default(),
         });
         let number = self.count.fetch_add(1, Ordering::Relaxed) + 1;
         self.open.lock().insert(number, activity.clone());
@@ -178,7 +182,10 @@ impl Activity {
     /// Notes the program that the client names.
     pub fn set_program(&self, program: Program) {
         if self.program.lock().replace(program) != Some(program) {
-            self.progress.lock().iter().for_each(|progress| progress.set_client(self.client()));
+            self.progress
+                .lock()
+                .iter()
+                .for_each(|progress| progress.set_client(self.client(), &self.write_lock_ns));
         }
     }
 
@@ -205,7 +212,7 @@ impl Activity {
     }
 
     fn open_database(&self, name: &Bytes, progress: &Arc<Progress>) {
-        progress.set_client(self.client());
+        progress.set_client(self.client(), &self.write_lock_ns);
         *self.progress.lock() = Some(progress.clone());
         // The name is copied, because a slice would keep the whole request in memory.
         *self.database.lock() = Bytes::copy_from_slice(name);
@@ -237,6 +244,7 @@ impl Activity {
             last_request: (requests > 0).then(|| connected.saturating_sub(last_request)),
             is_busy: self.is_busy.load(Ordering::Relaxed),
             is_in_transaction: self.is_in_transaction.load(Ordering::Relaxed),
+            write_lock: Duration::from_nanos(self.write_lock_ns.load(Ordering::Relaxed)),
         }
     }
 }

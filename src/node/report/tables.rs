@@ -139,6 +139,7 @@ const CONNECTIONS: &[(&str, &str)] = &[
     ("certificate_remaining_ms", "INTEGER"),
     ("heap_size", "INTEGER"),
     ("buffers_size", "INTEGER"),
+    ("write_lock_ms", "INTEGER"),
 ];
 
 const BLOCKERS: &[(&str, &str)] = &[
@@ -430,6 +431,7 @@ fn connections(sources: &Sources) -> Rows {
             activity.certificate.as_ref().map(|certificate| remaining(certificate.expires_at)).into(),
             activity.memory(Pool::Heap).into(),
             activity.memory(Pool::Buffers).into(),
+            milliseconds(state.write_lock),
         ]
     });
     rows.collect()
