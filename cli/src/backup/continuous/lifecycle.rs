@@ -100,8 +100,8 @@ impl Backup {
         let mut is_deleted = false;
         if self.follower.is_none() {
             let contents = self.context.archive.contents()?;
-            // If the changes lead up to a deletion, the log may tell of a database that has come and gone. The
-            // feed has seen that log, which the leader would read again for each deleted database.
+            // If the changes lead up to a deletion, the log may tell of a database that has come and gone.
+            // The feed has seen that log, which the leader would read again for each deleted database.
             let absent_since = turn.and_then(|turn| turn.absent_since);
             let is_last = |deletion: Point| absent_since.is_some_and(|index| index <= deletion.index());
             let deletion = contents.deletion();
