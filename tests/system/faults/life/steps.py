@@ -59,7 +59,7 @@ def fill_followers(world):
     for follower in world.machines[1:]:
         follower.may_lack_fallback = True
         fill(follower.mount)
-    errors = (world.attempt("two", world.history.statements("two", [(0, 3 << 20)]), 10) for _ in range(10))
+    errors = (world.attempt("two", world.history.statements("two", [(0, 3 << 20)])) for _ in range(10))
     error = next(filter(None, errors), None)
     for follower in world.machines[1:]:
         (follower.mount / "foreign").unlink()
@@ -74,9 +74,7 @@ def write_too_much(world, source):
     world.lead(world.machines[0])
     if source.random() < 0.3:
         fill_followers(world)
-    error = world.attempt(
-        "three", world.history.statements("three", [(0, SMALL_DISK_MB << 20)]), timeout_s=20
-    )
+    error = world.attempt("three", world.history.statements("three", [(0, SMALL_DISK_MB << 20)]))
     assert isinstance(error, Refused), f"a transaction that is too large is not refused: {error}"
     world.verify()
     world.write("one", [(1, 10)])
