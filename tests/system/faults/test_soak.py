@@ -6,18 +6,18 @@ what is gone. The first third of the run fills the caches, and the last third is
 """
 
 import contextlib
-import json
 import os
-import statistics
+import struct
 from collections import defaultdict, deque
 from pathlib import Path
 
 import pytest
 
-from cluster import Client, wait_for
+from cluster import Client, Refused, wait_for
 
 MB = 1 << 20
-# Largest growth of the median from the second third to the last. A log grows by segments of 8 MiB.
+# Largest growth of the first decile from the second third to the last. A leak raises all samples, while buffers
+# for reading the log come and go. A log grows by segments of 8 MiB.
 GROWTH_MAX = {"memory": 2 * MB, "descriptors": 4, "threads": 3, "disk": 16 * MB}
 CONNECTIONS = 100
 DATABASES = 10
@@ -36,6 +36,8 @@ CREATE = "CREATE TABLE t AS SELECT 0 AS a"
 DROP = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT"
 INCREMENT = "UPDATE t SET a = a + 1"
 READ = "SELECT a FROM t"
+# Request for the changes after a position far in the future, with the type of its answer. A leader may refuse it.
+CHANGES = (16, struct.pack("<4Q8s", 0x6368616E67657300, 1 << 40, 1, 0, b"main"), 128)
 
 
 def usage(pid, directory=None):
@@ -140,19 +142,17 @@ class Work:
             old.resume()
         self.leader = members[(members.index(old) + 1) % len(members)]
         self.cluster.lead(self.leader)
+        # A leader frees the log that it has in memory unless a client has lately asked for changes. The backup
+        # misses some short terms, so that memory would swing by 16 MiB.
+        with Client(self.leader.address) as client, contextlib.suppress(Refused):
+            client.call(*CHANGES)
         for connection in self.lasting:
             connection.exec("COMMIT")
 
 
-def sample(cluster, dqlite, others):
-    """Yields process, resource and amount. The page history would take too long to reach its own limit."""
-    servers = json.loads(dqlite("status", "-s", cluster.servers, "--table", "status", "--json"))
-    history = {row["address"]: row["history_size"] for server in servers for row in server["rows"]}
-    for member in cluster.members:
-        used = usage(member.process.pid, member.directory)
-        used["memory"] -= history[member.address]
-        yield from ((member.directory.name, *each) for each in used.items())
-    for name, place in others.items():
+def sample(places):
+    """Yields process, resource and amount."""
+    for name, place in places.items():
         yield from ((name, *each) for each in usage(*place).items())
 
 
@@ -160,7 +160,8 @@ def sample(cluster, dqlite, others):
 @pytest.mark.timeout(0)
 def test_resources_level_off(serve, mount_host, stage, work, run, dqlite, setting):
     steps = setting("SOAK_STEPS", 1000)
-    cluster = serve(3)
+    # The smallest budget limits the page history, which would take thousands of steps to reach its usual size.
+    cluster = serve(3, "--memory-budget=32MiB")
     for member in cluster.members:
         cluster.lead(member)
     without_clients = most_descriptors(cluster)
@@ -176,21 +177,22 @@ def test_resources_level_off(serve, mount_host, stage, work, run, dqlite, settin
         command = ["backup", "-s", cluster.servers, "--all", "--continuous", work / "backup"]
         often = ["--keep=5s", "--copy-every=5s", "--store-every=2s"]
         backup = run.start(stage.program, *command, *often, stdout=log, stderr=log)
-    others = {"keeper": [mount.process.pid], "worker": mount.workers(), "program": [pool.process.pid]}
-    others["backup"] = [backup.pid, work / "backup"]
+    places = {member.directory.name: [member.process.pid, member.directory] for member in cluster.members}
+    places |= {"keeper": [mount.process.pid], "worker": mount.workers(), "program": [pool.process.pid]}
+    places["backup"] = [backup.pid, work / "backup"]
     samples = defaultdict(list)
     for number in range(steps):
         clients.step(number)
         assert backup.poll() is None, f"the backup has ended, see {log.name}"
         if number % SAMPLE_STEPS == 0:
-            for process, resource, amount in sample(cluster, dqlite, others):
+            for process, resource, amount in sample(places):
                 samples[process, resource].append(amount)
 
-    print("\nmedians of each third; memory and disk in MiB")
+    print("\nfirst deciles of each third; memory and disk in MiB")
     grown = []
     for (process, resource), amounts in samples.items():
         size = len(amounts) // 3
-        thirds = [statistics.median_low(amounts[n * size : (n + 1) * size]) for n in range(3)]
+        thirds = [sorted(amounts[n * size : (n + 1) * size])[size // 10] for n in range(3)]
         unit = MB if resource in ("memory", "disk") else 1
         line = f"{process:8} {resource:12}" + "".join(f"{amount / unit:8.1f}" for amount in thirds)
         print(line)
