@@ -118,10 +118,11 @@ fn each_row_that_the_table_accepts_is_imported_once() {
 #[test]
 fn a_deferred_foreign_key_may_refer_to_a_much_later_row() {
     let scene = Scene::serving(&[]);
-    scene.rows(
-        "app",
-        "CREATE TABLE t (id INTEGER PRIMARY KEY, boss REFERENCES t DEFERRABLE INITIALLY DEFERRED)",
-    );
+    // Without the index, SQLite scans the table for each new row while a reference is unresolved.
+    let schema =
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, boss INT REFERENCES t DEFERRABLE INITIALLY DEFERRED);
+         CREATE INDEX bosses ON t (boss)";
+    scene.rows("app", schema);
     let file = |boss: u32| (1..=6000).map(|id| format!("{id},{boss}\n")).collect::<String>();
     scene.write("a.csv", file(6001));
     let refusal = text(&scene.shell("app", ".import a.csv t"));

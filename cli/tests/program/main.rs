@@ -38,6 +38,11 @@ fn program() -> Command {
     Command::new(env!("CARGO_BIN_EXE_dqlite"))
 }
 
+/// Returns the variable that replaces the program's default timeout, which a busy machine can exceed.
+fn patient_timeout() -> (&'static str, String) {
+    ("DQLITE_TIMEOUT", format!("{}s", max_wait().as_secs()))
+}
+
 /// Copies a file or a directory. A copy by this process would end its locks on the files.
 fn copy(from: impl AsRef<Path>, to: impl AsRef<Path>) {
     assert!(Command::new("cp").arg("-a").args([from.as_ref(), to.as_ref()]).status().unwrap().success());
@@ -51,7 +56,7 @@ fn assert_ends(output: &Output, expected: i32, words: &str) -> String {
 }
 
 fn run(arguments: &[&str]) -> Output {
-    program().args(arguments).output().expect("the program runs")
+    program().envs([patient_timeout()]).args(arguments).output().expect("the program runs")
 }
 
 fn fed(command: &mut Command, typed: &str) -> Output {
@@ -216,7 +221,7 @@ fn wrong_usage_ends_with_2_and_says_why() {
         (&["recover", "--from", "a", "--server", "1@a:1:spare"], "must be a voter"),
     ];
     for (arguments, expected) in cases {
-        let output = run(arguments);
+        let output = program().args(arguments).output().unwrap();
         assert_eq!(code(&output), 2, "{arguments:?}: {}", text(&output));
         assert!(output.stdout.is_empty() && !output.stderr.is_empty(), "{arguments:?}");
         assert!(text(&output).contains(expected), "{arguments:?}: {}", text(&output));

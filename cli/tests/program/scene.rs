@@ -74,7 +74,7 @@ impl Scene {
             .env("HOME", self.path(""))
             .env("TMPDIR", self.path(""))
             .env("AWS_EC2_METADATA_DISABLED", "true");
-        command.envs(self.variables.clone());
+        command.envs([crate::patient_timeout()]).envs(self.variables.clone());
         command
     }
 
