@@ -47,7 +47,7 @@ def test_packages(packages, debian):
     (folder := debian.root / "root/build/deb").mkdir(parents=True)
     for package in packages.glob("*.deb"):
         shutil.copy(package, folder)
-    debian.install(way_to_install(r"sudo apt-get install \./build/deb/\S+") + " sqlite3")
+    debian.install(way_to_install(r"sudo apt-get install \./build/deb/\S*dqlite-tools\S+") + " sqlite3")
     output = debian.shell(first_table() + WITHOUT_THE_LEADER).splitlines()
     assert output.count("hello") == 2 and "replicated: hello" in output
 

@@ -8,12 +8,14 @@ a later answer, or in the content at the end.
 import contextlib
 import functools
 import itertools
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from failing_program import BUSY, ERROR, OK, UNKNOWN, VERSION, Answer, Connection, Rows, library
 
 ABORT, CORRUPT, CONSTRAINT, NOTADB, IOERR_READ, CORRUPT_VTAB, IOERR_WRITE = 4, 11, 19, 26, 266, 267, 778
+CONSTRAINT_FOREIGNKEY, IOERR_CORRUPTFS = 787, 8458
 TRANSACTION_WRITES = 2
 HAS_TABLE_LIST = int(VERSION.split(".")[1]) >= 37
 FILE = Path("oracle.db")
@@ -95,19 +97,32 @@ def excused(answer: Answer, way: str, subject: str) -> Answer:
     if way == "mount" and answer.sql.endswith(("integrity_check", "quick_check")):
         if answer.code:
             return answer._replace(rows=())
-        if f"unable to get the page. error code={IOERR_READ}" in str(answer.rows):
+        if re.search(rf"unable to get the page\. error code=({IOERR_READ}|{IOERR_CORRUPTFS})", str(answer.rows)):
             return answer._replace(rows=(("ok",),))
     return answer
+
+
+def with_damage_as_read_errors(answers: Sequence[Answer]) -> Iterator[Answer]:
+    """Translates the errors of a connection to a mount whose read has failed for good.
+
+    In a write transaction the error is one of damage, because only that leaves the transaction open. As on a
+    file, the statement may stay half done, so a deferred foreign key can refuse the commit before the mount.
+    """
+    has_damage = False
+    for answer in answers:
+        is_damage = answer.code & 0xFF == CORRUPT
+        has_damage |= is_damage
+        is_consequence = has_damage and answer.code == CONSTRAINT_FOREIGNKEY
+        yield answer._replace(code=IOERR_READ) if is_damage or is_consequence else answer
 
 
 def judge(before: bytes, answers: Sequence[Answer], after: bytes, is_broken: bool) -> None:
     """Raises `Untrue` unless the answers are right, and lead from one database file to the other.
 
-    `is_broken` says that a read on a mount has failed for good. In a write transaction the error is then one
-    of damage, because only that leaves the transaction open.
+    `is_broken` says that a read on a mount has failed for good.
     """
     if is_broken:
-        answers = [each._replace(code=IOERR_READ) if each.code & 0xFF == CORRUPT else each for each in answers]
+        answers = list(with_damage_as_read_errors(answers))
     found = content(after)
     readings = (
         [answer, answer._replace(code=OK)] if answer.code == UNKNOWN else [answer] for answer in answers
