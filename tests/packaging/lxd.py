@@ -16,10 +16,10 @@ import subprocess
 import sys
 import time
 
-from cluster import C, OURS, Work, wait_for
+from cluster import C, OURS, PATIENCE, Work, wait_for
 
 # LXD gives a member that comes back its role of the database within some seconds.
-PATIENCE_S = 60
+PATIENCE_S = 60 * PATIENCE
 OBJECTS = 30
 MEASURES = (
     f"{OBJECTS} profiles created",
