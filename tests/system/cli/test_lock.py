@@ -162,7 +162,8 @@ def test_the_program_has_the_terminal_and_gets_each_signal_once(serve, run, stag
     keyboard, terminal = pty.openpty()
     command = [stage.program, "run", "-s", cluster.servers, "--lock", "app", sys.executable, "-c", COUNTING]
     attach = ["sh", "-c", 'exec "$@" <"$0" >"$0" 2>&1', os.ttyname(terminal)]
-    process = run.start(*attach, *command)
+    # Under nohup, the program would inherit that hangups are ignored.
+    process = run.start("env", "--default-signal=HUP", *attach, *command)
     screen = bytearray()
     os.set_blocking(keyboard, False)
 
@@ -177,7 +178,8 @@ def test_the_program_has_the_terminal_and_gets_each_signal_once(serve, run, stag
     wait_for("the interrupt", lambda: shows("got 2"))
     for number in (signal.SIGUSR1, signal.SIGRTMIN + 2):
         send([process.pid], number)
-        wait_for("the signal", lambda number=number: shows(f"got {int(number)}"))
+        # An unbuffered Python writes the end of the line by itself, and fails if the terminal is gone by then.
+        wait_for("the signal", lambda number=number: shows(f"got {int(number)}\r\n"))
     assert screen.count(b"got") == 3
     os.close(terminal)
     os.close(keyboard)
