@@ -175,7 +175,7 @@ test: ## Check format and rules of the source, and run the unit tests of all cra
 	$(CARGO) clippy --quiet --workspace --lib --bins --tests --examples -- -D warnings
 	$(CARGO) clippy --quiet -- -D warnings
 
-check: ## Run the gate: a short form of most tests, in about half an hour. ALL=1: the long form, over an hour
+check: ## Run the gate: a short form of most tests, in about half an hour. ALL=1: the long form, about three hours
 	@sh tests/deps.sh runner
 	@$(GATE) $(if $(filter-out 0,$(ALL)),--long)
 
