@@ -112,7 +112,8 @@ def with_damage_as_read_errors(answers: Sequence[Answer]) -> Iterator[Answer]:
     for answer in answers:
         is_damage = answer.code & 0xFF == CORRUPT
         has_damage |= is_damage
-        is_consequence = has_damage and answer.code == CONSTRAINT_FOREIGNKEY
+        is_commit = answer.sql in ("COMMIT", "RELEASE whole")
+        is_consequence = has_damage and is_commit and answer.code == CONSTRAINT_FOREIGNKEY
         yield answer._replace(code=IOERR_READ) if is_damage or is_consequence else answer
 
 
