@@ -13,7 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-TIMEOUT_S = 90
+# The tests set CHECK_PATIENCE, because they share the machine.
+TIMEOUT_S = 90 * int(os.environ.get("CHECK_PATIENCE") or 1)
 
 
 def wait_until(what: str, condition: Callable[[], object]) -> None:

@@ -25,11 +25,13 @@ AUTHORS = 4
 POSTS_PER_LOGIN = 25
 PASSWORD = "only for this demo"
 GUNICORN = ["gunicorn", "--workers", "4", "mysite.wsgi"]
-# The options are those that Django's manual advises for a SQLite file with several writers.
+# The options are those that Django's manual advises for a SQLite file with several writers. The weak hasher is
+# for this demo only: with the default one, a login computes for a second or more.
 SETTINGS = """
 INSTALLED_APPS += ["django.contrib.sites", "django.contrib.flatpages", "django.contrib.redirects"]
 SITE_ID = 1
 DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "timeout": 20}
+PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 """
 
 

@@ -107,7 +107,9 @@ def test_django(django, run, stage, serve, work):
 @pytest.mark.takes(20)
 @pytest.mark.timeout(900)
 def test_demo_with_django(django, run, stage, setting):
-    run(django, "examples/django/demo.py", stage.program, setting("DJANGO_KILLS", 1, long=10))
+    # After 30 s gunicorn would kill a worker that is only slow, and so each of its successors.
+    env = {"GUNICORN_CMD_ARGS": "--timeout 0"}
+    run(django, "examples/django/demo.py", stage.program, setting("DJANGO_KILLS", 1, long=10), env=env)
 
 
 @pytest.mark.long
