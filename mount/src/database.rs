@@ -38,6 +38,8 @@ pub struct Status {
     pub modified: SystemTime,
     /// Latest state that the cluster has shown.
     pub bookmark: Bookmark,
+    /// Whether the cluster has not answered, so that the state may have any age.
+    pub is_stale: bool,
 }
 
 impl Status {
@@ -114,6 +116,7 @@ impl Database {
                 pages: 0,
                 modified: SystemTime::now(),
                 bookmark: Bookmark::default(),
+                is_stale: false,
             },
             asked_at: None,
             changed_at: Instant::now(),
@@ -188,9 +191,16 @@ impl Database {
         let mut known = self.known.lock();
         if known.status.exists {
             known.asked_at = Some(Instant::now());
+            known.status.is_stale = true;
             return Ok(known.status);
         }
         drop((known, observer));
+        self.wait_for_status()
+    }
+
+    /// Asks the cluster, and waits for it as long as a new connection does.
+    pub fn wait_for_status(&self) -> Result<Status, Error> {
+        let asked_at = Instant::now();
         Ok(self.note_view(self.session()?.begin_read()?, asked_at))
     }
 
@@ -201,6 +211,7 @@ impl Database {
         if std::mem::replace(&mut known.status.bookmark, bookmark).version.digest != view.version.digest {
             known.status.modified = known.status.modified.max(SystemTime::now());
         }
+        known.status.is_stale = false;
         // A change through this mount may have overtaken the answer.
         if known.changed_at <= asked_at {
             known.status.pages = if view.exists { view.size } else { 0 };

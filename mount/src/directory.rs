@@ -223,6 +223,10 @@ impl Directory {
             return Err(Errno::NOENT);
         };
         let (database, mut status) = self.ask(&name.database, Duration::ZERO)?;
+        // With an old size and time, rsync would skip the file.
+        if status.is_stale {
+            status = database.wait_for_status().map_err(|error| unreadable(&name.database, &error))?;
+        }
         if !status.is_stored() {
             return Err(Errno::NOENT);
         }

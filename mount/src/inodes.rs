@@ -169,8 +169,13 @@ mod tests {
         let file = tempfile::tempfile().unwrap().into();
         let resume = || Inodes::resume(&Records::open(&file).unwrap()).unwrap();
         let name = FileName { database: "app".into(), token: None };
-        let status =
-            Status { exists: true, pages: 1, modified: SystemTime::now(), bookmark: Default::default() };
+        let status = Status {
+            exists: true,
+            pages: 1,
+            modified: SystemTime::now(),
+            bookmark: Default::default(),
+            is_stale: false,
+        };
         let offer = Offer { name, is_snapshot: false, shown_inode: 0, status, is_watched: true };
         let mut table = resume();
         let mut last = READY_INODE;

@@ -80,7 +80,7 @@ impl ShownSizes {
         events.sort_by_key(|(time, _)| std::cmp::Reverse(*time));
         events.iter().enumerate().find_map(|(later_commits, (time, event))| match event {
             Event::Stat(_, status) if time.elapsed() < SHOWN_TIMEOUT => {
-                let is_old = !is_snapshot && time.elapsed() > STALENESS_MAX;
+                let is_old = status.is_stale || !is_snapshot && time.elapsed() > STALENESS_MAX;
                 let is_outdated = later_commits > 0 || is_old || !thread.is_seen();
                 Some(Shown { status: *status, is_outdated })
             }

@@ -1,13 +1,15 @@
 """A copy of a database in a mount is whole or fails, and what `stat` shows can be relied on."""
 
 import sqlite3
+import sys
+import textwrap
 import threading
 import time
 from contextlib import closing
 
 import pytest
 
-from cluster import Work
+from cluster import PATIENCE_S, Work
 
 GROW = "INSERT INTO t VALUES (zeroblob(9000))"
 # Sources of programs that copy their first argument to copy.db.
@@ -45,7 +47,7 @@ def rows_in(path):
 
 @pytest.mark.parametrize("copier", [BY_SENDFILE, BY_SIZE], ids=["sendfile", "size first"])
 def test_a_copy_of_a_growing_database_is_whole(mount_host, cluster, mount, work, setting, copier):
-    writer = mount_host.connect(mount_host.mount(cluster.servers).db / "app")
+    writer = mount_host.connect(mount_host.mount(cluster.servers).db / "app", busy_timeout_s=PATIENCE_S)
     stopping = threading.Event()
     acknowledged = [1]
 
@@ -60,6 +62,24 @@ def test_a_copy_of_a_growing_database_is_whole(mount_host, cluster, mount, work,
         assert rows_in(work / "copy.db") >= oldest
     stopping.set()
     writing.finish()
+
+
+@pytest.mark.parametrize("name", ["db/app", ".snapshots/app"])
+def test_a_size_from_an_outage_brings_no_copy_without_earlier_commits(mount_host, cluster, work, name):
+    path = mount_host.mount(cluster.servers, "--timeout=2m", "-p", "lease=0").directory / name
+    mount_host.output("stat", "-L", path)
+    cluster.exec(GROW)
+    cluster.members[0].pause()
+    attempts = []
+    copier = [sys.executable, "-c", textwrap.dedent(BY_SIZE), path]
+    copying = Work(lambda: attempts.append(mount_host.attempt(*copier)))
+    # Longer than a `stat` waits for the cluster.
+    time.sleep(4)
+    cluster.members[0].resume()
+    copying.finish()
+    if name == "db/app" and attempts[0].returncode != 0:
+        mount_host.output(*copier)
+    assert rows_in(work / "copy.db") == 2
 
 
 def test_a_program_gets_no_copy_without_its_own_commits(mount_host, mount, work):
