@@ -7,7 +7,6 @@ use std::time::Duration;
 use clap::parser::ValueSource;
 use dqlite::Client;
 use dqlite::tooling::census::ClusterId;
-use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::tooling::rights::Pattern;
 use dqlite::tooling::units::positive_duration;
 use dqlite_mount::{Catalog, Rights, Settings, WORKER_OPTION, WatchedLink};
@@ -16,6 +15,7 @@ use tokio::runtime::Runtime;
 
 use crate::cluster::arguments::{ClusterArguments, explain_read, runtime};
 use crate::database::drop_database;
+use crate::database::list::databases;
 use crate::link::parameters::Parameters;
 use crate::output::{Outcome, failed, printable};
 use crate::serve::notify::notify;
@@ -135,17 +135,8 @@ impl SqlCatalog {
 
 impl Catalog for SqlCatalog {
     fn list(&self, cluster: Option<ClusterId>) -> Result<BTreeSet<String>, String> {
-        let rows = self.runtime.block_on(async {
-            let leader = self.client(cluster)?.leader().await?;
-            self.client.status_of(&leader.address, "dqlite_databases").await
-        });
-        // No file name leads to a database whose name is not UTF-8.
-        Ok(rows
-            .map_err(|error| explain_read(&error))?
-            .iter()
-            .filter_map(|row| row.get("name").ok())
-            .filter(|name: &String| !is_lock_database(name))
-            .collect())
+        let listed = self.runtime.block_on(async { databases(self.client(cluster)?).await });
+        Ok(listed.map_err(|error| explain_read(&error))?.into_iter().map(|database| database.name).collect())
     }
 
     fn delete(&self, cluster: Option<ClusterId>, name: &str) -> Result<(), String> {

@@ -1,5 +1,7 @@
 //! `dqlite database list`, and the question whether a database exists.
 
+use std::time::Duration;
+
 use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::{Cause, Client, Error, params};
 use serde::Serialize;
@@ -12,6 +14,9 @@ use crate::output::{print_json, printable};
 
 /// Name of the database that is read before the list. A read creates nothing.
 const BARRIER_NAME: &str = "dqlite database list";
+/// Longest wait for a leader that applies its log, and the time between two looks at it.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
+const APPLY_CHECK_PERIOD: Duration = Duration::from_millis(20);
 
 /// Lists the databases with their sizes
 ///
@@ -71,11 +76,14 @@ impl Arguments {
 
 /// Returns the databases of the leader in the order of their names.
 pub async fn databases(client: &Client) -> Result<Vec<Listed>, Error> {
-    // A new leader shows its status at once, but answers a query only when it has applied its log. A client
-    // without the right to that query still gets the list.
-    let barrier = client.database(BARRIER_NAME).query("SELECT 1 FROM sqlite_master", params![]).await;
-    if let Err(error @ Error::NotCommitted(Cause::NoLeader(_) | Cause::Timeout)) = barrier {
-        return Err(error);
+    // A new leader shows its status at once, but answers a query only when it has applied its log.
+    match client.database(BARRIER_NAME).query("SELECT 1 FROM sqlite_master", params![]).await {
+        Ok(_) => {}
+        Err(error @ Error::NotCommitted(Cause::NoLeader(_) | Cause::Timeout)) => return Err(error),
+        // A client without the right to that query still gets the list.
+        Err(_) => tokio::time::timeout(APPLY_TIMEOUT, wait_until_applied(client))
+            .await
+            .unwrap_or(Err(Error::NotCommitted(Cause::Timeout)))?,
     }
     let mut databases = Vec::new();
     for row in client.status_of(&client.leader().await?.address, "dqlite_databases").await? {
@@ -88,6 +96,23 @@ pub async fn databases(client: &Client) -> Result<Vec<Listed>, Error> {
     databases.retain(|database| !is_lock_database(&database.name));
     databases.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(databases)
+}
+
+/// Waits until the leader has applied the log that it has now. Every client may read these columns.
+async fn wait_until_applied(client: &Client) -> Result<(), Error> {
+    let mut goal = u64::MAX;
+    loop {
+        for status in client.status_of(&client.leader().await?.address, "dqlite_status").await? {
+            // The table may be older than the election.
+            if status.get::<String>("state")? == "leader" {
+                goal = goal.min(status.get("last_index")?);
+            }
+            if status.get::<u64>("applied_index")? >= goal {
+                return Ok(());
+            }
+        }
+        tokio::time::sleep(APPLY_CHECK_PERIOD).await;
+    }
 }
 
 /// Fails unless a database exists. Returns words for its tables and views, if it has any.
