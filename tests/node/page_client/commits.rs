@@ -212,6 +212,19 @@ fn a_transaction_keeps_its_lock_through_a_late_read_and_a_late_commit() {
 }
 
 #[test]
+fn a_late_unlock_does_not_refuse_the_next_writer_of_the_process() {
+    let served = Proxied::start();
+    let mut first = served.session("lease=0");
+    let mut second = served.session("lease=0");
+    begin_write(&mut first);
+    served.proxy.state().lateness = Some(Duration::from_secs(2));
+    first.unlock();
+    first.end();
+    second.begin_read().unwrap();
+    second.lock().unwrap();
+}
+
+#[test]
 fn a_kept_lock_lets_no_waiting_writer_in_until_it_is_given_up() {
     let served = Proxied::start();
     let mut writer = served.session("");

@@ -15,7 +15,7 @@ use crate::pages::leases::{Grant, IMAGES_MAX};
 use crate::pages::{Page, now};
 use crate::rules::page_commit::{Attempt, CommitRetry, Decision, new_commit};
 use crate::rules::silence::CHECK_AFTER;
-use crate::values::CallError;
+use crate::values::{CallError, Cause};
 use crate::wire::failure::{CODE_FORGOTTEN, DATABASE_LOCKED, TOO_LARGE_FOR_OLD_SERVER};
 use crate::wire::pages::{Commit, Committed, Operation, Version, Wants};
 use crate::wire::response::Response;
@@ -197,12 +197,15 @@ impl Session {
         if channel.socket.is_inherited() {
             return;
         }
-        // Without the answer, the next writer of this program could still find the lock taken. If the
-        // leader is silent, closing the channel has the same effect.
+        // Without the answer, the next writer of this program could still find the lock taken.
         let mut wait = until(now() + CHECK_AFTER.min(self.options.timeout));
-        if let Ok(Response::Empty) = channel.call(&self.database.request(Operation::Unlock), &mut wait) {
-            self.database.with_entry(|entry| entry.keep(channel));
+        match channel.call(&self.database.request(Operation::Unlock), &mut wait) {
+            Ok(Response::Empty) => {}
+            // The leader is slow. On a new channel, the next LOCK could overtake this request.
+            Err(CallError::Lost(Cause::Timeout)) => channel.skip_answer(),
+            _ => return,
         }
+        self.database.with_entry(|entry| entry.keep(channel));
     }
 
     /// Commits pages, and releases the write lock. Of pages with the same number the last one counts, and
