@@ -58,6 +58,9 @@ def pytest_configure(config: pytest.Config) -> None:
     first = int(os.environ.setdefault("PORT_FIRST", str(PORTS.start)))
     count = int(os.environ.setdefault("PORT_COUNT", str(PORTS.stop - first)))
     if worker := getattr(config, "workerinput", None):
+        # Many kernels share the processors between sessions first. In one session, all workers and their nodes
+        # together would get as much as a single program of `run`.
+        os.setsid()
         # Between the check that a port is free and its use, another worker could take it.
         share = count // worker["workercount"]
         first += share * int(worker["workerid"].removeprefix("gw"))
