@@ -13,12 +13,12 @@ import sys
 import threading
 import time
 
-from cluster import BUSY, OURS, Cluster, Refused, Session, Work, wait_for
+from cluster import BUSY, OURS, PATIENCE, Client, Cluster, Refused, Session, Work, content, wait_for
 
 DISK_MB, BLOB = 48, 16000
 WRITERS, READERS = 3, 2
 FULL = 13
-RESUME_S = 2.0
+RESUME_S = 2.0 * PATIENCE
 
 
 def fill(directory):
@@ -124,18 +124,29 @@ class Load:
     def refusal(self, disks, leader, *others):
         """Fills the disks until no write succeeds for a second, while reads go on. Returns the number of reads. Snapshots
         give space back, which is filled again. The leader comes first: the others would use up for writes what they have
-        in reserve."""
+        in reserve. They also catch up first, because a full disk takes no snapshot."""
         for _ in range(20):
             disks.fill(leader)
             self.wait_for_all("writes to be refused", self.refused_at)
             if self.stands_still(0.5):
+                writes = sum(self.acknowledged)
+                wait_for("the followers", lambda: sum(self.acknowledged) > writes or self.is_replicated())
                 for id in others:
                     disks.fill(id)
                 reads = self.reads
-                if self.stands_still(1.0):
+                if self.stands_still(1.0) and sum(self.acknowledged) == writes:
                     wait_for("reads on a full disk", lambda: self.reads > reads + 10)
                     return self.reads - reads
+                for id in others:
+                    disks.free(id)
         raise AssertionError("the disk does not fill up")
+
+    def is_replicated(self):
+        contents = []
+        for member in self.cluster.members:
+            with Client(member.address) as client:
+                contents.append(content(client.dump(self.cluster.database)))
+        return all(each == contents[0] for each in contents)
 
     def stands_still(self, seconds):
         """Whether no write succeeds in this time."""
@@ -163,7 +174,7 @@ def begin(cluster, count):
     cluster.exec_repeatable("REPLACE INTO pad (rowid, payload) VALUES (1, 0)")
     pad = f"UPDATE pad SET payload = randomblob({BLOB})"
     cluster.exec_repeatable(f"CREATE TRIGGER IF NOT EXISTS long AFTER INSERT ON log BEGIN {pad}; END")
-    load = Load(cluster, 10)
+    load = Load(cluster, 10 * PATIENCE)
     load.progress()
     return disks, load
 
@@ -227,7 +238,7 @@ def leader_first(cluster, leader):
 
 
 def three(directory):
-    with Cluster(directory, latency_ms=100, threshold=200, trailing=200) as cluster:
+    with Cluster(directory, threshold=200, trailing=200) as cluster:
         disks, load = begin(cluster, 3)
         leader = cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
