@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import Client, text, wait_for
+from cluster import PATIENCE_S, Client, text, wait_for
 
 PAGE_SIZE = 4096
 HEADER_SIZE = 100
@@ -29,7 +29,7 @@ def make_file(path: Path, megabytes: int) -> None:
 
 def file_of(member, path: Path) -> Path:
     """Writes the files of the database of a member, and lets SQLite make one of them."""
-    with Client(member.address, timeout_s=120) as client:
+    with Client(member.address, timeout_s=4 * PATIENCE_S) as client:
         client.send(DUMP, text(DATABASE))
         assert client.receive_exactly(8)[4] == FILES
         client.receive_exactly(8)

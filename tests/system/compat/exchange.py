@@ -15,8 +15,8 @@ import subprocess
 import sys
 import time
 
-from cluster import C, LIBRARIES, OURS, Client, Cluster, Refused, Session, Work, content, text, wait_for
-from cluster import with_library, word
+from cluster import C, LIBRARIES, OURS, PATIENCE_S, Client, Cluster, Refused, Session, Work, content, text
+from cluster import wait_for, with_library, word
 
 TURNS, WRITERS, LOAD_S, DISK_MB, SNAPSHOT_TRAILING = 3, 8, 0.3, 96, 16
 LZ4_MAGIC = bytes.fromhex("04224d18")
@@ -143,7 +143,7 @@ def recover(tool):
             command += ["--server", f"1@{member.address}", "--yes"]
         else:
             command = with_library(tool, os.environ["RECOVER"], member.directory, member.address)
-        done = subprocess.run(command, capture_output=True, text=True, timeout=30)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
         assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
         assert sorted(os.listdir(member.directory)) != before, "nothing was recovered"
 

@@ -56,7 +56,7 @@ suite() {
     pattern=$(echo "$apart" | sed 's|[a-z]*/|^|g; s/ /$|/g; s/$/$/')
     # Exit codes say nothing here: the results are compared with what is expected.
     # shellcheck disable=SC2086
-    (cd "build/go/v$1" && with_library 600 go test -json -count=1 -timeout=500s $FLAGS -exec "$ALONE" -skip "$pattern" ./...) \
+    (cd "build/go/v$1" && with_library 600 go test -json -count=1 -timeout="$((500 * ${CHECK_PATIENCE:-1}))s" $FLAGS -exec "$ALONE" -skip "$pattern" ./...) \
         > "$results" 2> "$WORK/go-v$1.log" || true
     for package in app benchmark; do
         # shellcheck disable=SC2086

@@ -194,7 +194,7 @@ def reads(directory, _):
             [(after,)] = cluster.query("SELECT last_index FROM dqlite_status")
             assert after - before < 50, f"{after - before} log entries for 100 reads"
             for _ in range(20):
-                assert cluster.on_leader(lambda client: client.query("SELECT 1"), 10) == [(1,)]
+                assert cluster.on_leader(lambda client: client.query("SELECT 1")) == [(1,)]
                 cluster.exec("INSERT INTO t VALUES (1)")
             assert cluster.leader() is cluster.members[leader], "nothing happened to the leader, and it changed"
             cluster.members[other].start(OURS)

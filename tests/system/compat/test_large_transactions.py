@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from cluster import OURS, C, Client, Refused, wait_for
+from cluster import OURS, PATIENCE_S, C, Client, Refused, wait_for
 from harness.fixtures import each_release
 
 LARGE = "INSERT INTO t VALUES (zeroblob(9000000))"
@@ -15,7 +15,7 @@ SIZE = "SELECT sum(length(b)) FROM t"
 def entries_of_a_large_transaction(cluster):
     """Commits one on the first member, and a small one after it."""
     cluster.exec("CREATE TABLE IF NOT EXISTS t (b); INSERT INTO t VALUES (NULL)")
-    with Client(cluster.member(1).address, 120) as client:
+    with Client(cluster.member(1).address, 4 * PATIENCE_S) as client:
         client.open(cluster.database)
         [(before,)] = client.query(LAST_CHANGE)
         client.exec(LARGE)
@@ -85,7 +85,7 @@ def test_a_c_server_that_joins_later_gets_a_snapshot_and_then_whole_transactions
 
 def test_beside_a_c_server_the_error_names_limit_and_remedy(members, c_library):
     endless = "WITH c(n) AS (SELECT 1 UNION ALL SELECT n FROM c) INSERT INTO t SELECT zeroblob(1e6) FROM c"
-    with members(OURS, C) as cluster, Client(cluster.member(1).address, 120) as client:
+    with members(OURS, C) as cluster, Client(cluster.member(1).address, 4 * PATIENCE_S) as client:
         client.open(cluster.database)
         client.exec("CREATE TABLE t (b)")
         with pytest.raises(Refused, match=r"^13: .*at most 520 MB.*upgrade all servers"):

@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 
-from cluster import BUSY, OURS, Cluster, Refused, Session, Work, wait_for
+from cluster import BUSY, OURS, PATIENCE_S, Cluster, Refused, Session, Work, wait_for
 
 FULL = 13
 WRITERS, READERS = 4, 4
@@ -84,7 +84,7 @@ class Load:
         self.work += [Work(lambda i=i: self.read(i)) for i in range(READERS)]
 
     def write(self, writer):
-        session, versions = Session(self.cluster, 60.0), self.versions[writer]
+        session, versions = Session(self.cluster, 2 * PATIENCE_S), self.versions[writer]
         while not self.stopping.is_set():
             id = random.randrange(1, self.rows // WRITERS) * WRITERS + writer
             version = versions.get(id, 0) + 1
@@ -94,7 +94,7 @@ class Load:
         session.close()
 
     def read(self, reader):
-        session = Session(self.cluster, 60.0)
+        session = Session(self.cluster, 2 * PATIENCE_S)
         while not self.stopping.is_set():
             id = random.randrange(1, self.rows)
             found = session.call(lambda c: c.query(f"SELECT text = {TEXT} FROM rows WHERE id = {id}"))
@@ -111,7 +111,7 @@ class Load:
 
 def check(cluster, rows, versions):
     """All rows have the text that belongs to their version, and the versions that were acknowledged."""
-    session = Session(cluster, 600.0)
+    session = Session(cluster, 20 * PATIENCE_S)
     sql = f"SELECT count(*), sum(text <> {TEXT}), sum(version) FROM rows"
     found = session.call(lambda client: client.query(sql))
     assert found == [(rows - 1, 0, versions)], (found, rows - 1, versions)
@@ -168,7 +168,7 @@ def full_disk(directory):
             while True:
                 file.write(bytes(1 << 20))
                 file.flush()
-        session, refused = Session(cluster, 60.0), None
+        session, refused = Session(cluster, 2 * PATIENCE_S), None
         while refused is None:
             try:
                 text = TEXT.replace("version", "0")

@@ -16,6 +16,7 @@ from random import Random
 import pytest
 
 from forgery import PAGE, SLOW, Forger, choose_damage, intact_files
+from harness import PATIENCE
 
 CORRUPT = 11
 # Time after which a client gives a statement up, and number of its responses that it reads.
@@ -128,7 +129,8 @@ class Scene:
         self.contexts = {name: self.context(name) for name in ("cluster", "forger")}
         self.client = ["-s", ",".join(addresses), "-c", "cluster.crt", "-k", "cluster.key"]
         self.nodes = {address: self.serve(launch, address) for address in addresses}
-        run(program, *self.client, "--timeout=60", "neighbour", "CREATE TABLE t AS SELECT 0 AS n", cwd=work)
+        timeout = f"--timeout={60 * PATIENCE}s"
+        run(program, *self.client, timeout, "neighbour", "CREATE TABLE t AS SELECT 0 AS n", cwd=work)
         follow = ["--all", "--continuous=place", "--store-every=1s", "--copy-every=20s"]
         self.follower = self.start("backup.log", "backup", *self.client, *follow)
 
@@ -280,7 +282,7 @@ def test_forged_pages_neither_crash_nor_hang_a_node(run, launch, stage, work, fr
     print(f"{number + 1 - first} rounds, of which the leader has accepted {accepted}")
     assert accepted > (number - first) / 2, "the damage must get past the checks of the leader"
     scene.follower.terminate()
-    scene.follower.wait(60)
+    scene.follower.wait(60 * PATIENCE)
     for node in scene.nodes.values():
         node.stop()
     assert not [log for log in work.glob("*.log") if b"panicked" in log.read_bytes()]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import Client, wait_for
+from cluster import PATIENCE_S, Client, wait_for
 
 MB = 1_000_000
 
@@ -56,7 +56,7 @@ def test_directories_stay_small_and_a_follower_returns(serve):
     leader = cluster.leader()
     away = next(server for server in cluster.members if server is not leader)
     away.stop()
-    with Client(leader.address, timeout_s=60) as client:
+    with Client(leader.address, timeout_s=2 * PATIENCE_S) as client:
         client.open(cluster.database)
         for _ in range(600):
             client.exec(f"UPDATE t SET n = n + 1, v = randomblob({MB})")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import wait_for
+from cluster import PATIENCE_S, wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -93,7 +93,9 @@ def test_datasette(places, stage, run, python_with, free_address):
         settings = [word for limit in limits for word in ("--setting", limit, "600000")]
         command = [python, "-m", "datasette", "serve", path, "--host", host, "--port", port, *settings]
         server = run.start(stage.program, "run", *command)
-        wait_for("Datasette", lambda: server.poll() is not None or get(address, "/-/versions.json"), 300)
+        wait_for(
+            "Datasette", lambda: server.poll() is not None or get(address, "/-/versions.json"), 10 * PATIENCE_S
+        )
         answers = {page: get(address, page)[0] for page in ["/", "/app", "/app/books", "/app/books/1"]}
         answers["csv"] = get(address, "/app/books.csv")
         for page in PAGES:
@@ -118,7 +120,7 @@ def test_python_daemon(cluster, places, stage, run, python_with):
     reports = []
     for path in places:
         run(stage.program, "run", python, APPLICATIONS / "service.py", path)
-        wait_for("the daemon's report", path.with_name("report").exists, 300)
+        wait_for("the daemon's report", path.with_name("report").exists, 10 * PATIENCE_S)
         reports.append({file.name: file.read_text() for file in path.parent.glob("[rl]*")})
     assert reports[1] == reports[0]
     assert reports[0]["report"] == "ok" and reports[0]["log0"].count("\n") == 20

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import wait_for
+from cluster import PATIENCE_S, wait_for
 from harness import BUILD, CARGO, building, downloaded
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3600)]
@@ -102,7 +102,9 @@ class Program:
         return self.counts[event, client]
 
     def await_more(self, event, client, count):
-        wait_for(f"'{event} {client}' of {self.name}", lambda: self.count(event, client) > count, 120)
+        wait_for(
+            f"'{event} {client}' of {self.name}", lambda: self.count(event, client) > count, 4 * PATIENCE_S
+        )
 
 
 @contextmanager

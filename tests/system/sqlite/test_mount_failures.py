@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from cluster import BUSY, PATIENCE, Refused, Work, wait_for
+from cluster import BUSY, PATIENCE, PATIENCE_S, Refused, Work, wait_for
 from harness.mounting import SIDECAR
 from mounts import REFUSED_COMMIT, UNKNOWN_COMMIT, WAITING_COMMIT
 
@@ -217,13 +217,13 @@ def test_a_program_that_waits_for_a_leader_can_be_killed(mount_host, cluster_of,
     for pool in mount_host.pools:
         pool.kill()
     cluster.members[0].start()
-    assert mount_host.connect(mount.db / "app", busy_timeout_s=30).exec("DELETE FROM t") == 1
+    assert mount_host.connect(mount.db / "app", busy_timeout_s=PATIENCE_S).exec("DELETE FROM t") == 1
 
 
 def test_a_killed_program_leaves_neither_changes_nor_a_lock(mount_host, cluster_of):
     cluster = cluster_of(1)
     path = mount_host.mount(cluster.servers).db / "app"
-    other = mount_host.connect(path, busy_timeout_s=10)
+    other = mount_host.connect(path, busy_timeout_s=PATIENCE_S)
     db = mount_host.connect(path)
     db.exec("PRAGMA cache_size = 2")
     begin_writing(db)
@@ -262,7 +262,7 @@ def test_old_connections_fail_after_both_processes_are_killed_and_new_ones_work(
     mount.kill()
     mount.start()
     assert "removed the dead mount" in mount.logged()
-    db = mount_host.connect(mount.db / "app", busy_timeout_s=10)
+    db = mount_host.connect(mount.db / "app", busy_timeout_s=PATIENCE_S)
     db.exec("UPDATE t SET a = a + 10")
     for pool, call, sql in zip(mount_host.pools, [reader.query, writer.exec], [VALUE, "COMMIT"]):
         with pytest.raises((Refused, OSError)) as caught:

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from cluster import Work, wait_for
+from cluster import PATIENCE_S, Work, wait_for
 from harness import downloaded
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
@@ -38,7 +38,7 @@ def request(address, path, content=None, token=""):
     body = None if content is None else json.dumps(content).encode()
     headers = {"Content-Type": "application/json", "Authorization": token}
     asked = urllib.request.Request(f"http://{address}/api{path}", body, headers)
-    with suppress(OSError), DIRECT.open(asked, timeout=120) as answer:
+    with suppress(OSError), DIRECT.open(asked, timeout=4 * PATIENCE_S) as answer:
         return json.load(answer)
     return None
 
@@ -55,7 +55,9 @@ def test_two_instances_lose_nothing(pocketbase, mount_host, serve, run, work, fr
         run(*command, "superuser", "upsert", *ACCOUNT.values())
         address = free_address()
         process = run.start(*command, "serve", f"--http={address}")
-        wait_for("PocketBase", lambda: process.poll() is not None or request(address, "/health"), 300)
+        wait_for(
+            "PocketBase", lambda: process.poll() is not None or request(address, "/health"), 10 * PATIENCE_S
+        )
         return address
 
     first = start("first")
@@ -77,7 +79,9 @@ def test_two_instances_lose_nothing(pocketbase, mount_host, serve, run, work, fr
 
     def await_records(count):
         wanted = len(acknowledged) + count
-        wait_for("records", lambda: len(acknowledged) >= wanted or any(each.error for each in writers), 120)
+        wait_for(
+            "records", lambda: len(acknowledged) >= wanted or any(each.error for each in writers), 4 * PATIENCE_S
+        )
 
     writers = [Work(lambda: write(first, second)), Work(lambda: write(second, first))]
     for _ in range(setting("POCKETBASE_KILLS", 3, campaign=10)):
