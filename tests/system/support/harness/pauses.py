@@ -62,8 +62,10 @@ def pause(pid: int, seconds: float, ended: threading.Event) -> None:
         os.kill(pid, signal.SIGSTOP)
         ended.wait(seconds)
         # If the test has paused the node too, that signal is still pending, and the node must stay stopped.
+        # The state comes first: until the node stops, the pending signal may be ours.
+        is_stopped = status(pid, "State") == "T"
         is_pending = int(status(pid, "ShdPnd"), 16) >> (signal.SIGSTOP - 1) & 1
-        if not (is_pending and status(pid, "State") == "T"):
+        if not (is_stopped and is_pending):
             os.kill(pid, signal.SIGCONT)
 
 
