@@ -273,6 +273,8 @@ fn receive_some(stream: &mut TcpStream, timeout: Duration) -> io::Result<Option<
             Ok(Some(bytes))
         }
         Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => Ok(None),
+        // A read with a timeout ends so when a stopped process continues.
+        Err(error) if error.kind() == io::ErrorKind::Interrupted => receive_some(stream, timeout),
         Err(error) => Err(error),
     }
 }

@@ -86,8 +86,8 @@ fn closed_after(mut stream: TcpStream, bytes: &[u8]) {
 
 fn is_closed(stream: &mut TcpStream, max_wait: Duration) -> bool {
     stream.set_read_timeout(Some(max_wait)).unwrap();
-    match stream.read(&mut [0]) {
-        Ok(read) => read == 0,
+    match stream.read_exact(&mut [0]) {
+        Ok(()) => false,
         Err(error) => !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
     }
 }

@@ -149,6 +149,10 @@ class Backup:
         self.process.kill()
         self.process.wait()
 
+    def events(self):
+        with open(self.log) as log:
+            return [json.loads(line)["event"] for line in log if line.startswith("{") and line.endswith("\n")]
+
     def end(self):
         """The index up to which changes are stored."""
         pieces = glob.glob(os.path.join(self.storage.files, "changes-*.lz4"))
@@ -258,6 +262,7 @@ def main(directory, program, seconds, restores, seed, minio=None):
                 cluster.exec(f"INSERT OR REPLACE INTO ballast VALUES ({number}, randomblob(1 << 20))")
         with Backup(program, cluster, storage, os.path.join(directory, "backup.log")) as backup:
             begin = wait_for("the first copy", backup.begin, BACKUP_PATIENCE_S)
+            wait_for("the backup to follow", lambda: "following" in backup.events(), BACKUP_PATIENCE_S)
             load, periods, done = Load(cluster), set(), []
             period = float(seconds) / int(restores)
             for number in range(int(restores)):
@@ -282,8 +287,7 @@ def main(directory, program, seconds, restores, seed, minio=None):
         else:
             damage(program, backup, periods[0][0], directory)
         other_history(program, backup, directory)
-    with open(backup.log) as log:
-        events = [json.loads(line)["event"] for line in log if line.startswith("{")]
+    events = backup.events()
     assert "continued" in events and "gap" not in events, events
     size = sum(os.path.getsize(file) for file in glob.glob(f"{storage.files}/**", recursive=True))
     disturbances = ", ".join(f"{done.count(what)} x {what}" for what in sorted(set(done)))

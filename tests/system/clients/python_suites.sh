@@ -21,7 +21,7 @@ for node in 1 2 3; do
     "$STAGE/bin/dqlite" serve --dir "$WORK/$node" --address "127.0.0.1:900$node" --join 127.0.0.1:9001 \
         > "$WORK/node-$node.log" 2>&1 &
 done
-for try in $(seq 60); do
+for try in $(seq $((60 * ${CHECK_PATIENCE:-1}))); do
     "$STAGE/bin/dqlite" status -s 127.0.0.1:9001 > "$WORK/status.log" 2>&1 && grep -q "3 of 3 voters" "$WORK/status.log" \
         && break
     sleep 0.5

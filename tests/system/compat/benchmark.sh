@@ -13,7 +13,9 @@ DB=127.0.0.1:$(free_port)
 say "$SECONDS_LONG seconds of kvreadwrite"
 start benchmark dqlite-benchmark --db "$DB" --dir "$WORK/data" --driver --cluster "$DB" --workload kvreadwrite \
     --duration "$SECONDS_LONG" --workers 1
-wait_for_port "${DB#*:}" "$PID"
+until ended "$PID" || grep -q libdqlite "/proc/$PID/maps"; do
+    sleep 0.1
+done
 expect_library "$PID"
 wait_for_end "$PID" $((SECONDS_LONG + 60)) 0
 grep -q "Benchmark done" "$WORK/benchmark.log" || fail "the benchmark did not end"

@@ -120,12 +120,12 @@ ended() {
     [ -z "$state" ] || [ "$state" = Z ]
 }
 
-# Waits for the end of a program that `start` started, for at most SECONDS, and expects its exit code.
+# Waits for the end of a program that `start` started, for at most SECONDS times CHECK_PATIENCE, and expects its exit code.
 wait_for_end() {
     pid=$1
     seconds=$2
     expected=$3
-    for _ in $(seq $((seconds * 10))); do
+    for _ in $(seq $((seconds * 10 * ${CHECK_PATIENCE:-1}))); do
         ended "$pid" && break
         sleep 0.1
     done
@@ -142,9 +142,9 @@ stop() {
     wait_for_end "$1" 20 "$3"
 }
 
-# Waits until something listens on 127.0.0.1:PORT, for at most 20 seconds, while process PID lives.
+# Waits until something listens on 127.0.0.1:PORT, for at most 20 seconds times CHECK_PATIENCE, while process PID lives.
 wait_for_port() {
-    for _ in $(seq 200); do
+    for _ in $(seq $((200 * ${CHECK_PATIENCE:-1}))); do
         if python3 -c 'import socket, sys; socket.create_connection(("127.0.0.1", int(sys.argv[1])), 1).close()' \
             "$1" 2> /dev/null; then
             return
@@ -152,19 +152,19 @@ wait_for_port() {
         ! ended "$2" || fail "the program that should listen on port $1 has ended"
         sleep 0.1
     done
-    fail "nothing listens on port $1 after 20 seconds"
+    fail "nothing listens on port $1 in time"
 }
 
-# Waits until the log of the program that was started last has a line, for at most 20 seconds, while it lives.
+# Waits until the log of the program that was started last has a line, for at most 20 seconds times CHECK_PATIENCE, while it lives.
 wait_for_line() {
-    for _ in $(seq 200); do
+    for _ in $(seq $((200 * ${CHECK_PATIENCE:-1}))); do
         if grep -q -x -- "$2" "$1" 2> /dev/null; then
             return
         fi
         ! ended "$PID" || fail "the program has ended; $1 has no line \"$2\""
         sleep 0.1
     done
-    fail "no line \"$2\" in $1 after 20 seconds"
+    fail "no line \"$2\" in $1 in time"
 }
 
 # Prints a port that nobody uses and that this script has not been given yet, outside the range from which the kernel gives
