@@ -4,7 +4,7 @@
 //! handle of an open file is the id of the request that has opened it, so that a replay opens or closes
 //! nothing twice.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -52,8 +52,9 @@ const BACKGROUND_REQUESTS_MAX: u16 = 64;
 /// Flags of an open file that bypasses the kernel's cache. Only the index does not, because SQLite maps it.
 const UNCACHED: u32 = abi::DIRECT_IO | abi::NO_FLUSH;
 
-/// Names in a directory, with their inodes and types.
-type Listing = Vec<(String, u64, u8)>;
+/// Names in a directory with their inodes and types, by the offset after each. A database has its inode as
+/// that offset, so the next worker goes on at the same name, even if others are dropped meanwhile.
+type Listing = BTreeMap<u64, (String, u64, u8)>;
 
 /// State that the requests share.
 pub struct FileSystem {
@@ -331,7 +332,7 @@ impl FileSystem {
         // SQLite opens the directory only to sync it, so the cluster is not asked before the first read.
         let kept = self.listings.lock().remove(&key).filter(|_| read.offset > 0);
         let listing = kept.map_or_else(|| self.list(request.header.inode), Ok)?;
-        for (next_offset, (name, inode, kind)) in (1..).zip(&listing).skip(read.offset as usize) {
+        for (&next_offset, (name, inode, kind)) in listing.range(read.offset.saturating_add(1)..) {
             let end = body.len() + size_of::<DirectoryEntry>() + name.len().next_multiple_of(8);
             if end > read.length as usize {
                 break;
@@ -347,21 +348,27 @@ impl FileSystem {
     }
 
     fn list(&self, inode: u64) -> Result<Listing, Errno> {
-        let directory = |(name, inode): (&str, u64)| (name.into(), inode, libc::DT_DIR);
-        let mut listing = Listing::from([(".", inode), ("..", ROOT_INODE)].map(directory));
+        let mut directories = vec![(".", inode), ("..", ROOT_INODE)];
         if inode == ROOT_INODE {
-            listing.extend(
-                [(DIRECTORY_NAME, DIRECTORY_INODE), (SNAPSHOTS_NAME, SNAPSHOTS_INODE)].map(directory),
-            );
+            directories.extend([(DIRECTORY_NAME, DIRECTORY_INODE), (SNAPSHOTS_NAME, SNAPSHOTS_INODE)]);
+        }
+        let directories = directories.into_iter().map(|(name, inode)| (name.into(), inode, libc::DT_DIR));
+        let mut listing: Listing = (1..).zip(directories).collect();
+        if inode == ROOT_INODE {
             return Ok(listing);
         }
         let is_snapshot = inode == SNAPSHOTS_INODE;
         // A new database is no link for every process, so only `lstat` tells.
         let kind = if is_snapshot { libc::DT_REG } else { libc::DT_UNKNOWN };
-        let names = self.directory.databases.list().ok_or(Errno::TIMEDOUT)?;
-        listing.extend(
-            names.iter().map(|name| (file_name::public(name), common_inode(name, is_snapshot), kind)),
-        );
+        for name in self.directory.databases.list().ok_or(Errno::TIMEDOUT)? {
+            let inode = common_inode(&name, is_snapshot);
+            // Two names may have the same inode.
+            let mut offset = inode;
+            while listing.contains_key(&offset) {
+                offset += 1;
+            }
+            listing.insert(offset, (file_name::public(&name), inode, kind));
+        }
         Ok(listing)
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dqlite::tooling::lock_database::is_lock_database;
-use dqlite::{Cause, Client, Error, params};
+use dqlite::{Cause, Client, Error, Row, params};
 use serde::Serialize;
 
 use crate::cluster::arguments::{ClusterArguments, explain_read, runtime};
@@ -14,6 +14,8 @@ use crate::output::{print_json, printable};
 
 /// Name of the database that is read before the list. A read creates nothing.
 const BARRIER_NAME: &str = "dqlite database list";
+/// Number of times that the list is asked for again if the leader is lost meanwhile.
+const FAILOVER_RETRIES: usize = 3;
 /// Longest wait for a leader that applies its log, and the time between two looks at it.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const APPLY_CHECK_PERIOD: Duration = Duration::from_millis(20);
@@ -76,17 +78,14 @@ impl Arguments {
 
 /// Returns the databases of the leader in the order of their names.
 pub async fn databases(client: &Client) -> Result<Vec<Listed>, Error> {
-    // A new leader shows its status at once, but answers a query only when it has applied its log.
-    match client.database(BARRIER_NAME).query("SELECT 1 FROM sqlite_master", params![]).await {
-        Ok(_) => {}
-        Err(error @ Error::NotCommitted(Cause::NoLeader(_) | Cause::Timeout)) => return Err(error),
-        // A client without the right to that query still gets the list.
-        Err(_) => tokio::time::timeout(APPLY_TIMEOUT, wait_until_applied(client))
-            .await
-            .unwrap_or(Err(Error::NotCommitted(Cause::Timeout)))?,
+    let mut rows = confirmed_table(client).await;
+    for _ in 0..FAILOVER_RETRIES {
+        if matches!(rows, Err(Error::NotCommitted(Cause::Connection(_)))) {
+            rows = confirmed_table(client).await;
+        }
     }
     let mut databases = Vec::new();
-    for row in client.status_of(&client.leader().await?.address, "dqlite_databases").await? {
+    for row in rows? {
         databases.push(Listed {
             name: row.get("name")?,
             size: row.get("size")?,
@@ -96,6 +95,24 @@ pub async fn databases(client: &Client) -> Result<Vec<Listed>, Error> {
     databases.retain(|database| !is_lock_database(&database.name));
     databases.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(databases)
+}
+
+/// Reads the table of databases from a leader that has applied its log.
+async fn confirmed_table(client: &Client) -> Result<Vec<Row>, Error> {
+    let leader = client.leader().await?.address;
+    // A new leader shows its status at once, but answers a query only when it has applied its log.
+    match client.database(BARRIER_NAME).query("SELECT 1 FROM sqlite_master", params![]).await {
+        Ok(_) => {}
+        Err(error @ Error::NotCommitted(Cause::NoLeader(_) | Cause::Timeout)) => return Err(error),
+        // A client without the right to that query still gets the list.
+        Err(_) => tokio::time::timeout(APPLY_TIMEOUT, wait_until_applied(client))
+            .await
+            .unwrap_or(Err(Error::NotCommitted(Cause::Timeout)))?,
+    }
+    if client.leader().await?.address != leader {
+        return Err(Error::NotCommitted(Cause::Connection("the leader has changed".into())));
+    }
+    client.status_of(&leader, "dqlite_databases").await
 }
 
 /// Waits until the leader has applied the log that it has now. Every client may read these columns.

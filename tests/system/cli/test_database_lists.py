@@ -1,10 +1,10 @@
-"""A new leader shows its status before it has applied its log. Lists of its databases must be whole anyway."""
+"""Lists of databases are whole, also while a new leader applies its log or a mount is reloaded."""
 
 import json
 
 import pytest
 
-from cluster import PATIENCE_S
+from cluster import PATIENCE_S, Work, wait_for
 
 CLUSTER = ["-c", "cluster.crt", "-k", "cluster.key"]
 SHOP = ["-c", "shop.crt", "-k", "shop.key"]
@@ -49,3 +49,43 @@ def test_a_backup_of_all(dqlite, server, work):
     crash(server)
     dqlite("backup", *reaching(server, SHOP), "--all", "all")
     assert json.loads((work / "all/databases").read_text()) == NAMES
+
+
+def test_a_failover_fails_no_listing(mount_host, serve, work):
+    cluster = serve(3)
+    cluster.exec("CREATE TABLE t (a)", "app")
+    mount = mount_host.mount(cluster.servers, f"--timeout={PATIENCE_S}s")
+    lister = """
+        import os, sys
+        while not os.path.exists("stop"):
+            assert os.listdir(sys.argv[1]) == ["app"]
+            open("listed", "w").close()"""
+    listing = Work(lambda: mount_host.python(lister, mount.db))
+    for _ in range(5):
+        (work / "listed").unlink(missing_ok=True)
+        wait_for("a listing", lambda: (work / "listed").exists() or listing.error)
+        cluster.leader().restart()
+    (work / "stop").touch()
+    listing.finish()
+
+
+def test_a_listing_goes_on_at_its_name_after_another_one_is_dropped(mount_host, serve):
+    """A second handle knows only the offset, as the next worker does."""
+    cluster = serve(1)
+    for name in "abcde":
+        cluster.exec("CREATE TABLE t (a)", name)
+    mount = mount_host.mount(cluster.servers, "--allow-remove=*")
+    source = """
+        import ctypes, os, sys
+        libc = ctypes.CDLL(None)
+        libc.opendir.restype = libc.readdir64.restype = ctypes.c_void_p
+        libc.telldir.restype = ctypes.c_long
+        first, second = (ctypes.c_void_p(libc.opendir(sys.argv[1].encode())) for _ in range(2))
+        def read(handle):
+            entry = libc.readdir64(handle)
+            return entry and ctypes.string_at(entry + 19).decode()
+        seen = [read(first) for _ in range(4)]
+        os.unlink(f"{sys.argv[1]}/{seen[2]}")
+        libc.seekdir(second, ctypes.c_long(libc.telldir(first)))
+        print(*sorted(seen + list(iter(lambda: read(second), None))))"""
+    assert mount_host.python(source, mount.db) == ". .. a b c d e"
