@@ -41,8 +41,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-/// Interval at which free space is checked after a snapshot failed for lack of it, in milliseconds.
-const SNAPSHOT_SPACE_CHECK_MS: u64 = 1000;
+/// Interval at which free space is checked after a snapshot failed for lack of it, in milliseconds. It is
+/// short, so that space that an operator frees goes to the snapshot, which frees more, before writes take it.
+const SNAPSHOT_SPACE_CHECK_MS: u64 = 20;
+/// Interval at which a snapshot is requested while the disk is full or descriptors lack, in milliseconds.
+const SNAPSHOT_RETRY_MS: u64 = 1000;
 
 /// Largest number of steps in which a snapshot is freed. Each takes a sync, and other jobs wait meanwhile.
 const FREE_STEPS_MAX: u64 = 128;
@@ -183,10 +186,13 @@ impl SnapshotWriter {
 
     /// Waits for the next job, and does the work that becomes due meanwhile.
     fn next_job(&mut self, jobs: &Receiver<SnapshotJob>) -> Option<SnapshotJob> {
-        let space_interval = Duration::from_millis(SNAPSHOT_SPACE_CHECK_MS);
         let mut space_checked_at = None;
         loop {
             let lacks_space = self.space_at_failure.is_some() || self.is_full.load(Ordering::Relaxed);
+            let space_interval = Duration::from_millis(match self.space_at_failure {
+                Some(1..) => SNAPSHOT_SPACE_CHECK_MS,
+                _ => SNAPSHOT_RETRY_MS,
+            });
             let space_due =
                 lacks_space.then(|| *space_checked_at.get_or_insert_with(Instant::now) + space_interval);
             let replacement_due = self.replacement.as_ref().map(|replacement| replacement.due_at);
@@ -230,7 +236,7 @@ impl SnapshotWriter {
             .unwrap_or_else(|_| Err(Error::Disk("the snapshot thread panicked".into())));
         self.delay_replacement(begin.elapsed());
         self.space_at_failure = match &stored {
-            Err(Error::NoSpace(_)) => space,
+            Err(Error::NoSpace(_)) => space.map(|bytes| bytes.max(1)),
             // Such a shortage may be over at the next check.
             Err(Error::Shortage(_)) => Some(0),
             _ => None,
