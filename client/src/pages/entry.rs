@@ -9,6 +9,7 @@ use super::database::Database;
 use super::leases::{Leases, Renewal};
 use super::now;
 use super::route::Known;
+use super::turn::Turn;
 use super::writer::Writer;
 
 /// Age of the list of servers at which a client asks for it with a request.
@@ -59,6 +60,8 @@ pub(super) struct Entry {
     pub(super) may_write: bool,
     /// Latest write transaction, while it is open.
     pub(super) writer: Weak<Writer>,
+    /// Latest turn at the write lock, while it lasts.
+    pub(super) turn: Weak<Turn>,
 }
 
 impl Entry {
@@ -79,6 +82,7 @@ impl Entry {
             leases: Leases::default(),
             may_write: false,
             writer: Weak::new(),
+            turn: Weak::new(),
         }
     }
 

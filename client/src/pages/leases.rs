@@ -30,6 +30,8 @@ pub(super) const IMAGES_MAX: u32 = 48;
 /// Time by which the pause of the readers may exceed a round trip. It covers a commit on a fast disk. After
 /// that, asking the leader is quicker.
 const PAUSE_SLACK: Duration = Duration::from_millis(2);
+/// Time by which the pause is longer for a session that polls for the write lock.
+const POLLER_PAUSE_SLACK: Duration = Duration::from_millis(10);
 /// Longest round trip that counts for the pause.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(50);
 /// Time between two transactions of a connection below which it always waits for the next lease.
@@ -216,8 +218,12 @@ impl Leases {
     }
 
     /// Returns how long a reader should still wait for the next lease, if its last transaction began `gap`
-    /// ago. A reader that comes seldom is served sooner by the leader.
-    pub(super) fn pause_left(&self, gap: Duration) -> Option<Duration> {
+    /// ago. A reader that comes seldom is served sooner by the leader. One that polls for the write lock
+    /// gains nothing before the commit.
+    pub(super) fn pause_left(&self, gap: Duration, is_polling: bool) -> Option<Duration> {
+        if is_polling && !self.pause_end.is_zero() {
+            return (self.pause_end + POLLER_PAUSE_SLACK).checked_sub(now());
+        }
         if gap > self.round_trip.max(BUSY_READER_GAP) {
             return None;
         }

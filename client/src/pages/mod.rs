@@ -13,6 +13,7 @@
 //!     Nearby          channel to a follower that is nearer than the leader
 //!     Leases          channels with a read lease or the idle lock, and the pause between two leases
 //!     Writer          the open write transaction, which outlives a lost lock
+//!     Turn            the session whose turn it is to write
 //!   LeaseThread       answers recalls while the program does something else
 //!   OpenView          has the servers keep the version of a long transaction
 //! fork                takes all locks of the process
@@ -36,6 +37,7 @@ mod route;
 mod session;
 mod slow_readers;
 mod socket;
+mod turn;
 mod writer;
 
 use std::time::Duration;

@@ -94,9 +94,10 @@ impl Database {
     }
 
     /// Waits a moment if the next lease is on its way. The last transaction of the reader began `gap` ago.
-    pub(super) fn wait_for_lease(&self, gap: Duration) {
+    pub(super) fn wait_for_lease(&self, gap: Duration, is_polling: bool) {
         let mut registry = registry();
-        while let Some(left) = registry.entry(self).and_then(|entry| entry.leases.pause_left(gap)) {
+        while let Some(left) = registry.entry(self).and_then(|entry| entry.leases.pause_left(gap, is_polling))
+        {
             registry =
                 self.pause_ended.wait_timeout(registry, left).unwrap_or_else(PoisonError::into_inner).0;
         }

@@ -184,7 +184,7 @@ impl Session {
     /// `gap` ago.
     fn snapshot_without_lease(&mut self, gap: Duration) -> Result<Snapshot, Error> {
         if self.options.uses_leases {
-            self.database.wait_for_lease(gap);
+            self.database.wait_for_lease(gap, self.lock.refusals.is_polling(now()));
         }
         let snapshot = match self.leased(now()) {
             Some(snapshot) => snapshot,

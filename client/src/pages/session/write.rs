@@ -1,6 +1,7 @@
 //! Write lock and commit of a session.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::failure::Stage;
@@ -13,6 +14,7 @@ use crate::pages::error::{
     AUTH, BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT, Error, FULL, IOERR_WRITE, NOMEM, READONLY,
 };
 use crate::pages::leases::{Grant, IMAGES_MAX};
+use crate::pages::turn::{Refusals, Turn};
 use crate::pages::writer::MachineMark;
 use crate::pages::{Page, now};
 use crate::rules::page_commit::{Attempt, CommitRetry, Decision, new_commit};
@@ -28,6 +30,7 @@ const RELOCK_WAIT: Duration = Duration::from_secs(1);
 /// Time by which each page extends the time limit of its commit: that of a network with 8 MB/s.
 const TIME_PER_PAGE: Duration = Duration::from_micros(500);
 
+const CHANGED: &str = "it has changed: repeat the transaction";
 const CONFLICT: &str = "nothing was committed, because the write lock was lost and the database has changed: \
     repeat the transaction";
 
@@ -38,6 +41,15 @@ impl Session {
     /// Takes the write lock for the open transaction. Fails at once if another client has it, or if the
     /// database has changed since the transaction began.
     pub fn lock(&mut self) -> Result<(), Error> {
+        let locked = self.try_lock();
+        match locked {
+            Ok(()) => self.lock.refusals = Refusals::default(),
+            Err(_) => self.lock.refusals.note(now()),
+        }
+        locked
+    }
+
+    fn try_lock(&mut self) -> Result<(), Error> {
         self.check_writable()?;
         if self.is_overtaken {
             return Err(self.error(BUSY_SNAPSHOT, "finish the open statements before the next write"));
@@ -46,6 +58,7 @@ impl Session {
             return Err(self.error(BUSY, DATABASE_LOCKED.text));
         }
         let held = self.snapshot.version;
+        self.take_turn(held)?;
         let lock = self.lock.held.as_ref().filter(|lock| !lock.channel.socket.is_inherited());
         self.snapshot.version = match lock.filter(|lock| lock.version.digest == held.digest) {
             Some(lock) => lock.version,
@@ -56,6 +69,30 @@ impl Session {
         self.yield_to_open_writer(held.digest)?;
         self.lock.mark = self.mark_name(held.digest).and_then(|name| MachineMark::set(&name));
         self.assume_lock();
+        Ok(())
+    }
+
+    /// Begins a [turn](crate::pages::turn), or fails if this process knows that the leader would refuse.
+    fn take_turn(&mut self, held: Version) -> Result<(), Error> {
+        let now = now();
+        let may_refuse = !self.lock.is_held() && !self.lock.refusals.is_starving(now);
+        let newest = self.database.with_cache(Cache::snapshot).version;
+        if may_refuse && newest.index > held.index && newest.digest != held.digest {
+            return Err(self.error(BUSY_SNAPSHOT, CHANGED));
+        }
+        self.lock.turn = None;
+        let turn = Arc::new(Turn::new(self.token.clone(), now));
+        let is_refused = self.database.with_entry(|entry| {
+            let is_refused = may_refuse && entry.turn.upgrade().is_some_and(|other| other.keeps_out(&turn));
+            if !is_refused {
+                entry.turn = Arc::downgrade(&turn);
+            }
+            is_refused
+        });
+        if is_refused {
+            return Err(self.error(BUSY, DATABASE_LOCKED.text));
+        }
+        self.lock.turn = Some(turn);
         Ok(())
     }
 
@@ -89,7 +126,7 @@ impl Session {
         self.database.with_entry(|entry| entry.leases.demand.note_round_trip(wait));
         match current.version {
             version if version.digest == held.digest => Ok(version),
-            _ => Err(self.error(BUSY_SNAPSHOT, "it has changed: repeat the transaction")),
+            _ => Err(self.error(BUSY_SNAPSHOT, CHANGED)),
         }
     }
 
@@ -244,6 +281,7 @@ impl Session {
         pages.sort_by_key(|(number, _)| *number);
         pages.dedup_by_key(|(number, _)| *number);
         let commit = self.prepare(size, &pages).inspect_err(|_| self.release_lock())?;
+        let turn = self.lock.turn.clone();
         let is_paused = self.end_lease_of_lock();
         if is_paused {
             self.database.with_entry(|entry| entry.leases.begin_pause());
@@ -261,6 +299,7 @@ impl Session {
             lease.into_iter().for_each(|(channel, grant)| self.database.adopt_lease(channel, &grant));
             view
         });
+        drop(turn);
         if is_paused {
             self.database.with_entry(|entry| entry.leases.end_pause(&self.database));
         }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::pages::channel::Channel;
 use crate::pages::core::Snapshot;
+use crate::pages::turn::{Refusals, Turn};
 use crate::pages::writer::{MachineMark, Writer};
 use crate::wire::pages::Version;
 
@@ -45,6 +46,8 @@ pub(super) struct WriteLock {
     pub(super) held: Option<Held>,
     /// Open write transaction.
     pub(super) writer: Option<Arc<Writer>>,
+    pub(super) turn: Option<Arc<Turn>>,
+    pub(super) refusals: Refusals,
     /// Whether the transactions of this session leave marks, and give way to those of others.
     pub(super) uses_marks: bool,
     pub(super) mark: Option<MachineMark>,
@@ -119,6 +122,7 @@ impl WriteLock {
     /// Ends the write transaction. The lock in the cluster stays as it is.
     pub(super) fn end_transaction(&mut self) {
         self.writer = None;
+        self.turn = None;
         self.mark = None;
         self.is_after_failover = false;
         self.forget_wait();
