@@ -10,7 +10,7 @@
 //!     quick=300                                            shortest timeout of quick failover
 //!     log-bytes=8..64                                      least and most log between two snapshots
 //! start term=2 vote=1 first=5                          what its disk holds; indented lines follow:
-//!     committed=6/t2 began=3/t2                            positions that an earlier process has noted
+//!     committed=6/t2 began=3/t2 lost=7/t2                  positions that an earlier process has noted
 //!   snapshot 4 t1 change@1 1@one/voter                   last index, term, configuration's index, servers
 //!   5 t2 command aa                                      one entry of the log: index, term, kind, content
 //!   6 t2 barrier
@@ -23,7 +23,7 @@
 //! tick / expire                                        expire: at the deadline
 //! at 3000                                              time of the next input; else a millisecond later
 //! from 2 request-vote t5 7/t4 disrupt                  messages; also request-pre-vote; c: from a C server
-//!     asks=7 roll-call / asks=7 present past-unknown       the question of a roll call; an answer
+//!     asks=7 roll-call / asks=7 present 1@one/voter        the question of a roll call; an answer
 //! from 2 vote t5 granted                               also pre-vote, denied
 //! from 2 append t5 7/t4 commit=6 stamp=3               indented lines follow: one entry each, without index
 //! from 2 append-result t5 last=8 stamp=3               rejected=7 refuses
@@ -318,6 +318,8 @@ fn parse_message(from: ServerId, words: &[&str], details: &[&str]) -> Result<Mes
             let (last_index, last_term) = parse_position(words.get(2))?;
             let pre_vote = words[0] == "request-pre-vote";
             let disrupt_leader = has("disrupt");
+            let servers: Vec<_> = words.iter().copied().filter(|word| word.contains('@')).collect();
+            let configuration = parse_configuration(&servers)?;
             Message::RequestVote(RequestVote {
                 term,
                 candidate: from,
@@ -329,7 +331,8 @@ fn parse_message(from: ServerId, words: &[&str], details: &[&str]) -> Result<Mes
                 asks_log_end: value("asks")?.map(|nonce| Nonce(nonce as u16)),
                 roll_call: match (has("roll-call"), has("present")) {
                     (true, _) => Some(RollCall::Question),
-                    (_, present) => present.then(|| RollCall::Answer { has_amnesia: has("past-unknown") }),
+                    (_, present) => present
+                        .then_some(RollCall::Answer { has_amnesia: has("past-unknown"), configuration }),
                 },
             })
         }
@@ -433,6 +436,7 @@ fn parse_start(words: &[&str], details: &[&str]) -> Result<Start, String> {
             None if *word == "losses" => start.has_losses = true,
             Some(("vote", value)) => start.voted_for = Some(ServerId(number(Some(&value))?)),
             Some(("committed", value)) => start.recollection.committed = Some(parse_position(Some(&value))?),
+            Some(("lost", value)) => start.recollection.lost_commit = Some(parse_position(Some(&value))?),
             Some(("began", value)) => start.recollection.term_starts.push(parse_position(Some(&value))?),
             Some(("first", value)) => first_index = Index(number(Some(&value))?),
             _ => return Err(format!("unknown word {word:?}")),
@@ -541,8 +545,13 @@ fn print_message(message: &Message) -> String {
             roll_call,
             ..
         }) => {
-            if let Some((part, Nonce(nonce))) = roll_call.zip(*asks_log_end) {
-                return format!("{part:?} t{term} {last_index}/t{last_term} asks={nonce}");
+            if let Some((part, Nonce(nonce))) = roll_call.as_ref().zip(*asks_log_end) {
+                let part = match part {
+                    RollCall::Question => "roll call",
+                    RollCall::Answer { has_amnesia: false, .. } => "present",
+                    RollCall::Answer { has_amnesia: true, .. } => "present with amnesia",
+                };
+                return format!("{part} t{term} {last_index}/t{last_term} asks={nonce}");
             }
             if let Some(Nonce(nonce)) = asks_log_end {
                 return format!("where does the log of t{} end? asks={nonce}", term.0 - 1);

@@ -35,6 +35,8 @@ const FORCED_BY_C: Term = Term(1);
 pub struct Recollection {
     /// Newest committed entry. It counts only if the log has it.
     pub committed: Option<(Index, Term)>,
+    /// Newest committed entry when the log lost it, for a [roll call](super::roll_call).
+    pub lost_commit: Option<(Index, Term)>,
     /// Earlier result of [`Raft::term_starts`].
     pub term_starts: Vec<(Index, Term)>,
 }
@@ -52,7 +54,7 @@ pub struct LostCommits {
 
 impl Raft {
     /// Takes over what an earlier process knew, as far as the log confirms it.
-    pub(super) fn recall(&mut self, Recollection { committed, term_starts }: Recollection) {
+    pub(super) fn recall(&mut self, Recollection { committed, term_starts, .. }: Recollection) {
         let committed = committed.filter(|(index, term)| self.log.term_at(*index) == Some(*term));
         self.lost_commits.recalled = committed.map_or(Index(0), |(index, _)| index);
         self.log.recall_term_starts(term_starts);

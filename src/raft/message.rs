@@ -68,14 +68,16 @@ pub struct RequestVote {
 }
 
 /// Part of a roll call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RollCall {
-    /// Question, with the index of the sender's configuration as `last_index`.
+    /// Question to the voters.
     Question,
     /// Answer, with the term of the sender and the end of its log.
     Answer {
         /// Whether the sender has amnesia.
         has_amnesia: bool,
+        /// Newest configuration that the sender knows.
+        configuration: Configuration,
     },
 }
 

@@ -383,7 +383,8 @@ fn any_message() -> impl Strategy<Value = Message> {
             asks_log_end,
         )| {
             let candidate = ServerId(candidate);
-            let answer = RollCall::Answer { has_amnesia: pre_vote };
+            let configuration = voters(&[1, 2, 3]);
+            let answer = RollCall::Answer { has_amnesia: pre_vote, configuration };
             let parts = [None, Some(RollCall::Question), None, Some(answer)];
             Message::RequestVote(RequestVote {
                 term,
@@ -394,7 +395,7 @@ fn any_message() -> impl Strategy<Value = Message> {
                 pre_vote,
                 supports_lease,
                 asks_log_end,
-                roll_call: parts[last_index.0 as usize % parts.len()],
+                roll_call: parts[last_index.0 as usize % parts.len()].clone(),
             })
         },
     );

@@ -6,11 +6,15 @@
 //! the most complete log that still exists is the best that anybody can serve.
 //!
 //! **Steps.** Once in an election timeout, a voter with amnesia asks all other voters for their term, the end
-//! of their log, and whether they have amnesia. A round counts if **all** of them answer, at least two voters
-//! have amnesia, and the rest is no quorum. The server then enters the highest term that it has heard, and
-//! gives up its vote in it. The highest end of a log is its *floor*. It votes for candidates that have
-//! reached the floor, and campaigns if it has reached it itself. Its amnesia ends when it is elected, or
-//! follows a leader and has reached the floor.
+//! of their log, their configuration, and whether they have amnesia. A round counts if **all** of them answer
+//! with its configuration, at least two voters have amnesia, and the rest is no quorum. The server then
+//! enters the highest term that it has heard, and gives up its vote in it. The highest end of a log is its
+//! *floor*. It votes for candidates that have reached the floor, and campaigns if it has reached it itself.
+//! Its amnesia ends when it is elected, or follows a leader and has reached the floor.
+//!
+//! **The configuration may be lost with the log.** A server that knows its last commit before the loss also
+//! asks whoever wants its vote. It *borrows* the configuration of a log that reaches that commit. A shorter
+//! log may name voters that were replaced long ago.
 //!
 //! **Why this is safe.** While a quorum is without amnesia, no round counts, so one server that was put back
 //! never votes. Otherwise, the answers return the nonce of the round, so they were sent after the server's
@@ -22,17 +26,17 @@
 //!
 //! **Who does not answer**, so that the round does not count:
 //!
-//! * A server without a log, whose disk may just not be mounted.
-//! * A server with another configuration, or with a leader that is no voter in its own. The caller may have
-//!   lost later configurations, and would miss the real voters. This goes unnoticed only if all voters of an
-//!   old configuration are back in it and hear nothing from the later ones.
+//! * A server with an empty directory, whose disk may just not be mounted.
+//! * A server whose leader is no voter in its configuration. The caller may have lost later configurations,
+//!   and would miss the real voters. This goes unnoticed only if all voters of an old configuration are back
+//!   in it and hear nothing from the later ones.
 //! * C and releases without roll calls. The question has term 0, which they refuse without any effect.
 
-use super::Raft;
 use super::input::Peer;
 use super::message::{Message, Nonce, RequestVote, RollCall};
 use super::output::Outputs;
 use super::types::{Index, ServerId, Term, Time};
+use super::{Configuration, Raft};
 use std::collections::BTreeMap;
 
 /// State of the roll calls of a server with amnesia.
@@ -47,11 +51,27 @@ pub struct Roll {
     floor: Option<(Term, Index)>,
     /// Last leader that was heard.
     pub leader: Option<ServerId>,
+    /// Term and index of the last commit that was noted before the log lost it.
+    pub lost_commit: Option<(Term, Index)>,
+    /// Last server that took this one for a voter.
+    suitor: Option<Peer>,
+    /// Configuration of another log, with the end of that log.
+    borrowed: Option<((Term, Index), Configuration)>,
 }
 
 impl Roll {
     pub fn new(due: Time, nonce: Nonce) -> Roll {
-        Roll { due, nonce, answers: BTreeMap::new(), floor: None, leader: None }
+        let answers = BTreeMap::new();
+        Roll {
+            due,
+            nonce,
+            answers,
+            floor: None,
+            leader: None,
+            lost_commit: None,
+            suitor: None,
+            borrowed: None,
+        }
     }
 }
 
@@ -74,18 +94,34 @@ impl Raft {
             && self.log.term_at(index).is_some_and(|term| self.reaches_floor((term, index)))
     }
 
+    /// Returns the borrowed configuration until the own log is as complete, and otherwise the own one.
+    fn roster(&self) -> &Configuration {
+        match self.amnesia.as_ref().and_then(|amnesia| amnesia.roll.borrowed.as_ref()) {
+            Some((end, borrowed)) if *end > (self.log.last_term(), self.log.last_index()) => borrowed,
+            _ => self.configurations.current(),
+        }
+    }
+
     /// Whether this server is one of several voters, and nothing says that these are outdated.
     fn is_on_roll(&self) -> bool {
-        let configuration = self.configurations.current();
+        let roster = self.roster();
         let leader = self.amnesia.as_ref().and_then(|amnesia| amnesia.roll.leader);
-        configuration.is_voter(self.options.id)
-            && configuration.voters().count() > 1
-            && leader.is_none_or(|leader| configuration.is_voter(leader))
+        roster.is_voter(self.options.id)
+            && roster.voters().count() > 1
+            && leader.is_none_or(|leader| roster.is_voter(leader))
+    }
+
+    /// Notes a server that asks this one as a voter, because it may have the configuration that was lost.
+    pub(super) fn note_suitor(&mut self, suitor: &Peer) {
+        if let Some(amnesia) = self.amnesia.as_mut().filter(|it| it.roll.lost_commit.is_some()) {
+            amnesia.roll.suitor = Some(suitor.clone());
+        }
     }
 
     pub(super) fn roll_call_deadline(&self) -> Option<Time> {
-        let due = self.amnesia.as_ref()?.roll.due;
-        (self.is_on_roll() && !self.has_reached_floor() && !self.persistence.has_failed()).then_some(due)
+        let roll = &self.amnesia.as_ref()?.roll;
+        let can_ask = self.is_on_roll() || roll.suitor.is_some();
+        (can_ask && !self.has_reached_floor() && !self.persistence.has_failed()).then_some(roll.due)
     }
 
     /// Begins a round, if one is due.
@@ -96,14 +132,14 @@ impl Raft {
         roll.nonce = Nonce((roll.nonce.0 + 1) % Nonce::COUNT as u16);
         roll.answers.clear();
         let nonce = roll.nonce;
-        let question = RequestVote {
-            term: Term(0),
-            last_index: self.configurations.current_index(),
-            last_term: Term(0),
-            ..self.roll_call_message(RollCall::Question, nonce)
-        };
-        for voter in self.configurations.current().voters().filter(|voter| voter.id != self.options.id) {
-            self.send(voter.id, &voter.address, Message::RequestVote(question.clone()), None, out);
+        let suitor = roll.suitor.take();
+        let question = RequestVote { term: Term(0), ..self.roll_call_message(RollCall::Question, nonce) };
+        let voters = self.roster().voters().map(|voter| (voter.id, &voter.address));
+        let mut asked: BTreeMap<_, _> = voters.collect();
+        asked.extend(suitor.iter().map(|suitor| (suitor.id, &suitor.address)));
+        asked.remove(&self.options.id);
+        for (id, address) in asked {
+            self.send(id, address, Message::RequestVote(question.clone()), None, out);
         }
     }
 
@@ -121,40 +157,58 @@ impl Raft {
         }
     }
 
+    fn roll_call_answer(&self, nonce: Nonce) -> RequestVote {
+        let configuration = self.roster().clone();
+        self.roll_call_message(RollCall::Answer { has_amnesia: self.has_amnesia(), configuration }, nonce)
+    }
+
     /// Handles a question or an answer.
     pub(super) fn receive_roll_call(&mut self, from: &Peer, message: RequestVote, out: &mut Outputs) {
-        let Some(nonce) = message.asks_log_end else { return };
         // During an installation the log does not tell which entries this server has.
-        if !self.is_on_roll()
-            || !self.configurations.current().is_voter(from.id)
-            || self.installation.is_some()
-        {
+        let Some(nonce) = message.asks_log_end.filter(|_| self.installation.is_none()) else { return };
+        let is_question = message.roll_call == Some(RollCall::Question);
+        let is_current = self.amnesia.as_ref().is_some_and(|amnesia| amnesia.roll.nonce == nonce);
+        if is_question {
+            self.note_suitor(from);
+        } else if is_current {
+            self.borrow_configuration(&message);
+        }
+        if !self.is_on_roll() || !self.roster().is_voter(from.id) {
             return;
         }
-        if message.roll_call == Some(RollCall::Question) {
-            if message.last_index == self.configurations.current_index() {
-                let answer =
-                    self.roll_call_message(RollCall::Answer { has_amnesia: self.has_amnesia() }, nonce);
-                self.send(from.id, &from.address, Message::RequestVote(answer), None, out);
-            }
-        } else if let Some(amnesia) = self.amnesia.as_mut().filter(|it| it.roll.nonce == nonce) {
+        if is_question {
+            self.send(from.id, &from.address, Message::RequestVote(self.roll_call_answer(nonce)), None, out);
+        } else if let Some(amnesia) = self.amnesia.as_mut().filter(|_| is_current) {
             amnesia.roll.answers.insert(from.id, message);
             self.count_roll(out);
         }
     }
 
+    /// Takes the configuration of an answer whose log has the lost commit, and is the most complete so far.
+    fn borrow_configuration(&mut self, answer: &RequestVote) {
+        let Some(RollCall::Answer { configuration, .. }) = &answer.roll_call else { return };
+        let Some(roll) = self.amnesia.as_mut().map(|amnesia| &mut amnesia.roll) else { return };
+        let end = (answer.last_term, answer.last_index);
+        let is_best = roll.borrowed.as_ref().is_none_or(|(best, _)| end > *best);
+        if is_best && roll.lost_commit.is_some_and(|lost| end >= lost) {
+            roll.borrowed = Some((end, configuration.clone()));
+        }
+    }
+
     /// Sets the floor, if the round counts.
     fn count_roll(&mut self, out: &mut Outputs) {
-        let own = self.roll_call_message(RollCall::Answer { has_amnesia: true }, Nonce(0));
-        let configuration = self.configurations.current();
+        let own = self.roll_call_answer(Nonce(0));
+        let roster = self.roster().clone();
         let Some(roll) = self.amnesia.as_mut().map(|amnesia| &mut amnesia.roll) else { return };
         roll.answers.insert(own.candidate, own);
-        let answers: Vec<_> =
-            configuration.voters().filter_map(|voter| roll.answers.get(&voter.id)).collect();
-        let is_whole = |it: &&&RequestVote| it.roll_call == Some(RollCall::Answer { has_amnesia: false });
-        let whole = answers.iter().filter(is_whole).count();
-        let is_complete = answers.len() == configuration.voters().count();
-        if !is_complete || whole >= configuration.quorum() || answers.len() - whole < 2 {
+        let answers: Vec<_> = roster.voters().filter_map(|voter| roll.answers.get(&voter.id)).collect();
+        let count = |has_amnesia| {
+            let part = Some(RollCall::Answer { has_amnesia, configuration: roster.clone() });
+            answers.iter().filter(|answer| answer.roll_call == part).count()
+        };
+        let whole = count(false);
+        let amnesiacs = count(true);
+        if whole + amnesiacs < roster.voters().count() || whole >= roster.quorum() || amnesiacs < 2 {
             return;
         }
         let term = answers.iter().map(|answer| answer.term).fold(self.term, Term::max);

@@ -37,6 +37,7 @@ impl Raft {
         self.term = start.term;
         self.voted_for = start.voted_for;
         self.log = Log::new(snapshot_index, snapshot_term, start.log);
+        let lost_commit = start.recollection.lost_commit;
         self.recall(start.recollection);
         self.persistence = Persistence::new(self.log.last_index());
         self.started = true;
@@ -47,6 +48,9 @@ impl Raft {
         self.restore_amnesia(had_amnesia, had_no_log);
         if start.has_losses && !self.configurations.current().is_sole_voter(self.options.id) {
             self.become_amnesiac(out);
+        }
+        if let Some(amnesia) = &mut self.amnesia {
+            amnesia.roll.lost_commit = lost_commit.map(|(index, term)| (term, index));
         }
 
         let configuration = self.configurations.current();

@@ -4,6 +4,7 @@
 //! committed          u64 index, u64 term, u32 checksum of both, u32 1 if the server was the only voter
 //! term-starts        the same for each position, with 0 at the end
 //! recovery-started   the same for a forced configuration with which the server has started
+//! past-unknown       the same for the last commit, if the log has lost it; otherwise empty
 //! ```
 //!
 //! The log does not say which of its entries are committed. After a start without a leader, `committed` tells
@@ -14,6 +15,7 @@
 
 use super::Store;
 use super::crc::crc;
+use super::directory::AMNESIA_MARK;
 use super::fs::{Existing, Fs, write_file};
 use super::read_back::ReadBack;
 use crate::raft::{Index, Recollection, Term};
@@ -77,6 +79,21 @@ pub(super) fn forget(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
     if fs.size(&path).is_ok() { fs.remove(&path) } else { Ok(()) }
 }
 
+/// Copies the position of the last commit into the mark of amnesia, if the log ends before it. The position
+/// of an earlier loss stays.
+pub(super) fn note_lost_commit(fs: &dyn Fs, dir: &Path, next_index: Index) {
+    let lost = Committed::read(fs, dir).filter(|committed| committed.index >= next_index);
+    let Some(lost) = lost.filter(|_| lost_commit(fs, dir).is_none()) else { return };
+    let file = fs.open(&dir.join(AMNESIA_MARK));
+    if let Err(error) = file.and_then(|file| file.write_durably(&encode(lost.index, lost.term), 0)) {
+        tracing::debug!(%error, "the position of the lost commit was not stored");
+    }
+}
+
+fn lost_commit(fs: &dyn Fs, dir: &Path) -> Option<(Index, Term)> {
+    decode(&read_small(fs, dir, AMNESIA_MARK)?)
+}
+
 /// Whether the server has started with the forced configuration at this position, and may have voted since.
 pub(super) fn has_started_after(fs: &dyn Fs, dir: &Path, forced: (Index, Term)) -> bool {
     read_small(fs, dir, RECOVERY_STARTED).and_then(|bytes| decode(&bytes)) == Some(forced)
@@ -125,11 +142,12 @@ impl Store {
         Some((committed.index, committed.term))
     }
 
-    /// Reads `committed` and `term-starts`.
+    /// Reads `committed`, `past-unknown` and `term-starts`.
     pub fn recollection(&self) -> Recollection {
         let starts = read_small(&*self.directory.fs, &self.directory.path, TERM_STARTS).unwrap_or_default();
         let term_starts = starts.chunks(SIZE).filter_map(decode).collect();
-        Recollection { committed: self.read_committed(), term_starts }
+        let lost_commit = lost_commit(&*self.directory.fs, &self.directory.path);
+        Recollection { committed: self.read_committed(), lost_commit, term_starts }
     }
 
     /// Requests that the beginnings of terms are stored, if there are any. Does not wait.

@@ -221,6 +221,8 @@ pub(super) fn has_amnesia_mark(fs: &dyn Fs, dir: &Path) -> Result<bool, Error> {
 pub(super) fn set_amnesia_mark(fs: &dyn Fs, dir: &Path, unknown: bool) -> Result<(), Error> {
     let path = dir.join(AMNESIA_MARK);
     let change = || match unknown {
+        // An existing mark may name a lost commit.
+        true if fs.size(&path).is_ok() => Ok(()),
         true => fs.create(&path, Existing::Replace).map(drop),
         false => remove_if_present(fs, &path),
     };

@@ -318,6 +318,7 @@ pub(super) fn load<T>(
     if has_losses && attempt.has_several_voters() {
         // The repairs remove all signs of the loss, and this start may still fail.
         set_amnesia_mark(fs, path, true)?;
+        committed::note_lost_commit(fs, path, attempt.log.next_index());
     } else if is_recovered_copy {
         set_amnesia_mark(fs, path, false)?;
     }

@@ -46,6 +46,9 @@ fn a_log_that_ends_before_a_known_commit_is_a_loss() {
     assert!(strict.unwrap_err().to_string().contains("committed entries up to 6"));
     let loaded = dir.load().unwrap();
     assert!(loaded.is_lossy && loaded.has_amnesia);
+    // The mark names that commit, also after the next start.
+    dir.load().unwrap();
+    assert_eq!(fs::read(dir.path().join(AMNESIA_MARK)).unwrap()[..8], 6u64.to_le_bytes());
 }
 
 #[test]

@@ -20,7 +20,8 @@
 //! 3  0 term | 8 candidate | 16 last index | 24 last term | 32 flags, absent from old servers
 //!    flags: bit 0 disrupt leader, 1 pre-vote; C sends the other bits as 0: bit 2 observes the rule for
 //!    voters of leases, 3 asks for the end of the log, with a nonce in bits 4 to 15; bits 16 and 17 make it
-//!    a part of a roll call: 1 question, 2 answer, 3 answer of a server with amnesia
+//!    a part of a roll call: 1 question, 2 answer, 3 answer of a server with amnesia. Only an answer
+//!    goes on: 40 configuration
 //! 4  0 term | 8 granted, not 0 for yes | 16 flags, absent from old servers
 //!    flags: bit 0 pre-vote; C sends the other bits as 0: bit 1 observes the rule for voters of leases,
 //!    2 the log of the candidate was lost, 3 returns the end of the log, with the nonce in bits 4 to 15
@@ -73,13 +74,9 @@ const RESULT_LOG_END: u64 = 1 << 3;
 const NONCE_SHIFT: u32 = 4;
 const LOG_END_SHIFT: u32 = 16;
 const ROLL_CALL_SHIFT: u32 = 16;
-/// Parts of a roll call, by their numbers.
-const ROLL_CALL: [Option<RollCall>; 4] = [
-    None,
-    Some(RollCall::Question),
-    Some(RollCall::Answer { has_amnesia: false }),
-    Some(RollCall::Answer { has_amnesia: true }),
-];
+const ROLL_CALL_QUESTION: u64 = 1;
+const ROLL_CALL_ANSWER: u64 = 2;
+const ROLL_CALL_AMNESIAC_ANSWER: u64 = 3;
 
 /// Type of a message, with its number in the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,7 +115,7 @@ impl MessageType {
         match self {
             MessageType::AppendEntries => size >= APPEND_ENTRIES_SIZE_MIN,
             MessageType::AppendEntriesResult => matches!(size, 24 | 32),
-            MessageType::RequestVote => matches!(size, 32 | 40),
+            MessageType::RequestVote => size >= 32 && size % 8 == 0,
             MessageType::RequestVoteResult => matches!(size, 16 | 24),
             MessageType::InstallSnapshot | MessageType::Difference => size >= INSTALL_SNAPSHOT_SIZE_MIN,
             MessageType::TimeoutNow => size == 24,
@@ -157,7 +154,7 @@ pub enum MessageError {
         /// Largest size accepted, in bytes.
         limit: u64,
     },
-    /// Invalid configuration in a snapshot.
+    /// Invalid configuration in a snapshot or a roll call.
     #[error(transparent)]
     Configuration(#[from] ConfigurationError),
 }
@@ -260,13 +257,24 @@ fn flag(set: bool, bit: u64) -> u64 {
 
 fn encode_request_vote(message: &RequestVote) -> Bytes {
     let RequestVote { term, candidate, last_index, last_term, .. } = *message;
-    let roll_call = ROLL_CALL.iter().position(|part| *part == message.roll_call).unwrap_or(0) as u64;
+    let (roll_call, configuration) = match &message.roll_call {
+        None => (0, Bytes::new()),
+        Some(RollCall::Question) => (ROLL_CALL_QUESTION, Bytes::new()),
+        Some(RollCall::Answer { has_amnesia, configuration }) => {
+            let part = if *has_amnesia { ROLL_CALL_AMNESIAC_ANSWER } else { ROLL_CALL_ANSWER };
+            (part, configuration.encode())
+        }
+    };
     let flags = flag(message.disrupt_leader, VOTE_DISRUPT)
         | roll_call << ROLL_CALL_SHIFT
         | flag(message.pre_vote, VOTE_PRE_VOTE)
         | flag(message.supports_lease, VOTE_SUPPORTS_LEASE)
         | message.asks_log_end.map_or(0, |nonce| VOTE_ASKS_LOG_END | encode_nonce(nonce));
-    encode_words(MessageType::RequestVote, &[term.0, candidate.0, last_index.0, last_term.0, flags])
+    let words = [term.0, candidate.0, last_index.0, last_term.0, flags];
+    let mut out = begin(MessageType::RequestVote, words.len() * 8 + configuration.len());
+    words.iter().for_each(|word| out.put_u64_le(*word));
+    out.put_slice(&configuration);
+    out.freeze()
 }
 
 fn encode_request_vote_result(message: &RequestVoteResult) -> Bytes {
@@ -483,6 +491,18 @@ fn decode_request_vote(header: &mut Reader) -> Result<Message, MessageError> {
     let last_index = Index(header.u64()?);
     let last_term = Term(header.u64()?);
     let flags = optional_word(header)?.unwrap_or(0);
+    let roll_call = match flags >> ROLL_CALL_SHIFT & 3 {
+        0 => None,
+        ROLL_CALL_QUESTION => Some(RollCall::Question),
+        part => Some(RollCall::Answer {
+            has_amnesia: part == ROLL_CALL_AMNESIAC_ANSWER,
+            configuration: Configuration::decode(header.take(header.remaining())?)?,
+        }),
+    };
+    if header.remaining() > 0 {
+        let size = (header.offset() + header.remaining()) as u64;
+        return Err(MessageError::HeaderSize { kind: MessageType::RequestVote, size });
+    }
     Ok(Message::RequestVote(RequestVote {
         term,
         candidate,
@@ -492,7 +512,7 @@ fn decode_request_vote(header: &mut Reader) -> Result<Message, MessageError> {
         pre_vote: flags & VOTE_PRE_VOTE != 0,
         supports_lease: flags & VOTE_SUPPORTS_LEASE != 0,
         asks_log_end: (flags & VOTE_ASKS_LOG_END != 0).then(|| decode_nonce(flags)),
-        roll_call: ROLL_CALL[(flags >> ROLL_CALL_SHIFT & 3) as usize],
+        roll_call,
     }))
 }
 

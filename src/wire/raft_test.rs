@@ -165,7 +165,7 @@ fn headers_of_any_other_size_are_refused() {
     };
     for (kind, allowed) in [
         (AppendEntriesResult, &[24, 32][..]),
-        (RequestVote, &[32, 40]),
+        (RequestVote, &[32, 40, 48, 56, 64]),
         (RequestVoteResult, &[16, 24]),
         (TimeoutNow, &[24]),
     ] {
@@ -319,7 +319,15 @@ fn votes() -> impl Strategy<Value = Message> {
                 pre_vote: flags[1],
                 supports_lease: flags[2],
                 asks_log_end,
-                roll_call: ROLL_CALL[(words[0] % 4) as usize],
+                roll_call: match words[0] % 4 {
+                    0 => None,
+                    1 => Some(RollCall::Question),
+                    part => {
+                        let server = Server { id: ServerId(7), address: "seven".into(), role: Role::Voter };
+                        let configuration = Configuration { servers: vec![server] };
+                        Some(RollCall::Answer { has_amnesia: part == 3, configuration })
+                    }
+                },
             })
         });
     let log_end = (nonce(), 0..1u64 << 48).prop_map(|(nonce, index)| nonce.zip(Some(Index(index))));

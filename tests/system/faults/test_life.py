@@ -21,9 +21,9 @@ def lives(scenario, cc, namespaces, loop_disks, c_library, last_release, setting
     if request.config.option.long or request.config.option.campaign:
         env["LIFE_RELEASED"] = os.environ.get("LIFE_RELEASED") or last_release().path
 
-    def play(kind, count, workers, **more):
+    def play(kind, count, workers):
         sizes = count, setting("MINUTES", float("inf")), workers
-        scenario("life/life.py", kind, seed(), *sizes, env=env | more)
+        scenario("life/life.py", kind, seed(), *sizes, env=env)
 
     return play
 
@@ -31,10 +31,8 @@ def lives(scenario, cc, namespaces, loop_disks, c_library, last_release, setting
 @pytest.mark.takes(60)
 @pytest.mark.timeout(900)
 def test_lives(lives, setting):
-    # A known fault fails this step: no leader is elected after most voters have lost their whole logs at once.
-    without = setting("LIFE_WITHOUT", "damage_too_many", long="")
     count = setting("LIVES", 10, long=100, campaign=2000)
-    lives("clusters", count, setting("LIFE_WORKERS", 2, campaign=6), LIFE_WITHOUT=without)
+    lives("clusters", count, setting("LIFE_WORKERS", 2, campaign=6))
 
 
 @pytest.mark.long

@@ -126,11 +126,23 @@ impl Cluster {
             }
             Event::Pause(duration_ms) => state.now_ms += duration_ms,
             Event::Read => state.history.begin_read(),
-            Event::Restart | Event::Wipe | Event::LoseEnd => state.history.end_process(id),
+            Event::Restart | Event::Wipe | Event::LoseEnd | Event::LoseLog => state.history.end_process(id),
             Event::Force(voters) => return self.recover(tables, state, voters),
             _ => {}
         }
         self.step(tables, state, id, Stimulus::Event(event));
+        if matches!(event, Event::LoseEnd | Event::LoseLog) {
+            // A commit is promised as long as any server has it.
+            let committed = &mut state.history.committed;
+            let kept = |number: Number| {
+                committed
+                    .iter()
+                    .zip(&tables.server(number).log)
+                    .take_while(|((entry, _), own)| entry == *own)
+                    .count()
+            };
+            committed.truncate(state.servers.map(kept).into_iter().max().unwrap_or(0));
+        }
     }
 
     /// Stops all servers, and starts those of a forced configuration. The new id of the cluster keeps the

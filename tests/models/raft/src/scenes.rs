@@ -220,6 +220,60 @@ pub static SCENES: &[Scene] = &[
         last_leader: 1,
         ..LED
     },
+    // Roll calls. In the scenes above, those of a single server must not count.
+    Scene {
+        name: "two-healed",
+        prologue: &[ELECTED, WRITTEN, (2, LoseEnd, None), (3, LoseEnd, None), LATER, HEARTBEAT],
+        events: &[(2, Timer), (1, Timer), (1, Write)],
+        last_leader: 1,
+        ..LED
+    },
+    Scene {
+        name: "two-logs-lost",
+        prologue: &[
+            ELECTED,
+            WRITTEN,
+            (1, Restart, None),
+            (2, LoseLog, None),
+            (3, LoseLog, None),
+            (1, Timer, None),
+            (2, Timer, None),
+            (3, Timer, None),
+        ],
+        events: &[(2, Timer), (3, Timer), (1, Timer)],
+        last_leader: 1,
+        ..LED
+    },
+    Scene {
+        name: "all-put-back",
+        prologue: &[
+            ELECTED,
+            (1, Write, None),
+            WRITTEN,
+            (1, LoseEnd, None),
+            (2, LoseEnd, None),
+            (3, LoseEnd, None),
+            (1, Timer, None),
+        ],
+        events: &[(3, Timer), (1, Timer), (1, Timer)],
+        last_leader: 1,
+        ..LED
+    },
+    Scene {
+        name: "stale-survivor",
+        prologue: &[
+            ELECTED,
+            WRITTEN,
+            (1, Write, Some(3)),
+            (1, LoseEnd, None),
+            (2, LoseEnd, None),
+            (1, Timer, None),
+        ],
+        events: &[(3, Timer), (1, Timer), (1, Timer)],
+        last_leader: 1,
+        finds: &[AmnesiacVotes],
+        ..LED
+    },
     // Forced configurations.
     Scene {
         name: "forced-two",

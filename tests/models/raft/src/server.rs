@@ -51,6 +51,8 @@ pub enum Event {
     Wipe,
     /// Restart without the last entry of its log, as after the healing of a damaged directory.
     LoseEnd,
+    /// Restart without any entry, as after damage at the beginning of the log.
+    LoseLog,
     /// A configuration with these voters is forced upon its log, as in `src/store/recover.rs`.
     Force(&'static [Id]),
 }
@@ -61,6 +63,7 @@ pub struct Disk {
     voted_for: Option<ServerId>,
     pub log: Vec<Entry>,
     has_amnesia: bool,
+    lost_commit: Option<(Index, Term)>,
     has_lease_mark: bool,
     /// Whether it has ever lost entries. Only the checks know that.
     pub was_damaged: bool,
@@ -167,7 +170,7 @@ impl Server {
             Event::Write | Event::Read | Event::ReadLease => leads,
             Event::TransferTo(_) | Event::Demote(_) | Event::Contact(_) => leads,
             Event::Disconnect => status.leader.is_some() && !leads,
-            Event::LoseEnd => self.disk.log.len() > 1,
+            Event::LoseEnd | Event::LoseLog => self.disk.log.len() > 1,
             Event::Pause(_) | Event::Restart | Event::Wipe | Event::Force(_) => true,
         }
     }
@@ -209,8 +212,13 @@ impl Step {
                 *disk = Disk { was_damaged: true, ..Disk::default() };
                 self.start(false);
             }
-            Event::LoseEnd => {
-                disk.log.pop();
+            Event::LoseEnd | Event::LoseLog => {
+                let kept = if event == Event::LoseEnd { disk.log.len() - 1 } else { 0 };
+                let committed = (status.commit_index.0 as usize).min(disk.log.len());
+                if committed > kept {
+                    disk.lost_commit.get_or_insert((Index(committed as u64), disk.log[committed - 1].term));
+                }
+                disk.log.truncate(kept);
                 disk.was_damaged = true;
                 disk.has_amnesia = true;
                 self.start(true);
@@ -238,7 +246,7 @@ impl Step {
         if let Some(defect) = self.settings.defect {
             server.core.plant(defect);
         }
-        let Disk { term, voted_for, log, has_amnesia, has_lease_mark, .. } = server.disk.clone();
+        let Disk { term, voted_for, log, has_amnesia, lost_commit, has_lease_mark, .. } = server.disk.clone();
         self.input(Input::Start(Start {
             term,
             voted_for,
@@ -248,7 +256,7 @@ impl Step {
             has_amnesia,
             has_losses,
             has_lease_mark,
-            recollection: Recollection::default(),
+            recollection: Recollection { lost_commit, ..Recollection::default() },
         }));
     }
 
@@ -264,6 +272,7 @@ impl Step {
             }
             Output::PersistAmnesia { has_amnesia, seq } => {
                 disk.has_amnesia = has_amnesia;
+                disk.lost_commit = disk.lost_commit.filter(|_| has_amnesia);
                 seq
             }
             Output::Append { first_index, entries, seq } => {

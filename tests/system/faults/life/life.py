@@ -14,8 +14,8 @@ profile and a list of steps (plans.py), which mix what users and operators do wi
 
 A seed replays the steps, but not their timing. The first life that fails in each way is shrunk: it is played
 again without each of its steps. LIFE_KEEP lists the numbers of the only steps to play, and LIFE_SHRINK=0
-leaves failures as they are. LIFE_WITHOUT names kinds of steps to leave out. LIFE_RELEASED is the installation
-of the last release, to which nodes and mounts change. A campaign fails if a kind of step has never acted.
+leaves failures as they are. LIFE_RELEASED is the installation of the last release, to which nodes and mounts
+change. A campaign fails if a kind of step has never acted.
 """
 
 import json

@@ -16,7 +16,7 @@ import sys
 import traceback
 from pathlib import Path
 
-from catalogue import STEPS, Idle, require
+from catalogue import STEPS, Idle
 from deployment import DeployedWorld
 from machine import RELEASED
 from plans import plan
@@ -51,7 +51,6 @@ def play(folder, kind, seed, numbers):
                 world.end()
                 break
             with contextlib.suppress(Idle):
-                require(name not in os.environ.get("LIFE_WITHOUT", "").split())
                 STEPS[name].play(world, random.Random(f"{seed} {number}"))
                 outcome["acted"].append(name)
             world.settle()
