@@ -1,4 +1,5 @@
-//! Refuses a SQLite that is too old before anything is compiled, and gives the shared library its name.
+//! Refuses a SQLite that is too old before anything is compiled, gives the shared library its name, and
+//! computes the id of the build.
 //!
 //! With `-z defs` a missing SQLite symbol is an error at build time, and not when a program starts.
 //! `-z nodelete` keeps the library loaded, because its threads may outlive `dlclose`. There is no version
@@ -9,9 +10,16 @@
 //! the build does not fail with an older SQLite. Versions 0.38 and 0.39 need their default features.
 
 use std::env;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Sources of the product. The crate alone has only some of them.
+const SOURCES: &[&str] =
+    &["Cargo.lock", "src", "protocol/src", "client/src", "extension", "mount/src", "cli/src"];
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
+    println!("cargo:rustc-env=DQLITE_BUILD_ID={:08x}", build_id());
     #[cfg(all(feature = "node", not(feature = "bundled-sqlite")))]
     require_system_sqlite();
     if env::var("CARGO_CFG_TARGET_OS").as_deref() == Ok("linux") {
@@ -20,6 +28,34 @@ fn main() {
             println!("cargo:rustc-link-arg=-Wl,{argument}");
         }
     }
+}
+
+/// Returns a hash of the sources, which is the same for all machines and needs no git. Debug builds have 0,
+/// so that a change of the program does not compile the node again.
+fn build_id() -> u32 {
+    const FNV_OFFSET: u32 = 0x811c_9dc5;
+    const FNV_PRIME: u32 = 0x0100_0193;
+    if env::var("PROFILE").as_deref() != Ok("release") {
+        return 0;
+    }
+    let files = SOURCES.iter().flat_map(|source| source_files(Path::new(source)));
+    let bytes = files.flat_map(|file| {
+        println!("cargo:rerun-if-changed={}", file.display());
+        fs::read(file).unwrap_or_default()
+    });
+    bytes.fold(FNV_OFFSET, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(FNV_PRIME))
+}
+
+/// Returns the files at or below a path in the order of their names, without those of tests and editors.
+fn source_files(path: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir(path) else {
+        let name = path.to_string_lossy();
+        let is_source = name.ends_with(".lock") || name.ends_with(".rs") && !name.ends_with("_test.rs");
+        return if is_source && path.is_file() { vec![path.into()] } else { Vec::new() };
+    };
+    let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
+    paths.sort();
+    paths.iter().flat_map(|path| source_files(path)).collect()
 }
 
 /// Searches SQLite only; `libsqlite3-sys` emits the link lines.

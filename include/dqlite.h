@@ -1292,7 +1292,7 @@ extern "C" {
 #endif
 
 /**
- * The version of the C API and the version of this library, as in "1.18.7@rust-0.1.2". The string is constant.
+ * The version of the C API and the version of this library, as in "1.18.7@rust-0.2.0". The string is constant.
  *
  * Since 1.18.3.
  */

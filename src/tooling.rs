@@ -1,5 +1,8 @@
 //! Parts of the library that the program `dqlite` needs. Not a public API: they change without notice.
 
+/// Hash of the sources, which tells the builds of one version apart.
+pub const BUILD_ID: &str = env!("DQLITE_BUILD_ID");
+
 /// Data directories.
 pub mod data_directory {
     pub use crate::client::server_list::files::FileError;

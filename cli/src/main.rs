@@ -37,6 +37,7 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
+use dqlite::tooling::BUILD_ID;
 use dqlite::tooling::data_directory::COMPATIBLE_VERSION;
 
 use cluster::arguments::ClusterArguments;
@@ -115,7 +116,8 @@ const GROUPS: &[(&str, &[&str])] = &[
 
 /// Returns the definition of all arguments.
 fn definition() -> clap::Command {
-    let version = format!("{} (compatible with dqlite {COMPATIBLE_VERSION})", env!("CARGO_PKG_VERSION"));
+    let version = env!("CARGO_PKG_VERSION");
+    let version = format!("{version} (compatible with dqlite {COMPATIBLE_VERSION}), build {BUILD_ID}");
     let command = clap::Command::new("dqlite").version(version).propagate_version(true);
     let command = Command::augment_subcommands(shell::Arguments::augment_args(command));
     let command = command

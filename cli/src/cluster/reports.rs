@@ -95,10 +95,10 @@ pub fn print(reports: &[Report], is_json: bool) -> Outcome {
     if reports.iter().all(|report| report.rows.is_ok()) { Outcome::Good } else { Outcome::Bad }
 }
 
-/// Returns the versions of servers by their addresses, from the tables `status`.
-pub fn versions(reports: &[Report]) -> HashMap<String, String> {
-    let version = |report: &Report| Some((report.address.clone(), text_of(report, "version")?));
-    reports.iter().filter_map(version).collect()
+/// Returns a column of the tables `status`, by the addresses of their servers.
+pub fn texts_of(reports: &[Report], column: &str) -> HashMap<String, String> {
+    let text = |report: &Report| Some((report.address.clone(), text_of(report, column)?));
+    reports.iter().filter_map(text).collect()
 }
 
 /// Returns a text of a table `status`, unless it is NULL or the release of the server lacks the column.

@@ -42,6 +42,7 @@ pub struct Arguments {
 #[derive(Default)]
 struct Details {
     versions: HashMap<String, String>,
+    builds: HashMap<String, String>,
     ids: ClusterIds,
     /// Number of entries that a server lacks, by its id.
     lags: HashMap<u64, u64>,
@@ -79,7 +80,8 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     let unready = unready_voters(client, &survey).await;
     let mut online = survey.members.iter().filter(|member| member.view().is_some());
     let tables = reports::collect(client, addresses(&mut online), "status").await;
-    let mut details = Details { versions: reports::versions(&tables), ..Details::default() };
+    let mut details = Details { versions: reports::texts_of(&tables, "version"), ..Details::default() };
+    details.builds = reports::texts_of(&tables, "build");
     details.ids = ClusterIds::of(&tables);
     details.warnings.extend(reports::different_extensions(&tables));
     let certificate = arguments.cluster.tls.files().map(|(certificate, _)| certificate);
@@ -189,7 +191,8 @@ fn row(member: &Member, details: &Details) -> Vec<String> {
         None => "-",
     };
     let version = details.versions.get(address).map_or("-", String::as_str);
-    let [role, leader, data, version] = [role_name(*role), leader, data, version].map(printable);
+    let version = details.builds.get(address).map_or(version.into(), |build| format!("{version}+{build}"));
+    let [role, leader, data, version] = [role_name(*role), leader, data, &version].map(printable);
     vec![printable(address), id.to_string(), role, answer, leader, lag, data, version]
 }
 
@@ -363,6 +366,7 @@ struct RowJson<'a> {
     lag: Option<u64>,
     same_data: Option<bool>,
     version: Option<&'a String>,
+    build: Option<&'a String>,
     cluster_id: Option<String>,
 }
 
@@ -381,6 +385,7 @@ fn as_json<'a>(survey: &'a Survey, problems: &'a [String], details: &'a Details)
         lag: details.lags.get(&server.id).copied(),
         same_data: details.comparison.is_same.get(&server.address).copied(),
         version: details.versions.get(&server.address),
+        build: details.builds.get(&server.address),
         cluster_id: match foreign {
             Some(foreign) => foreign.cluster.map(|id| id.to_string()),
             None => details.ids.at(&server.address).map(String::from),

@@ -148,7 +148,11 @@ fn directory(entries: u64) -> TempDir {
 fn version_and_help_go_to_standard_output() {
     let version = run(&["--version"]);
     assert!(version.status.success());
-    let expected = format!("dqlite {} (compatible with dqlite 1.18.7)\n", env!("CARGO_PKG_VERSION"));
+    let expected = format!(
+        "dqlite {} (compatible with dqlite 1.18.7), build {}\n",
+        env!("CARGO_PKG_VERSION"),
+        dqlite::tooling::BUILD_ID
+    );
     assert_eq!(String::from_utf8_lossy(&version.stdout), expected);
 
     let help = run(&["--help"]);

@@ -55,7 +55,11 @@ const METRICS: [Metrics; 7] = [
         "dqlite_status",
         &[],
         &[
-            ("dqlite_info", Names(&["version", "sqlite_version"]), "Versions of this library and of SQLite."),
+            (
+                "dqlite_info",
+                Names(&["version", "sqlite_version", "build"]),
+                "Versions of this library and of SQLite.",
+            ),
             ("dqlite_cluster", Names(&["cluster_id", "cluster_id_state"]), "Id of the cluster."),
             ("dqlite_role", Names(&["role"]), "Role of this server."),
             ("dqlite_state", Names(&["state"]), "Raft state of this server."),

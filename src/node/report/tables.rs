@@ -109,6 +109,7 @@ const STATUS: &[(&str, &str)] = &[
     ("unreplaced_files", "INTEGER"),
     ("amnesia", "INTEGER"),
     ("divergence", "TEXT"),
+    ("build", "TEXT"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -371,6 +372,7 @@ fn status(sources: &Sources) -> Rows {
         (sources.records.damage.unreplaced() as u64).into(),
         view.has_amnesia().into(),
         sources.records.divergence.lock().clone().into(),
+        env!("DQLITE_BUILD_ID").into(),
     ]]
 }
 
