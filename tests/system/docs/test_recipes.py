@@ -25,7 +25,7 @@ class Cook:
 
     def __init__(self, run, stage, serve, work):
         self.run, self.stage, self.work, self.cluster = run, stage, work, serve(3)
-        self.follow("Any SQLite program")
+        self.follow("Link files for unchanged SQLite programs")
 
     def follow(self, heading, edit=lambda commands: commands, path="", **environment):
         for language, text in blocks(heading).items():
@@ -128,7 +128,8 @@ def on_mount(mount_host, run, stage, serve, work):
     cluster = serve(1)
     mount_host.output("mount", "-t", "tmpfs", "tmpfs", "/mnt")
     common = {"ALL": cluster.servers, "PATH": f"{stage.program.parent}:{os.environ['PATH']}"}
-    *preparing, mounting, using = blocks("Programs with SQLite built in", "docs/mount.md")["sh"].splitlines()
+    first = blocks("FUSE mount for programs with SQLite built in", "docs/mount.md")
+    *preparing, mounting, using = first["sh"].splitlines()
 
     def shell(commands):
         return [*mount_host.enter, "sh", "-euc", commands.replace("sudo ", "")]
