@@ -200,7 +200,8 @@ pub static SCENES: &[Scene] = &[
     },
     Scene {
         name: "healed-candidate",
-        prologue: &[ELECTED, WRITTEN, (2, LoseEnd, None)],
+        // The first timer of server 2 begins a roll call.
+        prologue: &[ELECTED, WRITTEN, (2, LoseEnd, None), (2, Timer, None)],
         events: &[(1, Timer), (2, Timer)],
         last_leader: 1,
         finds: &[AmnesiacCampaigns, AmnesiaEndedByAnyEntry],
@@ -254,8 +255,9 @@ pub static SCENES: &[Scene] = &[
             (2, LoseEnd, None),
             (3, LoseEnd, None),
             (1, Timer, None),
+            (3, Timer, None),
         ],
-        events: &[(3, Timer), (1, Timer), (1, Timer)],
+        events: &[(2, Timer), (1, Timer)],
         last_leader: 1,
         ..LED
     },
@@ -267,9 +269,11 @@ pub static SCENES: &[Scene] = &[
             (1, Write, Some(3)),
             (1, LoseEnd, None),
             (2, LoseEnd, None),
+            (2, LoseEnd, None),
             (1, Timer, None),
+            (2, Timer, None),
         ],
-        events: &[(3, Timer), (1, Timer), (1, Timer)],
+        events: &[(3, Timer), (1, Timer)],
         last_leader: 1,
         finds: &[AmnesiacVotes],
         ..LED
