@@ -18,40 +18,28 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
+from campaigns import CAMPAIGNS, CARGO, ROOT, SIMULATOR
+
 LOGS = Path("build/nightly")
-CARGO = (os.environ.get("CARGO") or "cargo").split()
-PYTEST = os.environ.get("PYTEST") or "build/pytest/bin/pytest"
-SIMULATOR = str(LOGS / "simulator")
-# A run of so many minutes has rounds of the sizes below.
+# A run of so many minutes has rounds of the sizes in campaigns.py.
 SMALLEST_MINUTES = 15
 # Only a hang reaches this limit of a round.
 ROUND_LIMIT_S = 7200
 # Exit code of a script that cannot run here.
 SKIPPED = 77
-
-
-@dataclass
-class Test:
-    name: str
-    command: list[str]
-    # The variable that takes the seed.
-    seed: str = "SEED"
-    # Variables for the smallest round, and those that do not grow.
-    sizes: dict[str, int] = field(default_factory=dict)
-    settings: dict[str, object] = field(default_factory=dict)
-    # Regular expressions for numbers in the output of a round, which are added up. Without one for the runs, a
-    # round has as many as its size `runs_size` says, or one.
-    runs: str | None = None
-    runs_size: str | None = None
-    faults: str | None = None
-    # Its share of the time.
-    weight: int = 1
-    # If its size cannot follow the time: the minutes that must be left for its only round to begin.
-    once_minutes: int = 0
+TESTS = [
+    replace(
+        each,
+        name=each.name or campaign.name,
+        command=each.command or campaign.command,
+        seed=each.seed or campaign.seed,
+    )
+    for campaign in CAMPAIGNS
+    for each in campaign.rounds
+]
 
 
 @dataclass
@@ -65,197 +53,6 @@ class Tally:
     is_running: bool = False
 
 
-def system(name, test, **options):
-    return Test(name, [PYTEST, "--campaign", "--capture=no", f"tests/system/{test}"], **options)
-
-
-def rust(name, target, names, seed, **options):
-    return Test(name, [*CARGO, "test", "--workspace", *target.split(), "--", *names.split()], seed, **options)
-
-
-def simulator(name, test, seed, **options):
-    return Test(name, [SIMULATOR, "--nocapture", "--exact", test], seed, **options)
-
-
-def chaos(name, test, **sizes):
-    # Another test runs beside it, so a cluster has the time of the gate to become whole.
-    options = {"sizes": sizes, "settings": {"CHAOS_WHOLE_S": 30}, "faults": r"^chaos: (\d+) faults"}
-    return system(name, f"faults/test_chaos.py::{test}", weight=2, **options)
-
-
-def life(name, test, **sizes):
-    options = {"sizes": sizes, "settings": {"LIFE_WORKERS": 2}, "faults": r"^life: \d+ lives with (\d+) steps"}
-    return system(name, f"faults/test_life.py::{test}", runs_size="LIVES", weight=4, **options)
-
-
-def property_names():
-    """The tests of proptest, whose arguments have the form `name in strategy`."""
-    files = [
-        file for folder in ("src", "client/src", "protocol/src") for file in (ROOT / folder).rglob("*.rs")
-    ]
-    return " ".join(name for file in files for name in re.findall(r"fn (\w+)\(\s*\w+ in ", file.read_text()))
-
-
-# Crashes, pauses, cuts and failures of disks. Lost, late and doubled messages are too many to count with them.
-SIMULATED_FAULTS = (
-    r'"(?:crash|pause[^"]*|\w+ cut off|pair cut [^"]*|network cut|servers split in two|cannot (?:send|receive)'
-    r'|disk (?:emptied|failed|stuck|full|put back[^"]*)|full disk of [^"]*)": (\d+)'
-)
-TESTS = [
-    simulator(
-        "sim-long",
-        "no_seed_breaks_a_promise",
-        "SIM_FIRST",
-        sizes={"SIM_RUNS": 100},
-        settings={"SIM_SECONDS": 60, "SIM_THREADS": 1},
-        runs_size="SIM_RUNS",
-        faults=SIMULATED_FAULTS,
-        weight=5,
-    ),
-    simulator(
-        "sim-databases",
-        "databases::campaign::no_seed_breaks_a_promise_of_the_databases",
-        "SIM_DB_FIRST",
-        sizes={"SIM_DB_RUNS": 10},
-        settings={"SIM_THREADS": 1},
-        runs_size="SIM_DB_RUNS",
-        faults=SIMULATED_FAULTS,
-        weight=5,
-    ),
-    simulator(
-        "sim-clusters",
-        "clusters::nothing_reaches_another_cluster_and_no_cluster_gets_two_ids",
-        "SIM_FIRST",
-        sizes={"SIM_CLUSTERS_RUNS": 20},
-        runs_size="SIM_CLUSTERS_RUNS",
-    ),
-    chaos("chaos", "test_random_faults", CHAOS_MINUTES=1),
-    chaos("served-chaos", "test_served_chaos", CHAOS_MINUTES=2),
-    chaos("large-chaos", "test_large_chaos", MINUTES=2),
-    system("lock-chaos", "faults/test_lock_chaos.py", sizes={"MINUTES": 1}, faults=r"^(\d+) faults,"),
-    life("life", "test_lives", LIVES=4),
-    life("life-deployments", "test_deployments", LIVES=2),
-    # It has no seed, and its verdict needs the full length.
-    system("soak", "faults/test_soak.py", once_minutes=60),
-    system(
-        "kill9", "faults/test_kill9.py", sizes={"KILL9_ROUNDS": 10, "KILL9_SMALL": 10}, faults=r"(\d+) kills,"
-    ),
-    system("late-packets", "faults/test_late_packets.py::test_late_packets", sizes={"PACKETS_MINUTES": 1}),
-    system(
-        "forged-pages", "faults/test_forged_pages.py", sizes={"FORGED_ROUNDS": 12}, runs=r"(\d+) rounds, of"
-    ),
-    system(
-        "client-faults",
-        "clients/test_our_clients.py::test_rust_client[ours,ours,ours]",
-        sizes={"CLIENT_ROUNDS": 2, "CLIENT_CANCELLED": 200},
-    ),
-    system(
-        "copies",
-        "cli/test_copies.py::test_copies[ours,ours,ours]",
-        sizes={"COPIES_KILLS": 1},
-        faults=r"(\d+) (?:leaders|restores) killed",
-    ),
-    system(
-        "continuous-backup",
-        "cli/test_copies.py::test_continuous_backup",
-        sizes={"CONTINUOUS_SECONDS": 20, "CONTINUOUS_RESTORES": 2},
-        faults=r"(\d+) x ",
-    ),
-    system(
-        "sql-on-links",
-        "sqlite/test_extension.py::test_random_sql[system]",
-        sizes={"MODEL_ROUNDS": 1},
-        runs_size="MODEL_ROUNDS",
-    ),
-    system(
-        "sql-on-mounts",
-        "sqlite/test_mount_sql.py::test_random_sql[system]",
-        sizes={"MODEL_ROUNDS": 1},
-        runs_size="MODEL_ROUNDS",
-    ),
-    system(
-        "failing-requests",
-        "sqlite/test_failing.py::test_each_request_meets_each_fault[link]",
-        settings={"FAILING_SIZE": "short"},
-        runs=r"^(\d+) runs,",
-        faults=r"^(\d+) runs,",
-    ),
-    system("torture", "compat/test_c_api.py::test_torture", sizes={"TORTURE_SECONDS": 10}),
-    rust(
-        "power-cuts",
-        "--lib",
-        "a_crash_anywhere_leaves_everything_that_was_reported",
-        "CRASH_SEED",
-        sizes={"CRASH_IMAGES": 1000},
-        runs=r"of (\d+) lives",
-        faults=r"(\d+) crash points",
-    ),
-    rust(
-        "failing-disks",
-        "--lib",
-        "whatever_operation_fails_is_told_and_nothing_reported_is_lost",
-        "CRASH_SEED",
-        sizes={"FAULT_LIVES": 1},
-        runs=r"(\d+) lives on",
-        faults=r"(\d+) lives on",
-    ),
-    rust(
-        "cut-repairs",
-        "--lib",
-        "a_repair_that_is_cut_off_anywhere",
-        "CRASH_SEED",
-        sizes={"REPAIR_SEEDS": 1},
-        runs=r"(\d+) repairs,",
-        faults=r"(\d+) crash points",
-    ),
-    rust("properties", "--lib", property_names(), "PROPTEST_RNG_SEED", runs=r"(\d+) passed"),
-    rust(
-        "vfs-model",
-        "--test vfs",
-        "model::",
-        "VFS_MODEL_SEED",
-        sizes={"VFS_MODEL_ROUNDS": 1},
-        runs=r"(\d+) passed",
-    ),
-    rust(
-        "sessions",
-        "--lib",
-        "random_sessions_give",
-        "SESSION_SEED",
-        sizes={"SESSION_SEEDS": 4},
-        runs_size="SESSION_SEEDS",
-    ),
-    rust(
-        "sqllogictest",
-        "--test node",
-        "every_statement_has_the_result_of_plain_sqlite",
-        "SQLLOGICTEST_SEED",
-        sizes={"SQLLOGICTEST_SEEDS": 2},
-        runs_size="SQLLOGICTEST_SEEDS",
-    ),
-    rust(
-        "random-copies",
-        "--test program",
-        "random_databases_are_the_same",
-        "COPIES_SEED",
-        sizes={"COPIES_SEEDS": 1},
-        runs_size="COPIES_SEEDS",
-    ),
-    rust(
-        "lost-disks",
-        "--test program",
-        "lost_disks::",
-        "LOST_DISKS_SEED",
-        sizes={"LOST_DISKS_ROUNDS": 1},
-        runs_size="LOST_DISKS_ROUNDS",
-    ),
-    # libFuzzer draws its own seeds, and keeps the input of a find.
-    Test(
-        "fuzz", ["sh", "tests/fuzz/run.sh"], sizes={"FUZZ_SECONDS": 5}, runs=r"(\d+) executions now", weight=8
-    ),
-]
-
-
 def build(tests):
     """Compiles what the tests need, so that their time is their own."""
     commands = [test.command for test in tests]
@@ -263,7 +60,7 @@ def build(tests):
     if any(SIMULATOR in command for command in commands):
         subprocess.run(["sh", "tests/sim/build.sh", SIMULATOR], check=True)
     if any("--workspace" in command for command in commands):
-        subprocess.run([*CARGO, "build", "--workspace", "--lib", "--bins", "--tests"], check=True)
+        subprocess.run([*CARGO.split(), "build", "--workspace", "--lib", "--bins", "--tests"], check=True)
     if (
         any(test.name == "fuzz" for test in tests)
         and shutil.which("c++")
@@ -279,7 +76,7 @@ def total(pattern, output):
 def play(test, tally, seed, scale, ports):
     """Runs one round, and adds it to the tally."""
     variables = {name: size * scale for name, size in test.sizes.items()} | test.settings | {test.seed: seed}
-    command = ["env", *(f"{name}={value}" for name, value in variables.items()), *test.command]
+    command = ["env", *(f"{name}={value}" for name, value in variables.items()), *shlex.split(test.command)]
     # Each pytest clears the records of its builds when it starts.
     own = ports | {"PYTEST_ADDOPTS": f"--logs={LOGS / test.name}"}
     log = LOGS / f"{test.name}-{seed}.log"

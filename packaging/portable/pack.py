@@ -5,6 +5,7 @@ files really need, so that pip refuses the wheel on an older system.
 """
 
 import base64
+import gzip
 import hashlib
 import os
 import platform
@@ -63,11 +64,14 @@ def needed_glibc(file: Path) -> Version:
 
 def write_archive(path: Path, top: str, files: dict[str, Path]) -> None:
     """Writes no entries for directories, so that unpacking into /usr/local leaves their modes as they are."""
-    with tarfile.open(path, "w:gz", compresslevel=6) as archive:
+    with (
+        gzip.GzipFile(path, "w", compresslevel=6, mtime=0) as packed,
+        tarfile.open(fileobj=packed, mode="w") as archive,
+    ):
         for name, file in files.items():
             entry = tarfile.TarInfo(f"{top}/{name}")
             entry.size = file.stat().st_size
-            entry.mtime = int(file.stat().st_mtime)
+            entry.mtime = int(os.environ.get("SOURCE_DATE_EPOCH") or file.stat().st_mtime)
             entry.mode = 0o755 if name.startswith("bin/") else 0o644
             with file.open("rb") as content:
                 archive.addfile(entry, content)

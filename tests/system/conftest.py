@@ -2,6 +2,6 @@
 
 from harness import INSIDE_WORK
 
-OUTER = ["harness.rules", "harness.summary", "harness.inside", "harness.pauses"]
+OUTER = ["harness.rules", "harness.summary", "harness.inside", "harness.pauses", "harness.changes"]
 RULES = ["harness.inner"] if INSIDE_WORK else OUTER
 pytest_plugins = [*RULES, "harness.fixtures", "harness.mounting"]

@@ -140,9 +140,9 @@ impl Repository {
     }
 
     fn has_target(&self, target: &str) -> bool {
-        self.code["Makefile"]
-            .lines()
-            .any(|line| line.strip_prefix(target).is_some_and(|l| l.starts_with(':')))
+        let is_rule = |line: &str| line.strip_prefix(target).is_some_and(|rest| rest.starts_with(':'));
+        self.code["Makefile"].lines().any(is_rule)
+            || self.code["tests/campaigns.py"].contains(&format!("\"{target}\","))
     }
 
     /// Whether all names of a Rust path occur together: in the module that it begins with, or in one file.

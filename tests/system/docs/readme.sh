@@ -49,7 +49,7 @@ say "the installation"
 mkdir "$WORK/bin"
 printf '#!/bin/sh\n[ "$1" = ldconfig ] || exec "$@"\n' > "$WORK/bin/sudo"
 chmod +x "$WORK/bin/sudo"
-snippets README.md sh "Quick start" | sed -n 's/^make && //p' > "$WORK/install.sh"
+snippets README.md sh "Quick start" | sed -n 's/^make QUICK=1 && //p' > "$WORK/install.sh"
 DESTDIR=$WORK/system PATH=$WORK/bin:$PATH sh -eu "$WORK/install.sh" > "$WORK/install.log" 2>&1 || fail "README.md: Quick start"
 "$WORK/system/usr/local/bin/dqlite" --version > "$WORK/install.log" || fail "nothing is installed"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import BUILD, CARGO, building, musl
+from harness import BUILD, CARGO, building, downloaded, musl
 from harness.builds import BUILD_S, LEAN, UNOPTIMISED
 
 # Its Rust is the oldest that the library allows.
@@ -45,6 +45,20 @@ def portable(builds):
 def static_program(builds, stage):
     builds.once("static-program", lambda run: musl.make(run, "static-program", 0), niceness=12)
     return musl.PREFIX / "bin/dqlite"
+
+
+@pytest.fixture
+def helm(run, monkeypatch):
+    """helm(*arguments) returns the finished process."""
+    if not shutil.which("helm"):
+        if not shutil.which("micromamba"):
+            pytest.skip("there is no helm here, and no micromamba to install it")
+        create = ["micromamba", "create", "-y", "-q", "-c", "conda-forge", "kubernetes-helm=4.2", "-p"]
+        folder = downloaded("helm-4.2", lambda folder: run(*create, folder / "env"))
+        monkeypatch.setenv("PATH", f"{folder}/env/bin", prepend=":")
+    return lambda *arguments: subprocess.run(
+        ["helm", *arguments], capture_output=True, text=True, check=False
+    )
 
 
 @pytest.fixture

@@ -6,25 +6,11 @@ import subprocess
 
 import pytest
 
-from harness import ROOT, downloaded
+from harness import ROOT
 
 pytestmark = pytest.mark.long
 
 CHART = "packaging/helm/dqlite"
-
-
-@pytest.fixture
-def helm(run, monkeypatch):
-    """helm(*arguments) returns the finished process."""
-    if not shutil.which("helm"):
-        if not shutil.which("micromamba"):
-            pytest.skip("there is no helm here, and no micromamba to install it")
-        create = ["micromamba", "create", "-y", "-q", "-c", "conda-forge", "kubernetes-helm=4.2", "-p"]
-        folder = downloaded("helm-4.2", lambda folder: run(*create, folder / "env"))
-        monkeypatch.setenv("PATH", f"{folder}/env/bin", prepend=":")
-    return lambda *arguments: subprocess.run(
-        ["helm", *arguments], capture_output=True, text=True, check=False
-    )
 
 
 def test_the_plain_manifest_is_what_the_chart_renders(helm):

@@ -40,20 +40,18 @@ RELEASED_MEASUREMENTS = {
 }
 RELEASED_OTHERS = """all bench book check clean cowsql deb demo demo-c demo-django deps deps-build dist fix install
     install-cowsql install-strip install-systemd stage static-library static-program test"""
+LATER_NAMES = """bank coverage drivers elections forged-pages growth habits kubernetes large-chaos late-packets life
+    lock-chaos memory pages pauses portable served-chaos soak vanishing vm website demo-mount"""
 BY_NAME = [("campaign", RELEASED_CAMPAIGNS), ("bench", RELEASED_MEASUREMENTS)]
 # The settings that the Makefile itself puts into commands. Scripts read the others from their environment.
 SUBSTITUTED = {
-    "all": "CARGO LIBRARIES_ONLY",
-    "architectures": "ARCHITECTURES",
-    "bench": "BENCH_LONG",
+    "all": "CARGO LIBRARIES_ONLY QUICK",
     "chaos": "MINUTES PYTEST",
-    "check": "ALL",
+    "check": "ALL SINCE",
     "fuzz": "SECONDS",
     "install": "DESTDIR PREFIX LIBDIR BINDIR INCLUDEDIR MANDIR BASHDIR ZSHDIR FISHDIR LIBRARIES_ONLY",
     "install-cowsql": "DESTDIR PREFIX LIBDIR",
     "install-systemd": "DESTDIR PREFIX SYSCONFDIR",
-    "sqlite-suites": "DIR",
-    "sqllogictest": "DIR NODES",
     "static-library": "STATIC",
     "static-program": "STATIC",
 }
@@ -77,7 +75,7 @@ def descriptions(output):
 
 
 def test_released_targets_run_files_that_exist():
-    for target in [*RELEASED_CAMPAIGNS, *RELEASED_MEASUREMENTS, *RELEASED_OTHERS.split()]:
+    for target in [*RELEASED_CAMPAIGNS, *RELEASED_MEASUREMENTS, *RELEASED_OTHERS.split(), *LATER_NAMES.split()]:
         printed = commands(target)
         assert "Nothing to be done" not in printed and "up to date" not in printed, target
         for path in re.findall(r"(?<= )[\w/-]+\.(?:sh|py|toml)\b", printed):
@@ -94,14 +92,16 @@ def test_released_settings_change_the_commands():
 def test_a_name_runs_the_commands_of_its_target(chooser, released):
     for name in released:
         settings = [f"{setting}=1" for setting in released[name].split()]
-        assert commands(chooser, f"NAME={name}", *settings) == commands(name, *settings)
+        # The first line is the call of the table.
+        chosen = commands(chooser, f"NAME={name}", *settings).splitlines()[1:]
+        assert chosen == commands(name, *settings).splitlines()[1:] != []
 
 
 @pytest.mark.parametrize(("chooser", "released"), BY_NAME)
 @pytest.mark.parametrize("name", ["", "nothing", "%", "help", "fuzz peers"])
 def test_a_wrong_name_fails_with_the_names_and_their_settings(chooser, released, name):
     # A mistake in the choice must not start a campaign.
-    assert commands(chooser, f"NAME={name}").count("\n") == 1
+    assert make("--dry-run", chooser, f"NAME={name}").returncode == 2
     done = make(chooser, f"NAME={name}")
     assert done.returncode == 2 and f"make {chooser} NAME=" in done.stderr
     listed = descriptions(done.stdout)
@@ -124,11 +124,25 @@ def test_seed_and_minutes_apply_unless_the_released_setting_is_given(target, giv
     assert passed not in commands(target, given, f"{passed.partition('=')[0]}=1")
 
 
+def test_settings_that_the_shell_puts_into_a_command(work):
+    show = work / "show"
+    show.write_text('#!/bin/sh\necho "$SQLLOGICTEST_DIR|$SQLLOGICTEST_NODES|$*"\n')
+    show.chmod(0o755)
+    assert f"{ROOT}/docs|3|test " in make("sqllogictest", f"CARGO={show}", "DIR=docs", "NODES=3").stdout
+    paused = make("pauses", f"MAKE={show}", "SEED=7", "PAUSES_ONLY=a or b").stdout
+    assert "check SEED= CHECK_OPTIONS=--pauses=7 --busy=0 -k 'a or b'" in paused
+
+
+def test_a_misspelt_target_fails():
+    done = make("instal")
+    assert done.returncode == 2 and "make help" in done.stderr
+
+
 def test_a_name_in_the_environment_chooses_nothing():
-    assert "bench.sh" in commands("bench")
+    assert "tables.sh" in commands("bench")
     for name in "DESKTOP-1", "peers", "fuzz":
         assert commands("bench", NAME=name) == commands("bench")
-        assert commands("campaign", NAME=name) == commands("campaign", "NAME=")
+        assert make("campaign", NAME=name).stdout == make("campaign", "NAME=").stdout
 
 
 def test_scripts_get_the_settings_but_not_the_name():
@@ -141,6 +155,4 @@ def test_help_is_short_and_leads_to_every_target():
     shown = make("help").stdout
     assert len(descriptions(shown)) <= 24
     found = {"help", *descriptions(shown), *re.findall(r"`make ([\w-]+)`", shown)}
-    for chooser, _ in BY_NAME:
-        found |= set(descriptions(make(chooser, "NAME=").stdout))
     assert found == set(re.findall(r"(?m)^([a-z0-9-]+):", (ROOT / "Makefile").read_text()))

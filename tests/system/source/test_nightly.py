@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 
@@ -9,7 +10,6 @@ import pytest
 
 from harness import ROOT
 
-DRIVER = ROOT / "tests/nightly.py"
 # The driver runs the Rust tests itself, the second tests a checker, and the third needs Maven.
 LEFT_OUT = {"source/test_rust.py", "faults/test_porcupine.py", "sqlite/test_mount_drivers.py"}
 
@@ -20,7 +20,8 @@ def nightly(work):
 
     def play(script, **env):
         (work / "tests").mkdir(exist_ok=True)
-        (work / "tests/nightly.py").write_bytes(DRIVER.read_bytes())
+        for name in "nightly.py", "campaigns.py":
+            shutil.copy(ROOT / "tests" / name, work / "tests")
         (work / "pytest").write_text(f"#!/bin/sh\necho $SEED >> seeds\n{script}\n")
         (work / "pytest").chmod(0o755)
         env = {"PYTEST": "./pytest", "MINUTES": "0.05", "SEED": "", "NIGHTLY_ONLY": "^chaos"} | env
@@ -62,4 +63,6 @@ def test_it_has_every_system_test_with_a_seed():
     folder = ROOT / "tests/system"
     seeded = [file for file in folder.rglob("test_*.py") if re.search(r"(?<![\w.])seed\(", file.read_text())]
     names = {str(file.relative_to(folder)) for file in seeded}
-    assert {name for name in names if name not in DRIVER.read_text()} == LEFT_OUT
+    listing = "import nightly; print(*(test.command for test in nightly.TESTS))"
+    commands = subprocess.check_output([sys.executable, "-c", listing], cwd=ROOT / "tests", text=True)
+    assert {name for name in names if name not in commands} == LEFT_OUT

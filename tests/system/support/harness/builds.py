@@ -15,7 +15,6 @@ from harness.processes import Runner, excerpt
 # Debug information and incremental state cost time, and a run of the gate uses neither.
 LEAN = {"CARGO_INCREMENTAL": "0", "CARGO_PROFILE_DEV_DEBUG": "false"}
 UNOPTIMISED = {"CARGO_PROFILE_RELEASE_OPT_LEVEL": "0", "CARGO_PROFILE_RELEASE_LTO": "off"}
-QUICK_RELEASE = "--config=tests/system/support/quick.toml"
 
 
 def processor_s() -> float:
@@ -63,8 +62,8 @@ class Builds:
         """Library and program in build/stage. Only the gate builds them. Returns what the build has printed."""
         if not self.is_gate:
             return None
-        cargo = " ".join(CARGO if self.is_long else [*CARGO, QUICK_RELEASE])
-        command = ["make", "--no-print-directory", "stage", f"CARGO={cargo}"]
+        settings = f"CARGO={' '.join(CARGO)}", f"QUICK={0 if self.is_long else 1}"
+        command = ["make", "--no-print-directory", "stage", *settings]
         return self.once("stage", lambda run: run(*command, seconds=BUILD_S))
 
     def rust(self) -> dict[str, str]:
