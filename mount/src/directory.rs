@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
+use dqlite_client::main_file::Error;
 use dqlite_protocol::config::{DATABASE_NAME_MAX, PAGE_SIZE};
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -241,9 +242,14 @@ impl Directory {
     }
 
     fn ask(&self, name: &str, staleness_max: Duration) -> Result<(Arc<Database>, Status), Errno> {
-        let database = self.databases.get(name).map_err(|error| unreadable(name, &error))?;
-        let status =
-            self.databases.status(&database, staleness_max).map_err(|error| unreadable(name, &error))?;
+        // `dqlite run` looks for the record of a link beside each database. That needs no right.
+        let is_record = name.starts_with('.') && name.ends_with(".dqlite");
+        let failed = |error: Error| match error.denial() {
+            Some(_) if is_record => Errno::NOENT,
+            _ => unreadable(name, &error),
+        };
+        let database = self.databases.get(name).map_err(failed)?;
+        let status = self.databases.status(&database, staleness_max).map_err(failed)?;
         Ok((database, status))
     }
 

@@ -196,6 +196,8 @@ def test_tls_and_rights(refused, mount_host, launch, work):
     assert db.query("SELECT a FROM t") == [(1,)]
     assert "Permission denied" in mount_host.refusal("cat", mount.db / "other")
     assert 'refused: database "other"' in mount.logged()
+    mount_host.output(mount_host.program, "run", "--", "sqlite3", mount.db / "app", "SELECT a FROM t")
+    assert ".dqlite" not in mount.logged(), "the search for the record of a link is no refusal"
 
 
 @pytest.mark.long
