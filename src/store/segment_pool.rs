@@ -55,7 +55,7 @@ use std::time::{Duration, Instant};
 /// Number of spare open segments that are kept ready, as in C.
 pub(super) const SPARE_SEGMENTS: usize = 2;
 /// Size of a segment on a nearly full disk, in bytes.
-pub(super) const SMALL_SEGMENT_BYTES: usize = 1 << 20;
+pub(super) const SMALL_SEGMENT_BYTES: usize = 512 << 10;
 /// Number of segments for which a disk must have room to be not nearly full: the current one, the spare ones,
 /// and [`SNAPSHOT_SPACE_LEFT`].
 const AMPLE_SEGMENTS: usize = 1 + SPARE_SEGMENTS + 2;
@@ -490,7 +490,7 @@ impl Worker {
             true => {
                 let last = least - SNAPSHOT_SPACE_LEFT;
                 (last..last + log + *segment_size as u64).contains(&free)
-                    && log >= SMALL_SEGMENT_BYTES as u64 / 2
+                    && log >= SMALL_SEGMENT_BYTES as u64
             }
         };
         if is_urgent {

@@ -235,10 +235,10 @@ fn segments_are_small_until_the_disk_has_had_room_for_the_usual_ones() {
     let fs = TestFs::new();
     let (mut worker, _events) = worker(&fs, &dir);
     worker.context.segment_size = 8 << 20;
-    for (free_mib, size_mib) in [(14, 1), (39, 1), (40, 8), (14, 8)] {
+    for (free_mib, size_kib) in [(14, 512), (39, 512), (40, 8192), (14, 8192)] {
         fs.set_space(free_mib << 20);
         let spare = worker.prepare().unwrap();
         let reserved = fs.size(&dir.path().join(spare.name.to_string())).unwrap();
-        assert_eq!((spare.size as u64, reserved), (size_mib << 20, size_mib << 20), "{free_mib}");
+        assert_eq!((spare.size as u64, reserved), (size_kib << 10, size_kib << 10), "{free_mib}");
     }
 }

@@ -219,8 +219,8 @@ impl SnapshotWriter {
         let Some(space_at_failure) = self.space_at_failure else {
             return (self.on_event)(Event::SnapshotUrgent);
         };
-        // A small disk may never gain as much as a large one.
-        let gain = (space_at_failure / 4).clamp(SMALL_SEGMENT_BYTES as u64, SNAPSHOT_SPACE_LEFT);
+        // A small disk may never gain as much as a large one, and spare segments take a part of the gain.
+        let gain = (space_at_failure / 8).clamp(SMALL_SEGMENT_BYTES as u64, SNAPSHOT_SPACE_LEFT);
         let more = space_at_failure.saturating_add(gain);
         if self.fs.free_space(&self.dir).is_none_or(|free| free >= more) {
             self.space_at_failure = None;

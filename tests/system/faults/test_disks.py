@@ -1,8 +1,14 @@
 """Nodes whose disks, small ones of their own, fill up, turn read-only or break."""
 
+import contextlib
+import shutil
+import subprocess
+
 import pytest
 
+from cluster import Client, Refused, wait_for
 from harness import PATIENCE
+from harness.served import Server
 
 
 @pytest.mark.timed
@@ -29,3 +35,38 @@ def test_disk_mode(scenario, small_disks, setting):
 def test_no_leader(scenario, stage, loop_disks):
     """Clusters lose their leader for various causes, and `dqlite status` must name each cause."""
     scenario("no_leader.py", stage.program, enter=loop_disks)
+
+
+@pytest.mark.inside("small_disks")
+def test_freed_space_goes_to_the_snapshot_that_a_small_disk_lacked(work, stage, free_address, dqlite):
+    """A value that does not compress grows until the disk is full, as in a test of LXD."""
+    disk = work / "disk"
+    disk.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", disk], check=True)
+    (disk / "foreign").write_bytes(bytes(2 << 20))
+    node = Server(stage.program, disk / "node", free_address(), [])
+    node.log = work / "node.log"
+    node.start()
+    dqlite("-s", node.address, "app", "CREATE TABLE t AS SELECT NULL AS b")
+
+    def snapshots():
+        return set(node.directory.glob("snapshot-*.meta"))
+
+    def rewrite(quarters):
+        with Client(node.address) as client:
+            client.open("app")
+            client.exec(f"UPDATE t SET b = randomblob({quarters << 18})")
+
+    with pytest.raises(Refused, match="disk is full"):
+        for quarters in range(1, 64):
+            before = snapshots()
+            rewrite(quarters)
+            # The first values need no snapshot, and the one for the last has no room.
+            with contextlib.suppress(AssertionError):
+                wait_for("a snapshot", lambda before=before: snapshots() != before, PATIENCE)
+    assert quarters > 12
+    before = snapshots()
+    (disk / "foreign").unlink()
+    wait_for("the snapshot", lambda: snapshots() != before and not list(node.directory.glob("tmp-*")))
+    wait_for("the removal of the log", lambda: shutil.disk_usage(disk).free > 8 << 20)
+    rewrite(quarters)
