@@ -172,6 +172,8 @@ pub const SNAPSHOT_PAYLOAD_SIZE_MAX: u64 = if SHORT_ADDRESSES { 1 << 30 } else {
 pub const SNAPSHOT_PIECE_SIZE: usize = 256 << 10;
 /// Disk space in bytes that must stay free for the log when a snapshot is written.
 pub const SNAPSHOT_SPACE_LEFT: u64 = 2 * SEGMENT_SIZE as u64;
+/// Free space in bytes below which a snapshot may take all of it. It is the only way to free the log.
+pub const SNAPSHOT_RESERVE_FROM: u64 = 2 * SNAPSHOT_SPACE_LEFT;
 /// Largest size of the messages that wait to be sent to one server, in bytes. Further ones with entries are
 /// dropped; Raft sends them again.
 pub const PEER_QUEUE_BYTES_MAX: usize = 16 << 20;

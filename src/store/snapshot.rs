@@ -23,7 +23,9 @@ use super::error::{Error, is_shortage};
 use super::fs::{Existing, File, Fs, ReadAt, temporary_path};
 use super::list::SnapshotName;
 use crate::codec::{Reader, Truncated};
-use crate::config::{CONFIGURATION_SIZE_MAX, SNAPSHOT_SPACE_LEFT, SNAPSHOT_SYNC_BYTES};
+use crate::config::{
+    CONFIGURATION_SIZE_MAX, SNAPSHOT_RESERVE_FROM, SNAPSHOT_SPACE_LEFT, SNAPSHOT_SYNC_BYTES,
+};
 use crate::raft::{Configuration, Index, SnapshotPoint, SnapshotSource};
 use bytes::{BufMut, Bytes};
 use lz4_flex::frame::{BlockMode, BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
@@ -485,6 +487,8 @@ pub(super) struct Sink {
     unsynced: usize,
     /// Whether the file is read soon. Otherwise it would only displace other files from the page cache.
     stays_cached: bool,
+    /// Whether the file must leave room for the log.
+    keeps_reserve: bool,
     cancelled: Arc<AtomicBool>,
 }
 
@@ -494,7 +498,19 @@ impl Sink {
         let fs = Arc::clone(fs);
         let cancelled = Arc::clone(cancelled);
         let dir = path.parent().unwrap_or(path).to_owned();
-        Ok(Sink { fs, dir, file, buffer: Vec::new(), offset: 0, unsynced: 0, stays_cached: true, cancelled })
+        let keeps_reserve = fs.free_space(&dir).is_some_and(|free| free >= SNAPSHOT_RESERVE_FROM);
+        let buffer = Vec::new();
+        Ok(Sink {
+            fs,
+            dir,
+            file,
+            buffer,
+            offset: 0,
+            unsynced: 0,
+            stays_cached: true,
+            keeps_reserve,
+            cancelled,
+        })
     }
 
     fn finish(mut self) -> io::Result<()> {
@@ -531,9 +547,9 @@ impl Write for Sink {
             self.file.sync_data()?;
             self.evict_synced();
             self.unsynced = 0;
-            // The space is checked after the first piece, so that small snapshots are always tried. They
-            // allow old segments to be removed, which frees space.
-            if self.fs.free_space(&self.dir).is_some_and(|free| free < SNAPSHOT_SPACE_LEFT) {
+            if self.keeps_reserve
+                && self.fs.free_space(&self.dir).is_some_and(|free| free < SNAPSHOT_SPACE_LEFT)
+            {
                 return Err(rustix::io::Errno::NOSPC.into());
             }
         }

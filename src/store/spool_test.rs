@@ -95,24 +95,21 @@ fn a_full_disk_is_told_and_leaves_no_file() {
 }
 
 #[test]
-fn space_is_left_for_the_log() {
+fn space_is_left_for_the_log_unless_the_disk_had_little() {
+    use crate::config::{SNAPSHOT_RESERVE_FROM, SNAPSHOT_SPACE_LEFT};
     let fs = TestFs::new();
     let (_dir, store) = start(Arc::new(fs.clone()));
-    fs.set_space(crate::config::SNAPSHOT_SPACE_LEFT - 1);
-    let small = |spools: &Spools| {
-        let mut spool = begin(spools, 1 << 20, Compression::Off)?;
-        spool.write(&vec![1; 1 << 20])?;
-        spool.finish()
-    };
-    small(&store.spools()).unwrap();
-    let mut large = begin(&store.spools(), 1 << 30, Compression::Off).unwrap();
-    let error = (0..1024).find_map(|_| large.write(&vec![1; 1 << 20]).err()).unwrap();
-    assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-    drop(large);
-    fs.set_space(crate::config::SNAPSHOT_SPACE_LEFT);
-    let mut large = begin(&store.spools(), 16 << 20, Compression::Off).unwrap();
-    (0..16).for_each(|_| large.write(&vec![1; 1 << 20]).unwrap());
-    large.finish().unwrap();
+    for (before, after, expected) in [
+        (SNAPSHOT_RESERVE_FROM, SNAPSHOT_SPACE_LEFT - 1, Err(io::ErrorKind::StorageFull)),
+        (SNAPSHOT_RESERVE_FROM, SNAPSHOT_SPACE_LEFT, Ok(())),
+        (SNAPSHOT_RESERVE_FROM - 1, 1, Ok(())),
+    ] {
+        fs.set_space(before);
+        let mut large = begin(&store.spools(), 16 << 20, Compression::Off).unwrap();
+        fs.set_space(after);
+        let written = (0..16).try_for_each(|_| large.write(&vec![1; 1 << 20]));
+        assert_eq!(written.map_err(|error| error.kind()), expected, "{before} {after}");
+    }
 }
 
 #[test]

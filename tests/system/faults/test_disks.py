@@ -64,7 +64,7 @@ def test_freed_space_goes_to_the_snapshot_that_a_small_disk_lacked(work, stage, 
             # The first values need no snapshot, and the one for the last has no room.
             with contextlib.suppress(AssertionError):
                 wait_for("a snapshot", lambda before=before: snapshots() != before, PATIENCE)
-    assert quarters > 12
+    assert quarters > 16, "a snapshot of more than 4 MiB had room"
     before = snapshots()
     (disk / "foreign").unlink()
     wait_for("the snapshot", lambda: snapshots() != before and not list(node.directory.glob("tmp-*")))
