@@ -17,7 +17,7 @@
 //! same steps, but a server that loses entries or its vote gets [`amnesia`](crate::raft::amnesia), and no new
 //! term.
 
-use super::committed::{COMMITTED, Committed};
+use super::committed::{COMMITTED, Committed, note_lost_commit};
 use super::directory::{
     self, Directory, REMOVED_PREFIX, create_removed_folder, has_amnesia_mark, set_amnesia_mark,
 };
@@ -265,6 +265,7 @@ impl RepairPlan {
         let moves = |step: &RepairStep| !matches!(step, RepairStep::NewTerm { .. });
         if self.gives_amnesia {
             set_amnesia_mark(&*self.fs, &self.path, true)?;
+            note_lost_commit(&*self.fs, &self.path, self.last_index.next());
         }
         let aside = self.steps.iter().any(moves).then(|| create_removed_folder(&*self.fs, &self.path));
         let aside =

@@ -231,6 +231,14 @@ fn a_healed_directory_has_a_term_and_no_outdated_voters() {
 }
 
 #[test]
+fn a_healed_directory_remembers_the_commit_that_it_has_lost() {
+    let dir = Built::founded().closed(4, 6).closed(7, 9).damage(SECOND, 30);
+    Committed { index: Index(9), term: Term(1), is_sole_voter: false }.write(&Disk, dir.path());
+    heal(&dir, 3, u64::MAX);
+    assert_eq!(fs::read(dir.path().join(directory::AMNESIA_MARK)).unwrap()[..8], 9u64.to_le_bytes());
+}
+
+#[test]
 fn healing_deletes_files_only_if_they_would_take_the_room_for_catching_up() {
     for (free, kept) in [(1 << 30, 2), (1 << 20, 0)] {
         let dir = Built::founded().closed(4, 6).closed(7, 9).damage(SECOND, 30);

@@ -489,8 +489,7 @@ impl Worker {
             // Small segments leave no reserve, so the largest entry must find free space.
             true => {
                 let last = least - SNAPSHOT_SPACE_LEFT;
-                (last..last + log + *segment_size as u64).contains(&free)
-                    && log >= SMALL_SEGMENT_BYTES as u64
+                (last..last + log + *segment_size as u64).contains(&free) && log >= SMALL_SEGMENT_BYTES as u64
             }
         };
         if is_urgent {
