@@ -476,7 +476,7 @@ impl Worker {
     /// contains at most the last one and the log since. Without a snapshot no old segments can be removed, so
     /// a disk that has no room for one stays full.
     fn check_space_for_snapshot(&mut self) {
-        let PoolContext { fs, dir, segment_size, on_event, .. } = &self.context;
+        let PoolContext { fs, dir, segment_size, on_event, jobs, .. } = &self.context;
         let Some(free) = fs.free_space(dir) else { return };
         let Ok(listing) = Listing::scan(&**fs, dir) else { return };
         let size = |name: String| fs.size(&dir.join(name)).unwrap_or(0);
@@ -484,15 +484,16 @@ impl Worker {
         let is_after = |closed: &&ClosedName| last.is_none_or(|last| closed.last > last.index);
         let log: u64 = listing.closed.iter().filter(is_after).map(|closed| size(closed.to_string())).sum();
         let least = last.map_or(0, |last| size(last.to_string())) + SNAPSHOT_SPACE_LEFT;
-        let is_urgent = match self.next_size() < *segment_size {
-            false => (least..least + log + 2 * *segment_size as u64).contains(&free),
-            // Small segments leave no reserve, so the largest entry must find free space.
-            true => {
-                let last = least - SNAPSHOT_SPACE_LEFT;
-                (last..last + log + *segment_size as u64).contains(&free) && log >= SMALL_SEGMENT_BYTES as u64
+        let usual = *segment_size as u64;
+        let last = least - SNAPSHOT_SPACE_LEFT;
+        if self.next_size() == *segment_size {
+            if (least..least + log + 2 * usual).contains(&free) {
+                on_event(Event::SnapshotUrgent);
             }
-        };
-        if is_urgent {
+        } else if free < last {
+            jobs.send(SnapshotJob::AwaitSpace { free });
+        } else if free < last + log + usual && log >= SMALL_SEGMENT_BYTES as u64 {
+            // Small segments leave no reserve, so the largest entry must find free space.
             on_event(Event::SnapshotUrgent);
         }
         // A check for each segment of a long log would take quadratic time.

@@ -81,6 +81,10 @@ pub(super) enum SnapshotJob {
     Remove(FileToRemove),
     /// Removes everything that a full disk need not have.
     FreeSpace,
+    /// Watches the free space as after a snapshot for which so many bytes were too few.
+    AwaitSpace {
+        free: u64,
+    },
     /// Replaces the log up to an entry by a snapshot.
     RemoveLog {
         index: Index,
@@ -176,6 +180,9 @@ impl SnapshotWriter {
                 SnapshotJob::Open { index, reply } => reply(self.open_guarded(index)),
                 SnapshotJob::Remove(file) => drop(file),
                 SnapshotJob::FreeSpace => self.free_space(),
+                SnapshotJob::AwaitSpace { free } => {
+                    self.space_at_failure.get_or_insert(free.max(1));
+                }
                 SnapshotJob::RemoveLog { index, closed } => self.replace_log_through(index, &closed),
                 SnapshotJob::ScrubEvery(period) => self.scrub.set_period(period),
                 SnapshotJob::ScrubSoon => self.scrub.hurry(),

@@ -55,7 +55,7 @@ def test_freed_space_goes_to_the_snapshot_that_a_small_disk_lacked(work, stage, 
     def rewrite(quarters):
         with Client(node.address) as client:
             client.open("app")
-            client.exec(f"UPDATE t SET b = randomblob({quarters << 18})")
+            client.exec(f"BEGIN; DELETE FROM t; INSERT INTO t VALUES (randomblob({quarters << 18})); COMMIT")
 
     with pytest.raises(Refused, match="disk is full"):
         for quarters in range(1, 64):
