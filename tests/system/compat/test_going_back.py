@@ -50,7 +50,7 @@ def test_both_releases_continue_and_restore_one_backup(launch, dqlite, run, work
         for number, reader in enumerate([previous, stage.program]):
             file = f"restored-{value}-{number}.db"
             dqlite("backup", "verify", "all", *key, program=reader)
-            dqlite("restore", "--from-backup", "all/app", "--to-file", file, *key, program=reader)
+            dqlite("restore", "--from-backup=all/app", "--at=now", "--to-file", file, *key, program=reader)
             with closing(sqlite3.connect(work / file)) as db:
                 assert db.execute(VALUE).fetchall() == [(value,)]
 
