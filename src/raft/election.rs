@@ -456,7 +456,7 @@ impl Raft {
             }
             return;
         }
-        self.note_suitor(&from);
+        self.note_asker(&from);
         if !disrupt_leader && self.protects_leader() {
             // The term is not adopted either: a server that was disconnected must not end a working
             // leadership (dissertation 4.2.3).

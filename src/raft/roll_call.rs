@@ -54,7 +54,7 @@ pub struct Roll {
     /// Term and index of the last commit that was noted before the log lost it.
     pub lost_commit: Option<(Term, Index)>,
     /// Last server that took this one for a voter.
-    suitor: Option<Peer>,
+    asker: Option<Peer>,
     /// Configuration of another log, with the end of that log.
     borrowed: Option<((Term, Index), Configuration)>,
 }
@@ -69,7 +69,7 @@ impl Roll {
             floor: None,
             leader: None,
             lost_commit: None,
-            suitor: None,
+            asker: None,
             borrowed: None,
         }
     }
@@ -112,15 +112,15 @@ impl Raft {
     }
 
     /// Notes a server that asks this one as a voter, because it may have the configuration that was lost.
-    pub(super) fn note_suitor(&mut self, suitor: &Peer) {
+    pub(super) fn note_asker(&mut self, asker: &Peer) {
         if let Some(amnesia) = self.amnesia.as_mut().filter(|it| it.roll.lost_commit.is_some()) {
-            amnesia.roll.suitor = Some(suitor.clone());
+            amnesia.roll.asker = Some(asker.clone());
         }
     }
 
     pub(super) fn roll_call_deadline(&self) -> Option<Time> {
         let roll = &self.amnesia.as_ref()?.roll;
-        let can_ask = self.is_on_roll() || roll.suitor.is_some();
+        let can_ask = self.is_on_roll() || roll.asker.is_some();
         (can_ask && !self.has_reached_floor() && !self.persistence.has_failed()).then_some(roll.due)
     }
 
@@ -132,11 +132,11 @@ impl Raft {
         roll.nonce = Nonce((roll.nonce.0 + 1) % Nonce::COUNT as u16);
         roll.answers.clear();
         let nonce = roll.nonce;
-        let suitor = roll.suitor.take();
+        let asker = roll.asker.take();
         let question = RequestVote { term: Term(0), ..self.roll_call_message(RollCall::Question, nonce) };
         let voters = self.roster().voters().map(|voter| (voter.id, &voter.address));
         let mut asked: BTreeMap<_, _> = voters.collect();
-        asked.extend(suitor.iter().map(|suitor| (suitor.id, &suitor.address)));
+        asked.extend(asker.iter().map(|asker| (asker.id, &asker.address)));
         asked.remove(&self.options.id);
         for (id, address) in asked {
             self.send(id, address, Message::RequestVote(question.clone()), None, out);
@@ -169,7 +169,7 @@ impl Raft {
         let is_question = message.roll_call == Some(RollCall::Question);
         let is_current = self.amnesia.as_ref().is_some_and(|amnesia| amnesia.roll.nonce == nonce);
         if is_question {
-            self.note_suitor(from);
+            self.note_asker(from);
         } else if is_current {
             self.borrow_configuration(&message);
         }
