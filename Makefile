@@ -191,9 +191,9 @@ campaign: ## Run the long test with this NAME=, such as chaos or fuzz. Without a
 bench: ## Measure the tables of docs/performance.md in 15 minutes, or what NAME= chooses; an empty name lists them (UPDATE_DOCS=1)
 	+@$(CAMPAIGNS) bench '$(if $(HAS_NAME),$(NAME),tables)'
 
-# Each campaign and measurement is also a target: `make chaos`.
+# Each campaign and measurement is also a target: `make chaos`. With -B, make comes here for source files too.
 .DEFAULT:
-	+@$(CAMPAIGNS) any '$@'
+	+@test -f '$@' || $(CAMPAIGNS) any '$@'
 
 fix: ## Format the code and generate the headers in include
 	$(CARGO) fmt --all
