@@ -113,8 +113,8 @@ impl Loading<'_> {
             content(&loaded)
         ));
         loaded.notes.iter().for_each(|note| records.journal.warn(format!("data directory repaired: {note}")));
-        // A server that gets no amnesia for a loss has no others that could make up for it.
-        let fate = if loaded.is_lossy && !loaded.has_amnesia { Fate::Lost } else { Fate::Replaced };
+        // A server that gets no amnesia for a loss knows no others that could make up for it.
+        let fate = if loaded.is_lossy && !loaded.has_amnesia { Fate::Missing } else { Fate::Replaced };
         loaded.damage.iter().for_each(|damage| records.damage.note(damage.clone(), fate));
         Ok(loaded)
     }

@@ -26,6 +26,8 @@ pub enum Fate {
     Replaced,
     /// The file could not be written again. Each further attempt replaces this finding.
     Unwritten,
+    /// The file had entries that are lost, unless a leader sends them.
+    Missing,
     /// The file had the only copy of some entries.
     Lost,
 }
@@ -50,8 +52,17 @@ impl Damage {
 
     /// Notes that all waiting files are replaced. Returns whether there were any.
     pub fn note_replaced(&self) -> bool {
+        self.replace(Fate::Waiting)
+    }
+
+    /// Notes that a leader has sent all that a start has found missing.
+    pub fn note_caught_up(&self) {
+        self.replace(Fate::Missing);
+    }
+
+    fn replace(&self, fate: Fate) -> bool {
         let mut has_any = false;
-        for finding in self.findings.lock().iter_mut().filter(|finding| finding.fate == Fate::Waiting) {
+        for finding in self.findings.lock().iter_mut().filter(|finding| finding.fate == fate) {
             finding.fate = Fate::Replaced;
             finding.since = Instant::now();
             has_any = true;
@@ -83,7 +94,9 @@ impl Damage {
         let describe = |Finding { text, fate, .. }: &Finding| match fate {
             Fate::Waiting | Fate::Unwritten => format!("not replaced yet: {text}"),
             Fate::Replaced => format!("replaced: {text}"),
-            Fate::Lost => format!("lost, and acknowledged writes may be lost with it: {text}"),
+            Fate::Missing | Fate::Lost => {
+                format!("lost, and acknowledged writes may be lost with it: {text}")
+            }
         };
         (findings.len(), last.map(describe))
     }

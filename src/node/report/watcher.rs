@@ -151,6 +151,7 @@ impl Watcher {
                 self.alert(format!("acknowledged writes may be lost: {text}"));
                 self.records.damage.note(text.into(), super::Fate::Lost);
             }
+            Output::PersistAmnesia { has_amnesia: false, .. } => self.records.damage.note_caught_up(),
             Output::RoleChanged { leader, .. } => {
                 let leader = leader.as_ref().map(|leader| leader.id);
                 if leader.is_none() && self.view.leader.is_some() {

@@ -125,3 +125,33 @@ def test_a_start_ends_although_its_connect_function_never_returns(members, monke
         with pytest.raises(AssertionError, match="did not start"):
             damaged.start(OURS)
         assert damaged.traced("No leader was found")
+
+
+def test_two_voters_that_lost_their_whole_logs_elect_the_third(members):
+    with members(OURS, OURS, OURS, latency_ms=QUICK_MS) as cluster:
+        cluster.exec_repeatable("CREATE TABLE IF NOT EXISTS t AS SELECT 1 AS n")
+        cluster.converge()
+        for member in cluster.members:
+            member.stop()
+        for member in cluster.members[1:]:
+            for segment in segments_of(member):
+                segment.unlink()
+        for member in cluster.members:
+            member.start(OURS)
+        cluster.exec_repeatable("UPDATE t SET n = 2 WHERE n = 1")
+        cluster.converge()
+        assert cluster.query("SELECT n FROM t") == [(2,)]
+
+
+def test_a_log_that_the_leader_has_sent_again_is_not_reported_as_lost(members):
+    """Without the file `committed`, as after a power cut, nothing tells the start of the other voters."""
+    with members(OURS, OURS, OURS, latency_ms=QUICK_MS) as cluster:
+        cluster.exec_repeatable("CREATE TABLE IF NOT EXISTS t (n)")
+        cluster.converge()
+        damaged = cluster.member(1)
+        damaged.kill()
+        Path(damaged.directory, "committed").unlink(missing_ok=True)
+        flip(segments_of(damaged)[0])
+        damaged.start(OURS)
+        assert damaged.traced("set aside as corrupt")
+        wait_for(lambda: f"a sound status: {status(cluster)['problems']}", lambda: not status(cluster)["problems"])
