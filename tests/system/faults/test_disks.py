@@ -6,9 +6,11 @@ import subprocess
 
 import pytest
 
-from cluster import Client, Refused, wait_for
+from cluster import wait_for
 from harness import PATIENCE
 from harness.served import Server
+
+MIB = 1 << 20
 
 
 @pytest.mark.timed
@@ -38,35 +40,35 @@ def test_no_leader(scenario, stage, loop_disks):
 
 
 @pytest.mark.inside("small_disks")
-def test_freed_space_goes_to_the_snapshot_that_a_small_disk_lacked(work, stage, free_address, dqlite):
-    """A value that does not compress grows until the disk is full, as in a test of LXD."""
+def test_a_small_disk_gets_each_snapshot_that_fits(work, stage, free_address, dqlite):
     disk = work / "disk"
     disk.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", disk], check=True)
-    (disk / "foreign").write_bytes(bytes(2 << 20))
     node = Server(stage.program, disk / "node", free_address(), [])
     node.log = work / "node.log"
     node.start()
-    dqlite("-s", node.address, "app", "CREATE TABLE t AS SELECT NULL AS b")
 
-    def snapshots():
-        return set(node.directory.glob("snapshot-*.meta"))
+    def fill_a_segment():
+        dqlite("-s", node.address, "app", "DROP TABLE IF EXISTS t; CREATE TABLE t AS SELECT zeroblob(600000)")
 
-    def rewrite(quarters):
-        with Client(node.address) as client:
-            client.open("app")
-            client.exec(f"BEGIN; DELETE FROM t; INSERT INTO t VALUES (randomblob({quarters << 18})); COMMIT")
+    def large_snapshots():
+        found = set()
+        for meta in node.directory.glob("snapshot-*.meta"):
+            with contextlib.suppress(FileNotFoundError):
+                found |= {meta} if meta.with_suffix("").stat().st_size > 5 * MIB else set()
+        return found
 
-    with pytest.raises(Refused, match="disk is full"):
-        for quarters in range(1, 64):
-            before = snapshots()
-            rewrite(quarters)
-            # The first values need no snapshot, and the one for the last has no room.
-            with contextlib.suppress(AssertionError):
-                wait_for("a snapshot", lambda before=before: snapshots() != before, PATIENCE)
-    assert quarters > 16, "a snapshot of more than 4 MiB had room"
-    before = snapshots()
+    # The snapshot needs the room that a larger disk would keep for the log.
+    dqlite("-s", node.address, "app", f"CREATE TABLE large AS SELECT randomblob({5 * MIB})")
+    fill_a_segment()
+    wait_for("a snapshot of the large value", large_snapshots)
+    wait_for("the removal of its log", lambda: shutil.disk_usage(disk).free > 8 * MIB)
+    # A new process has no snapshot under way.
+    node.stop()
+    before = large_snapshots()
+    (disk / "foreign").write_bytes(bytes(shutil.disk_usage(disk).free - 4 * MIB))
+    node.start()
+    fill_a_segment()
+    assert large_snapshots() == before
     (disk / "foreign").unlink()
-    wait_for("the snapshot", lambda: snapshots() != before and not list(node.directory.glob("tmp-*")))
-    wait_for("the removal of the log", lambda: shutil.disk_usage(disk).free > 8 << 20)
-    rewrite(quarters)
+    wait_for("the overdue snapshot, without a further write", lambda: large_snapshots() - before)
