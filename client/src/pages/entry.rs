@@ -9,7 +9,7 @@ use super::database::Database;
 use super::leases::{Leases, Renewal};
 use super::now;
 use super::route::Known;
-use super::turn::Turn;
+use super::turn::{Refusals, Turn};
 use super::writer::Writer;
 
 /// Age of the list of servers at which a client asks for it with a request.
@@ -62,6 +62,8 @@ pub(super) struct Entry {
     pub(super) writer: Weak<Writer>,
     /// Latest turn at the write lock, while it lasts.
     pub(super) turn: Weak<Turn>,
+    /// Attempts of all sessions that have met the turn of another one.
+    pub(super) refusals: Refusals,
 }
 
 impl Entry {
@@ -83,6 +85,7 @@ impl Entry {
             may_write: false,
             writer: Weak::new(),
             turn: Weak::new(),
+            refusals: Refusals::default(),
         }
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A program's busy handler polls for the lock. A leader that refuses pollers gives nobody the idle lock, and
 //! each transaction then pays further round trips. So the process refuses by itself what the leader would
-//! refuse, and the idle lock passes among its sessions without a message.
+//! refuse, and the idle lock passes among its sessions without a message. The first refusal after a quiet
+//! time is left to the leader, which reports a transaction that blocks others.
 //!
 //! A poller waits for a commit that is under way, and so gets the same chance as its sender. Whoever is
 //! refused for long all the same asks the leader, which has fair turns and can take the lock from a holder.
@@ -39,7 +40,7 @@ impl Turn {
     }
 }
 
-/// Times of the first and the last of the refusals that a session has had in a row.
+/// Times of the first and the last of the refusals that a session or a process has had in a row.
 #[derive(Default)]
 pub(super) struct Refusals(Option<(Duration, Duration)>);
 

@@ -83,11 +83,13 @@ impl Session {
         self.lock.turn = None;
         let turn = Arc::new(Turn::new(self.token.clone(), now));
         let is_refused = self.database.with_entry(|entry| {
-            let is_refused = may_refuse && entry.turn.upgrade().is_some_and(|other| other.keeps_out(&turn));
-            if !is_refused {
+            if !entry.turn.upgrade().is_some_and(|other| other.keeps_out(&turn)) {
                 entry.turn = Arc::downgrade(&turn);
+                return false;
             }
-            is_refused
+            let is_contended = entry.refusals.is_polling(now);
+            entry.refusals.note(now);
+            may_refuse && is_contended
         });
         if is_refused {
             return Err(self.error(BUSY, DATABASE_LOCKED.text));
