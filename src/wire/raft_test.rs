@@ -398,6 +398,9 @@ proptest! {
     fn every_message_has_a_size_that_c_servers_accept(
         message in prop_oneof![append_entries(), install_snapshot(), votes(), others()]
     ) {
+        // C never asks for such an answer.
+        let is_answer = |vote: &RequestVote| matches!(vote.roll_call, Some(RollCall::Answer { .. }));
+        prop_assume!(!matches!(&message, Message::RequestVote(vote) if is_answer(vote)));
         let head = encode(message).head;
         let kind = (&head[..8]).get_u64_le();
         let size = (&head[8..16]).get_u64_le();
