@@ -62,7 +62,8 @@ install_packages() {
 }
 
 has_rust() {
-    version=$("${CARGO:-cargo}" --version 2> /dev/null | cut -d ' ' -f 2)
+    # CARGO may have options.
+    version=$(${CARGO:-cargo} --version 2> /dev/null | cut -d ' ' -f 2)
     [ -n "$version" ] && [ "$(printf '%s\n' "$RUST" "$version" | sort -V | head -n 1)" = "$RUST" ]
 }
 
