@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::{Token, process};
 
-/// Age from which a turn keeps nobody out. Its transaction may have lost the lock, which only the leader knows.
+/// Age from which a turn keeps nobody out. It may have lost the lock, which only the leader knows.
 const TURN_AGE_MAX: Duration = Duration::from_millis(250);
 /// Longest time between two refusals in a row. SQLite's own handler sleeps up to 100 ms.
 const POLL_GAP_MAX: Duration = Duration::from_millis(250);
