@@ -24,6 +24,7 @@ const RETURN_PAUSE_PERIODS_MAX: u32 = 8;
 /// after ten idle seconds, and free their memory only then.
 const LAST_RETURN_PERIODS: u32 = 15;
 /// Number of such intervals after which a busy process returns memory whose release nothing has counted.
+/// Otherwise short-lived buffers touch one free range after another, and the process grows to its old peak.
 const BUSY_RETURN_PERIODS: u32 = 30;
 /// Interval at which the size of all databases is compared with the memory, in milliseconds.
 const DATABASES_CHECK_MS: u64 = 10_000;
@@ -63,14 +64,13 @@ pub async fn return_freed_memory(reserve: Arc<Reserve>, registry: Arc<Registry>,
         let for_clients = sqlite::memory_used() + vfs.memory_budget().used(Pool::Buffers);
         let used = sweep.size + for_readers + for_clients;
         peak_used = peak_used.max(used);
-        if vfs::take_many_freed()
-            || peak_used - used >= RETURNED_BYTES_MIN as u64
-            || sweep.is_return_due(used)
-        {
+        let is_much_freed = vfs::take_many_freed() || peak_used - used >= RETURNED_BYTES_MIN as u64;
+        if is_much_freed || sweep.busy_runs >= BUSY_RETURN_PERIODS {
             // More may be freed at this moment.
             pause().await;
             vfs::return_memory();
             peak_used = used;
+            sweep.busy_runs = 0;
         }
     }
 }
@@ -83,7 +83,7 @@ struct Sweep {
     clean_at: Option<u64>,
     /// Size of all databases at the last run, in bytes.
     size: u64,
-    /// Number of runs after writes, since [`Sweep::is_return_due`] has last looked at the process.
+    /// Number of runs after writes, since a busy process has last returned memory.
     busy_runs: u32,
 }
 
@@ -105,16 +105,6 @@ impl Sweep {
                 self.clean_at = None;
             }
         }
-    }
-
-    /// Whether the node has been busy for long, and occupies much more than the `used` bytes that it counts.
-    fn is_return_due(&mut self, used: u64) -> bool {
-        if self.busy_runs < BUSY_RETURN_PERIODS {
-            return false;
-        }
-        self.busy_runs = 0;
-        // In disk mode the databases are not resident, so the difference says nothing if it is negative.
-        (resident_bytes() as u64).abs_diff(used) >= 4 * RETURNED_BYTES_MIN as u64
     }
 }
 
