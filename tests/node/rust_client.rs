@@ -13,19 +13,26 @@ struct Visit {
 
 #[tokio::test]
 async fn a_write_whose_time_ends_waiting_for_an_open_transaction_says_so_and_is_not_committed() {
-    let check = async |busy_timeout_ms| {
+    let check = |busy_timeout_ms| {
+        // A start blocks the thread, so it must not fall into the time of another check.
         let node = lone_node();
         node.raw().set_busy_timeout(busy_timeout_ms).unwrap();
         let mut holder = node.open("app");
         holder.exec("CREATE TABLE t (n); BEGIN IMMEDIATE").unwrap();
-        let db = node.database("app").with_timeout(Duration::from_secs(3));
-        let error = db.execute("INSERT INTO t VALUES (1)", params![]).await.unwrap_err();
-        assert!(matches!(error, Error::NotCommitted(_)), "{busy_timeout_ms} ms: {error}");
-        assert!(error.to_string().contains("open transaction of another client"), "{error}");
+        async move {
+            // The last tenth of it is left for the way of the refusal.
+            let db = node.database("app").with_timeout(Duration::from_secs(10));
+            let error = db.execute("INSERT INTO t VALUES (1)", params![]).await.unwrap_err();
+            assert!(matches!(error, Error::NotCommitted(_)), "{busy_timeout_ms} ms: {error}");
+            assert!(error.to_string().contains("open transaction of another client"), "{error}");
+            (node, holder)
+        }
+    };
+    let checked = tokio::join!(check(0), check(1000), check(60_000));
+    for (_node, mut holder) in <[_; 3]>::from(checked) {
         holder.exec("COMMIT").unwrap();
         assert_eq!(holder.integer("SELECT count(*) FROM t"), 0);
-    };
-    tokio::join!(check(0), check(1000), check(60_000));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
