@@ -21,9 +21,9 @@ def lives(scenario, cc, namespaces, loop_disks, c_library, last_release, setting
     if request.config.option.long or request.config.option.campaign:
         env["LIFE_RELEASED"] = os.environ.get("LIFE_RELEASED") or last_release().path
 
-    def play(kind, count, workers):
+    def play(kind, count, workers, **variables):
         sizes = count, setting("MINUTES", float("inf")), workers
-        scenario("life/life.py", kind, seed(), *sizes, env=env)
+        scenario("life/life.py", kind, seed(), *sizes, env=env | variables)
 
     return play
 
