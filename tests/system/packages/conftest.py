@@ -15,6 +15,13 @@ from harness.builds import BUILD_S, LEAN, UNOPTIMISED
 # Its Rust is the oldest that the library allows.
 SUITE = "trixie"
 VENDORED = '[source.crates-io]\nreplace-with = "vendored"\n[source.vendored]\ndirectory = "/vendor"\n'
+# The same author and time give each copy of the tree the same commit.
+COMMIT = """
+git ls-files -z --cached --others --exclude-standard | tar -c --null -T - --ignore-failed-read | tar -x -C "$0"
+cd "$0" && git init --quiet && git add --force .
+export GIT_AUTHOR_DATE=2026-01-01T00:00Z GIT_COMMITTER_DATE=2026-01-01T00:00Z
+git -c user.name=test -c user.email=test@dqlite.invalid commit --quiet --message=Test
+"""
 
 
 @pytest.fixture
@@ -26,19 +33,30 @@ def packages(builds):
 
 
 @pytest.fixture
-def portable(builds):
-    """The folder with the wheel and the archive. Not build/portable, where they would pass for optimised ones."""
-    folder = BUILD / "portable-tests"
+def build_release(builds):
+    """build_release(NAME) returns the folder of a release that was built in a tree with this name."""
     cargo = " ".join([*CARGO, "--config=tests/system/support/unoptimised.toml"])
-    command = ["make", "portable", f"PORTABLE={folder}", f"CARGO={cargo}"]
+    env = UNOPTIMISED | {"DPKG_DEB_COMPRESSOR_LEVEL": 1}
 
-    def build(run):
-        for older in folder.glob("dqlite-*"):
-            older.unlink()
-        run(*command, seconds=BUILD_S)
+    def build(name):
+        tree = BUILD / name
 
-    builds.once("portable", build, niceness=12)
-    return folder
+        def make(run):
+            shutil.rmtree(tree, ignore_errors=True)
+            tree.mkdir()
+            run("sh", "-euc", COMMIT, tree)
+            run("make", "-C", tree, "release", f"CARGO={cargo}", env=env, seconds=2 * BUILD_S)
+
+        builds.once(name, make, niceness=12)
+        return tree / "build/release"
+
+    return build
+
+
+@pytest.fixture
+def release(build_release):
+    """The folder of `make release`, for a commit of the working tree."""
+    return build_release("release-tests")
 
 
 @pytest.fixture

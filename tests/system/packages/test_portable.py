@@ -36,9 +36,9 @@ def in_bare_debian(test):
 
 
 @pytest.fixture
-def home(portable, debian):
+def home(release, debian):
     """The home directory in the Debian, with the wheel and the archive."""
-    for file in portable.glob("dqlite-*"):
+    for file in [*release.glob("*.whl"), *release.glob("*.tar.gz")]:
         shutil.copy(file, debian.root / "root")
     return debian.root / "root"
 
@@ -75,8 +75,8 @@ def test_the_wheel_works_through_a_link_into_a_path_with_spaces(debian, home, mo
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_its_newer_sqlite_loads_and_backs_up_what_that_of_debian_12_does(portable, run, serve, work):
-    run("tar", "-xf", *portable.glob("*.tar.gz"), "--strip-components=1", "-C", work)
+def test_its_newer_sqlite_loads_and_backs_up_what_that_of_debian_12_does(release, run, serve, work):
+    run("tar", "-xf", *release.glob("*.tar.gz"), "--strip-components=1", "-C", work)
     program = work / "bin/dqlite"
     servers = "-s", serve(1, program=program).servers
     run("sqlite3", work / "narrow.db", "CREATE TABLE t AS SELECT 'é' || char(0) || 'x' AS a")

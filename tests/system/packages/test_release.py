@@ -8,18 +8,10 @@ import pytest
 from packages.test_first_steps import WITHOUT_THE_LEADER, first_table
 from packages.test_portable import ARCHIVE, WHEEL
 
-from harness import BUILD, BUILD_S, CARGO, ROOT
-from harness.builds import UNOPTIMISED
+from harness import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.busy, pytest.mark.timeout(900), pytest.mark.takes(300)]
 VERSION = re.search(r'(?m)^version = "(.*)"', (ROOT / "Cargo.toml").read_text())[1]
-# The same author and time give each copy of the tree the same commit.
-COMMIT = """
-git ls-files -z --cached --others --exclude-standard | tar -c --null -T - --ignore-failed-read | tar -x -C "$0"
-cd "$0" && git init --quiet && git add --force .
-export GIT_AUTHOR_DATE=2026-01-01T00:00Z GIT_COMMITTER_DATE=2026-01-01T00:00Z
-git -c user.name=test -c user.email=test@dqlite.invalid commit --quiet --message=Test
-"""
 WAYS = {
     "packages": "apt-get install ./{libdqlite0,dqlite-tools,dqlite-vfs}_*.deb",
     "archive": ARCHIVE,
@@ -27,30 +19,9 @@ WAYS = {
 }
 
 
-def build(builds, name):
-    """Returns the folder of a release that was built in a tree with this name."""
-    tree = BUILD / name
-    cargo = " ".join([*CARGO, "--config=tests/system/support/unoptimised.toml"])
-
-    def make(run):
-        shutil.rmtree(tree, ignore_errors=True)
-        tree.mkdir()
-        run("sh", "-euc", COMMIT, tree)
-        env = UNOPTIMISED | {"DPKG_DEB_COMPRESSOR_LEVEL": 1}
-        run("make", "-C", tree, "release", f"CARGO={cargo}", env=env, seconds=2 * BUILD_S)
-
-    builds.once(name, make, niceness=12)
-    return tree / "build/release"
-
-
 @pytest.fixture
-def release(builds):
-    return build(builds, "release-tests")
-
-
-@pytest.fixture
-def second_release(builds):
-    return build(builds, "release-tests-elsewhere")
+def second_release(build_release):
+    return build_release("release-tests-elsewhere")
 
 
 @pytest.mark.parametrize("way", WAYS)
