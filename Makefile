@@ -45,7 +45,7 @@ VARIANTS     := install-strip install-cowsql static-library deps-build
 
 # ---- Building and installing ----
 
-all: ## Build the shared and the static library, the program and the SQLite extension, optimised (QUICK=1: less so, in half the time; LIBRARIES_ONLY=1)
+all: ## Build the shared and the static library, the program and the SQLite extension, optimised (QUICK=1: less so, and sooner; LIBRARIES_ONLY=1)
 	@sh packaging/require-rust.sh $(if $(WITH_PROGRAM),program,libraries) $(CARGO)
 	$(CARGO) build --release $(if $(call is_on,QUICK),--config=packaging/quick.toml) \
 		-p dqlite -p dqlite-vfs -p dqlite-preload --lib $(if $(WITH_PROGRAM),-p dqlite-cli --bin dqlite)
