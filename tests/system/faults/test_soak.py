@@ -28,9 +28,9 @@ LIFE_STEPS = 8
 SILENCE_STEPS = 100
 # Steps between two samples: no multiple of 3, so that each node leads in some.
 SAMPLE_STEPS = 4
-# More transactions than a log keeps.
-LOG_TRANSACTIONS = 9000
-PAGE_HISTORY_MB = 64
+# Small transactions in each step. Those of a fifth of the run fill the log and the 64 MiB of the page history.
+# Large ones would do that sooner, but lie denser in the heap, which would grow while small ones replace them.
+TRANSACTIONS = 100
 BUSY_TIMEOUT_S = 60
 # Kinds of connections. The cheapest one, SQL, is also the most frequent.
 KINDS = ["mount", "link", "link with new sockets", "SQL", "SQL"]
@@ -90,19 +90,10 @@ class Work:
             yield self.program.open(self.paths[kind].format(database), BUSY_TIMEOUT_S)
             self.program.open(":memory:")
 
-    def fill_page_history(self):
-        """Gives it its full size on each node, which the steps would reach only after hours."""
-        link = self.lasting[-1]
-        link.exec(f"CREATE TABLE ballast AS SELECT zeroblob({MB}) AS b")
-        for _ in self.cluster.members:
-            for _ in range(PAGE_HISTORY_MB + 2):
-                link.exec(f"UPDATE ballast SET b = randomblob({MB})")
-            self.change_leader(is_silent=False)
-        link.exec("DROP TABLE ballast")
-
     def step(self, number):
         self.use_connections()
         self.replace_databases(number)
+        self.cluster.exec(f"{INCREMENT};" * TRANSACTIONS, "lasting")
         for connection in self.lasting:
             connection.exec(INCREMENT)
         # Only a native client gives its requests ids.
@@ -178,13 +169,10 @@ def test_resources_level_off(serve, mount_host, stage, work, run, dqlite, settin
     without_clients = most_descriptors(cluster)
     for database in "main", "lasting":
         cluster.exec(CREATE, database)
-    for _ in range(LOG_TRANSACTIONS // 100):
-        cluster.exec(f"{INCREMENT};" * 100, "lasting")
 
     mount = mount_host.mount(cluster.servers)
     pool = mount_host.pool(3, stage.program, "run", "--")
     clients = Work(cluster, mount, pool, dqlite)
-    clients.fill_page_history()
     with open(work / "backup.log", "w") as log:
         command = ["backup", "-s", cluster.servers, "--all", "--continuous", work / "backup"]
         often = ["--keep=5s", "--copy-every=5s", "--store-every=2s"]
