@@ -25,8 +25,8 @@ cp build/deb/*.deb "build/deb/dqlite_$debian_version".dsc "build/deb/dqlite_$deb
     "build/deb/dqlite_${debian_version%-*}".orig*.tar.xz "$staging"
 sh packaging/portable/build.sh "$portable"
 cp "$portable/dqlite-$version"-*.tar.gz "$portable/dqlite-$version"-*.whl "$staging"
-# A chart is an archive of its folder. That of `helm package` has the time of the day in it.
-git ls-files -z packaging/helm/dqlite | tar -c --null --files-from=- --transform='s|^packaging/helm/||' \
+# A chart is an archive of its folder. That of `helm package` has the time of the day in it. The alerts are a link.
+git ls-files -z packaging/helm/dqlite | tar -ch --null --files-from=- --transform='s|^packaging/helm/||' \
     --owner=0 --group=0 --numeric-owner --mode=644 --mtime="@$SOURCE_DATE_EPOCH" | gzip -n > "$staging/dqlite-$version.tgz"
 
 sums=$(cd "$staging" && LC_ALL=C sha256sum -- *)

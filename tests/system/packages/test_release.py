@@ -39,15 +39,12 @@ def test_each_way_to_install_runs_the_quick_start(release, debian, way):
 
 
 def test_the_chart_renders_what_its_sources_do(release, helm):
-    packed = helm("template", "dqlite", release / f"dqlite-{VERSION}.tgz", "--set", "backup.place=s3://a/b")
-    assert packed.returncode == 0, packed.stderr
-    assert f"version: {VERSION}" in helm("show", "chart", release / f"dqlite-{VERSION}.tgz").stdout
-    sources = helm("template", "dqlite", "packaging/helm/dqlite", "--set", "backup.place=s3://a/b")
-    assert (
-        re.findall(r"(?m)^# Source: .*", packed.stdout)
-        == re.findall(r"(?m)^# Source: .*", sources.stdout)
-        != []
-    )
+    chart = release / f"dqlite-{VERSION}.tgz"
+    assert f"version: {VERSION}" in helm("show", "chart", chart).stdout
+    values = "--set=backup.place=s3://a/b,backup.caConfigMap=ca,prometheus.alerts=true"
+    packed = helm("template", "dqlite", chart, values)
+    assert packed.returncode == 0 and "alert: Dqlite" in packed.stdout, packed.stderr
+    assert packed.stdout == helm("template", "dqlite", "packaging/helm/dqlite", values).stdout
 
 
 def test_a_tree_with_changes_is_refused(release):
