@@ -35,8 +35,9 @@ def test_lives(lives, setting):
     lives("clusters", count, setting("LIFE_WORKERS", 2, campaign=6))
 
 
+# Locks and mounts keep their default timeouts, and four lives have some fifty processes.
+@pytest.mark.alone
 @pytest.mark.long
-@pytest.mark.takes(900)
 @pytest.mark.timeout(1800)
 def test_deployments(lives, promtool, fuse, setting):
     lives("deployments", setting("LIVES", 24, campaign=200), setting("LIFE_WORKERS", 4), PROMTOOL=promtool)

@@ -34,7 +34,9 @@ def test_failover(scenario, setting, c_library):
         ("ours", "insert transaction upsert scan kine client-transaction", ""),
         ("ours sqlite", "program-mix", "200"),
         pytest.param("ours sqlite", "mount-mix", "200", marks=pytest.mark.long),
-        pytest.param("ours sqlite", "juju juju-4 memory start failover vanished", "", marks=pytest.mark.long),
+        pytest.param("ours sqlite", "juju juju-4 memory failover vanished", "", marks=pytest.mark.long),
+        # It fills the log at a fixed rate.
+        pytest.param("ours", "start", "", marks=[pytest.mark.long, pytest.mark.alone]),
     ],
 )
 def test_bench_gets_right_answers(script, work, libraries, workloads, rate):
