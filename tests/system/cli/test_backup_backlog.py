@@ -1,6 +1,7 @@
-"""A continuous backup whose next change lies far ahead in the log, after the entries of another database."""
+"""A continuous backup that must pass over the entries of another database."""
 
 import contextlib
+import itertools
 import signal
 import sqlite3
 import subprocess
@@ -38,3 +39,29 @@ def test_a_stop_stores_that_change_with_its_own_time(serve, dqlite, stage, work)
         dqlite("restore", "--from-backup", "backup", "--at", moment, "--to-file", "app.db", "--yes")
         with contextlib.closing(sqlite3.connect(work / "app.db")) as file:
             assert file.execute("SELECT n FROM t").fetchall() == [(1,)], moment
+
+
+@pytest.mark.takes(15)
+def test_a_deletion_ends_the_backup_although_terms_are_short(serve, run, stage, work):
+    cluster = serve(3)
+    cluster.exec("CREATE TABLE t (v)", "app")
+    log = work / "backup.log"
+    with open(log, "w") as file:
+        command = ["backup", "-s", cluster.servers, "app", "--continuous", work / "backup"]
+        run.start(stage.program, *command, stdout=file, stderr=file)
+    wait_for("the copy", lambda: "copy of index" in log.read_text())
+    first = cluster.leader()
+    leaders = itertools.cycle(sorted(cluster.members, key=lambda member: member is first))
+
+    def has_ended_after_term():
+        """To end, the backup needs a second without changes from one leader. A term has that only once."""
+        cluster.lead(next(leaders))
+        for _ in range(15):
+            cluster.exec("CREATE TABLE t (v); DROP TABLE t", "other")
+            time.sleep(0.1)
+        return "The database is deleted" in log.read_text()
+
+    cluster.exec("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT", "app")
+    # The first leader sends the deletion.
+    time.sleep(0.3)
+    wait_for(log.read_text, has_ended_after_term)

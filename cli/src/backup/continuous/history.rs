@@ -165,16 +165,21 @@ impl Leader {
     }
 
     /// Returns the claim that a stream from the position of `changes` must meet, or `None` if the leader has
-    /// not applied that yet. The status cannot tell since when a database is deleted, so the log is asked.
+    /// not applied that yet. The status cannot tell since when a database is deleted, so the log is asked,
+    /// unless the stream has passed the deletion: that claim would lie ahead of it again with each leader.
     pub async fn exact_claim(
         &self,
         client: &Client,
         database: &str,
         mut changes: Changes,
+        is_deleted: bool,
     ) -> Result<Option<LeaderDigest>, Error> {
         let index = changes.position().index;
         let mut claim = self.claim(client, database, index).await?;
         while claim.is_some_and(|claim| claim.digest.is_none()) {
+            if is_deleted {
+                return Ok(Some(LeaderDigest { index, digest: None }));
+            }
             let change = changes.next().await?;
             let reached = changes.position().index;
             match change {

@@ -242,6 +242,13 @@ impl Mailboxes {
         }
     }
 
+    /// Whether a database was absent when this epoch began, and nothing has changed it after this index.
+    pub fn is_absent_since(&self, database: &str, index: u64) -> bool {
+        self.all
+            .get(database)
+            .is_some_and(|mailbox| mailbox.period.is_none() && mailbox.last_change() <= index)
+    }
+
     /// Returns the last point up to which a database is known to be as it was at `since`.
     pub fn unchanged_until(&self, database: &str, since: Point) -> Point {
         let mailbox = self.all.get(database).filter(|mailbox| mailbox.low_watermark <= since.index());
@@ -346,5 +353,19 @@ mod tests {
         assert_eq!(ends, [(true, 20), (false, 10), (false, 10), (false, 10)]);
         let steps = names.map(|name| next(feed, name, 10, 1));
         assert_eq!(steps, [("prove", 5), ("fetch", 10), ("prove", 6), ("fetch", 10)]);
+    }
+
+    #[test]
+    fn a_database_is_absent_since_its_deletion_unless_it_may_have_come_back() {
+        let feed = &mut Mailboxes::default();
+        let names = ["gone", "back", "present"];
+        begin(feed, 10, &names.map(|name| (name, 5)));
+        names.iter().for_each(|name| commit(feed, name));
+        begin(feed, 13, &[("present", 13)]);
+        commit(feed, "back");
+        assert_eq!(names.map(|name| feed.is_absent_since(name, 13)), [true, false, false]);
+        assert!(!feed.is_absent_since("gone", 10), "the deletion is not received");
+        begin(feed, 20, &[]);
+        assert!(!feed.is_absent_since("gone", 13), "the feed has missed entries");
     }
 }

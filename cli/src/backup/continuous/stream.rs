@@ -164,7 +164,10 @@ impl Stream {
     pub fn receive(&mut self, context: &Context) -> Result<News, Fault> {
         let Some(feed) = &context.feed else { return self.fetch(context) };
         let mut feed = feed.lock();
-        let next = feed.next(context.db.name(), self.end, self.epoch);
+        let name = context.db.name();
+        // A deleted database has no digest by which it could move on to a later epoch, and needs none.
+        let is_gone = self.is_deleted() && feed.is_absent_since(name, self.end.index());
+        let next = if is_gone { Next::Nothing(self.end) } else { feed.next(name, self.end, self.epoch) };
         let epoch = feed.epoch;
         let leader = feed.leader.clone();
         let silence = feed.silence.clone();
@@ -282,10 +285,11 @@ impl Stream {
         }
         let client = &context.client;
         let index = self.end.index();
+        let is_deleted = self.history.digest().is_some_and(|digest| digest.reported().is_none());
         let asking = async {
             let leader = Leader::ask(client).await?;
-            let claim =
-                leader.exact_claim(client, context.db.name(), changes_after(context, self.end)).await?;
+            let changes = changes_after(context, self.end);
+            let claim = leader.exact_claim(client, context.db.name(), changes, is_deleted).await?;
             Ok::<_, Error>(claim.map(|claim| (leader, claim)))
         };
         match context.runtime.block_on(asking) {
