@@ -1,7 +1,7 @@
 //! Log of a cluster that never had the server which starts with it, as after a first run under another id.
 //!
 //! The server starts as a new one. Its id may be a mistake, and the log the only copy of the data, so the
-//! files stay where they are until a cluster [adds](crate::node::newcomer) the server. Until then the store
+//! files stay where they are until a cluster adds the server, see `node/newcomer.rs`. Until then the store
 //! is asked to write nothing, and does not scrub.
 
 use super::committed::{COMMITTED, TERM_STARTS};

@@ -109,7 +109,7 @@ pub struct Contents {
     pub has_lost_vote: bool,
     /// Whether the log has lost its end, in the files that are set aside or in one that is missing.
     pub has_lost_entries: bool,
-    /// Whether the server has [`amnesia`](crate::raft::amnesia), or gets it at its start.
+    /// Whether the server has amnesia, or gets it at its start.
     pub has_amnesia: bool,
     /// Index of the newest staged commit, which C dqlite cannot apply.
     pub staged_commit: Option<Index>,
