@@ -198,7 +198,7 @@ CAMPAIGNS = [
     ),
     Campaign(
         "soak",
-        "Check that no process grows through 100,000 connections and 1,000 leaders (SOAK_STEPS=)",
+        "Check that no process grows through 300,000 connections and 3,000 leaders (SOAK_STEPS=)",
         system("faults/test_soak.py"),
         # It has no seed, and its verdict needs the full length.
         [Round(once_minutes=60)],

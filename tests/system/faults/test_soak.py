@@ -17,8 +17,9 @@ import pytest
 from cluster import Client, Refused, wait_for
 
 MB = 1 << 20
-# Largest growth of the first decile from the second third to the last. A leak raises all samples, while buffers
-# for reading the log come and go. A log grows by segments of 8 MiB.
+# Largest growth of the floor from the second third to the last. A leak raises all samples, while buffers for
+# reading the log come and go. A log grows by segments of 8 MiB. Two tables with bounds take longer than the run
+# to fill, each by about 1 MiB in a third: a node's commit ids, and the sizes that a mount has shown.
 GROWTH_MAX = {"memory": 2 * MB, "descriptors": 4, "threads": 3, "disk": 16 * MB}
 CONNECTIONS = 100
 DATABASES = 10
@@ -153,6 +154,11 @@ class Work:
             connection.exec("COMMIT")
 
 
+def floor(resource, amounts):
+    """The first decile, or for descriptors the minimum: the backup's pool is empty in a tenth of the samples."""
+    return sorted(amounts)[0 if resource == "descriptors" else len(amounts) // 10]
+
+
 def sample(places):
     """Yields process, resource and amount."""
     for name, place in places.items():
@@ -162,7 +168,7 @@ def sample(places):
 @pytest.mark.campaign
 @pytest.mark.timeout(0)
 def test_resources_level_off(serve, mount_host, stage, work, run, dqlite, setting):
-    steps = setting("SOAK_STEPS", 1000)
+    steps = setting("SOAK_STEPS", 3000)
     cluster = serve(3)
     for member in cluster.members:
         cluster.lead(member)
@@ -188,11 +194,11 @@ def test_resources_level_off(serve, mount_host, stage, work, run, dqlite, settin
             for process, resource, amount in sample(places):
                 samples[process, resource].append(amount)
 
-    print("\nfirst deciles of each third; memory and disk in MiB")
+    print("\nfloors of each third; memory and disk in MiB")
     grown = []
     for (process, resource), amounts in samples.items():
         size = len(amounts) // 3
-        thirds = [sorted(amounts[n * size : (n + 1) * size])[size // 10] for n in range(3)]
+        thirds = [floor(resource, amounts[n * size : (n + 1) * size]) for n in range(3)]
         unit = MB if resource in ("memory", "disk") else 1
         line = f"{process:8} {resource:12}" + "".join(f"{amount / unit:8.1f}" for amount in thirds)
         print(line)
