@@ -154,9 +154,10 @@ class Work:
             connection.exec("COMMIT")
 
 
-def floor(resource, amounts):
-    """The first decile, or for descriptors the minimum: the backup's pool is empty in a tenth of the samples."""
-    return sorted(amounts)[0 if resource == "descriptors" else len(amounts) // 10]
+def floor(process, resource, amounts):
+    """The first decile. For the backup's pool, which is empty in about a tenth of the samples, the minimum."""
+    is_pool = (process, resource) == ("backup", "descriptors")
+    return sorted(amounts)[0 if is_pool else len(amounts) // 10]
 
 
 def sample(places):
@@ -198,7 +199,7 @@ def test_resources_level_off(serve, mount_host, stage, work, run, dqlite, settin
     grown = []
     for (process, resource), amounts in samples.items():
         size = len(amounts) // 3
-        thirds = [floor(resource, amounts[n * size : (n + 1) * size]) for n in range(3)]
+        thirds = [floor(process, resource, amounts[n * size : (n + 1) * size]) for n in range(3)]
         unit = MB if resource in ("memory", "disk") else 1
         line = f"{process:8} {resource:12}" + "".join(f"{amount / unit:8.1f}" for amount in thirds)
         print(line)
