@@ -87,7 +87,9 @@ def test_calls_fit_into_the_default_stack(c_test, name):
 
 
 @pytest.mark.parametrize("option", ["", ",--gc-sections", ",--eh-frame-hdr"])
-def test_host_survives_panics(c_test, option):
+def test_host_survives_panics(c_test, monkeypatch, option):
+    # The allocator reads the clock to return memory later. It would take the one failure, and ignore it.
+    monkeypatch.setenv("MIMALLOC_PURGE_DELAY", "-1")
     assert c_test("panics", f"-Wl,--wrap=clock_gettime{option}").count(" panicked at ") == 2
 
 
