@@ -29,7 +29,7 @@ LIFE_STEPS = 8
 SILENCE_STEPS = 100
 # Steps between two samples: no multiple of 3, so that each node leads in some.
 SAMPLE_STEPS = 4
-# Small transactions in each step. Those of a fifth of the run fill the log and the 64 MiB of the page history.
+# Small transactions in each step. Those of 200 steps fill the log and the 64 MiB of the page history.
 # Large ones would do that sooner, but lie denser in the heap, which would grow while small ones replace them.
 TRANSACTIONS = 100
 BUSY_TIMEOUT_S = 60
