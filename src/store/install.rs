@@ -27,6 +27,7 @@ use crate::raft::{SnapshotPoint, SnapshotSource};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender};
 
 /// Request to install a snapshot.
@@ -72,7 +73,11 @@ impl SnapshotWriter {
                 (Ok(Returned::Unchanged), Some(Event::SnapshotInstallFailed { index, error }))
             }
             // The disk thread reports this as a failure of the log.
-            Err(InstallFailure::Broken(error)) => (Err(error), None),
+            Err(InstallFailure::Broken(error)) => {
+                // A full disk must not remove the beginning of the old log: see step 2.
+                self.cancelled.store(true, Ordering::Relaxed);
+                (Err(error), None)
+            }
         };
         // The event must be sent before the disk thread reports any later request.
         if let Some(event) = event {

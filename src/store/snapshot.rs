@@ -417,8 +417,16 @@ impl Target<'_> {
     /// Gives a durable file its final name.
     fn rename(&self, from: &Path, name: &str) -> io::Result<()> {
         let _names = self.names.lock();
+        check_cancelled(self.cancelled)?;
         self.fs.rename(from, &self.dir.join(name))?;
         self.fs.sync_dir(self.dir)
+    }
+}
+
+fn check_cancelled(cancelled: &AtomicBool) -> io::Result<()> {
+    match cancelled.load(Ordering::Relaxed) {
+        true => Err(io::Error::other("the node stops")),
+        false => Ok(()),
     }
 }
 
@@ -535,9 +543,7 @@ impl Write for Sink {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.cancelled.load(Ordering::Relaxed) {
-            return Err(io::Error::other("the node stops"));
-        }
+        check_cancelled(&self.cancelled)?;
         self.file.write_at(&self.buffer, self.offset)?;
         self.file.evict(self.offset, self.buffer.len() as u64);
         self.offset += self.buffer.len() as u64;

@@ -150,7 +150,7 @@ pub(super) struct SnapshotWriter {
     pub(super) dir: PathBuf,
     pub(super) names: Arc<Mutex<()>>,
     pub(super) on_event: Arc<OnEvent>,
-    /// Set to abort a snapshot that is being written.
+    /// Set to abort a snapshot that is being written, and the removal of old segments.
     pub(super) cancelled: Arc<AtomicBool>,
     /// Free space in bytes when the last snapshot failed for lack of space; 0 if it failed for lack of
     /// descriptors or memory.
@@ -269,7 +269,10 @@ impl SnapshotWriter {
         closed: &Receiver<()>,
     ) -> Result<(u64, Option<Index>), Error> {
         closed.recv().map_err(|_| Error::Closed)?;
-        let size = self.write(request)?;
+        let size = match self.write(request) {
+            Err(_) if self.cancelled.load(Ordering::Relaxed) => Err(Error::Closed),
+            written => written,
+        }?;
         // The snapshot is complete. Old files that cannot be removed now are tried again after the next
         // snapshot.
         let replaced = self.complete_replacement(request).unwrap_or_else(|error| {
@@ -427,11 +430,12 @@ impl SnapshotWriter {
         let listing = Listing::scan(&*self.fs, &self.dir)?;
         drop(names);
         for name in listing.closed.iter().take_while(|name| name.last < first_kept) {
-            // Thousands of segments would delay a stop. The next snapshot removes the rest.
+            let _names = self.names.lock();
+            // Thousands of segments would delay a stop, and after a failure a start needs them to place the
+            // later ones. The next snapshot removes the rest.
             if self.cancelled.load(Ordering::Relaxed) {
                 break;
             }
-            let _names = self.names.lock();
             self.fs.remove(&self.dir.join(name.to_string()))?;
             self.first_index.raise(name.last.next());
             self.fs.sync_dir(&self.dir)?;

@@ -2,8 +2,8 @@ use super::*;
 use crate::raft::{Configuration, Entry, EntryKind, Role, Seq, Server, ServerId, Term};
 use crate::store::fs::{Disk, Existing};
 use crate::store::metadata::Metadata;
-use crate::store::testing::test_fs::TestFs;
-use crate::store::{AutoRecovery, Directory, Loaded, Options, Store};
+use crate::store::testing::test_fs::{TestFs, receive};
+use crate::store::{AutoRecovery, Directory, InstallRequest, Loaded, Options, Store};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::io::Write;
@@ -532,4 +532,62 @@ fn the_first_segment_is_truncated_as_an_open_one_only_if_a_start_could_tell_wher
         let operations = fs.operations();
         assert_eq!(operations.iter().any(|done| done.starts_with("rename 0")), is_opened, "{operations:?}");
     }
+}
+
+#[test]
+fn a_snapshot_beside_a_failed_truncation_gives_no_entry_another_index() {
+    // The place of the segment follows from the lack of a snapshot, or from the segment before it.
+    for last in [3, 6] {
+        for failing in ["sync_dir", "rename tmp-open", "rename open"] {
+            let dir = directory();
+            let fs = TestFs::new();
+            let mut running = start(Arc::new(fs.clone()), dir.path());
+            running.append_to(last);
+            // On such a disk, a snapshot removes all segments that it can.
+            fs.set_space(2 * SNAPSHOT_SPACE_LEFT);
+            fs.hold("sync tmp-snapshot*.meta");
+            running.store.store_snapshot(SnapshotRequest {
+                point: point(last - 2),
+                content: Box::new(Content(vec![1; 8])),
+                trailing: 0,
+                compression: Compression::Off,
+            });
+            fs.wait_until_held();
+            fs.fail_after("rename 0", failing);
+            running.store.truncate(Index(last), Seq(last + 1));
+            while !matches!(running.wait(), Event::Failed { .. }) {}
+            fs.fail("nothing");
+            fs.release();
+            while !matches!(running.wait(), Event::SnapshotStored { .. } | Event::SnapshotFailed { .. }) {}
+            drop(running);
+            let loaded = load(dir.path());
+            let indexes = loaded.first_index.0..loaded.next_index().0;
+            assert!(indexes.end >= last, "{failing}: {indexes:?}");
+            assert!(indexes.clone().map(entry).eq(loaded.log.entries), "{failing}: {indexes:?}");
+        }
+    }
+}
+
+#[test]
+fn a_full_disk_after_a_failed_installation_does_not_join_the_old_log_to_the_snapshot() {
+    let dir = directory();
+    Metadata::default().write(&Disk, dir.path(), Term(2), None).unwrap();
+    let running = start(Arc::new(Disk), dir.path());
+    for index in 1..=6 {
+        running.store.append(Index(index), vec![Entry { term: Term(2), ..entry(index) }], Seq(index));
+        running.wait();
+    }
+    let content = Arc::new(receive(&running.store, b"databases", Compression::Off).unwrap());
+    running.store.stop().unwrap();
+    let fs = TestFs::new();
+    fs.fail("remove 0000000000000004");
+    let mut writer = snapshot_writer(&fs, dir.path());
+    let (grant, granted) = channel();
+    let (returned, outcome) = channel();
+    grant.send(()).unwrap();
+    writer.install(Install { request: InstallRequest { point: point(3), content }, granted, returned });
+    assert!(outcome.recv().unwrap().is_err());
+    writer.is_full.store(true, Ordering::Relaxed);
+    writer.free_space();
+    assert_eq!(load(dir.path()).next_index(), Index(4));
 }

@@ -52,7 +52,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
@@ -85,6 +85,7 @@ pub(super) struct Writer {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     names: Arc<Mutex<()>>,
+    cancelled: Arc<AtomicBool>,
     /// Size of the current segment in bytes.
     segment_size: usize,
     metadata: Metadata,
@@ -116,7 +117,8 @@ pub(super) struct WriterContext {
     pub(super) metadata: Metadata,
     pub(super) next_index: Index,
     pub(super) segment_size: usize,
-    /// Set when the node stops, so that nothing waits for space any more.
+    /// Set when the node stops, or a change of the log has failed halfway. Nothing waits for space then, no
+    /// snapshot gets its name, and no old segment is removed.
     pub(super) cancelled: Arc<AtomicBool>,
     pub(super) jobs: SnapshotJobs,
 }
@@ -134,7 +136,7 @@ impl Writer {
             segment_size,
             queue: Arc::clone(&queue),
             on_event: Arc::clone(&on_event),
-            cancelled,
+            cancelled: Arc::clone(&cancelled),
             jobs,
         };
         let segments = SegmentPool::start(worker)?;
@@ -142,6 +144,7 @@ impl Writer {
             fs,
             dir,
             names,
+            cancelled,
             segment_size,
             metadata,
             segments,
@@ -513,9 +516,14 @@ impl Writer {
         }
         self.close_current();
         self.segments.wait_until_closed()?;
-        let names = self.names.lock();
-        truncate(&*self.fs, &self.dir, from, &self.segments)?;
-        drop(names);
+        let _names = self.names.lock();
+        if let Err(error) = truncate(&*self.fs, &self.dir, from, &self.segments) {
+            if !error.is_shortage() {
+                // A segment may have stayed open, and a start would place it after a newer snapshot.
+                self.cancelled.store(true, Ordering::Relaxed);
+            }
+            return Err(error);
+        }
         self.next_index = from;
         Ok(())
     }

@@ -44,7 +44,7 @@ impl TestFs {
         TestFs::default()
     }
 
-    /// Blocks the next operation with this name and all later ones.
+    /// Blocks the next operation with this name and all later ones. One `*` may stand for a part of it.
     pub(in crate::store) fn hold(&self, operation: &'static str) {
         self.shared.0.lock().held = Some(operation);
     }
@@ -129,7 +129,11 @@ impl TestFs {
     fn run<T>(&self, operation: String, action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         self.check_for_shortage(&operation)?;
         let mut state = self.shared.0.lock();
-        while state.held == Some(&operation) {
+        let is_named = |name: &str| match name.split_once('*') {
+            Some((start, end)) => operation.starts_with(start) && operation.ends_with(end),
+            None => operation == name,
+        };
+        while state.held.is_some_and(is_named) {
             state.is_holding = true;
             self.shared.1.notify_all();
             self.shared.1.wait(&mut state);
