@@ -640,7 +640,10 @@ impl Source<'_> {
     fn check_place(&self, name: OpenName, segment: &Segment, next: Index) -> Result<bool, Damage> {
         let noted = self.fs.first_index(&self.file(name));
         let place = segment.begins_at(next, noted);
-        if place != Some(false) {
+        let after_snapshot = self.snapshot.as_ref().map(|(name, _)| name.index.next());
+        let follows =
+            after_snapshot.is_some_and(|at| next < at && segment.begins_at(at, noted) == Some(true));
+        if place != Some(false) && !follows {
             return Ok(place.is_some());
         }
         let first = noted.map_or("another index".into(), |first| format!("index {first}"));
@@ -648,9 +651,6 @@ impl Source<'_> {
             "load open segment {name}: it begins at {first}, but the log before it ends before {next}: a \
              file is missing"
         );
-        let after_snapshot = self.snapshot.as_ref().map(|(name, _)| name.index.next());
-        let follows =
-            after_snapshot.is_some_and(|at| next < at && segment.begins_at(at, noted) == Some(true));
         Err(Damage { segment: follows.then_some(SegmentName::Missing), ..Damage::fatal(text) }
             .advise(". Restore it"))
     }

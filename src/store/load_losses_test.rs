@@ -39,6 +39,12 @@ fn hidden_segments_are_part_of_the_log_whatever_becomes_of_their_snapshot() {
 }
 
 #[test]
+fn a_single_batch_after_the_snapshot_does_not_take_the_place_of_a_missing_segment() {
+    let loaded = Built::founded().snapshot(1, 4, 1).placed(1, 5..=5).load().unwrap();
+    assert_eq!((loaded.first_index, loaded.next_index()), (Index(5), Index(6)));
+}
+
+#[test]
 fn a_log_that_ends_before_a_known_commit_is_a_loss() {
     let dir = Built::founded().placed(1, 4..=5);
     Committed { index: Index(6), term: Term(1), is_sole_voter: false }.write(&Disk, dir.path());

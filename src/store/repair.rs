@@ -71,7 +71,7 @@ pub enum RepairStep {
 
 /// Planned repair of a directory.
 pub struct RepairPlan {
-    /// Changes in the order in which they are made. The log only becomes shorter at its end.
+    /// Changes in the order in which they are made. After each one, a new plan keeps the same entries.
     pub steps: Vec<RepairStep>,
     /// Last index of snapshot and log after the repair.
     pub last_index: Index,
@@ -151,7 +151,8 @@ impl RepairPlan {
             self.configuration = Configuration::decode(payload).ok();
         }
         self.last_index = Index(log.next.0 - 1);
-        // Changes begin at the end of the log.
+        self.steps.extend(log.steps_before);
+        // The other changes begin at the end of the log.
         self.steps.extend(log.steps.into_iter().rev());
         let has_later_commits = self.move_signs_of_later_commits(listing);
         let has_later_snapshot = listing.snapshots.last().is_some_and(|name| name.index >= log.next);

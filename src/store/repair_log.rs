@@ -62,7 +62,10 @@ pub(super) struct LogSelection<'a> {
     pub(super) last_change: Option<Bytes>,
     /// First failure to read a file, which makes the selection worthless.
     pub(super) read_error: OnceCell<Error>,
-    /// Changes, in the order of the log.
+    /// Moves of the segments before the log that is kept. They come first: if one of these were the last
+    /// closed segment after a crash, the open ones would seem to continue it.
+    pub(super) steps_before: Vec<RepairStep>,
+    /// Other changes, in the order of the log.
     pub(super) steps: Vec<RepairStep>,
 }
 
@@ -97,11 +100,16 @@ impl LogSelection<'_> {
             highest_term,
             last_change: None,
             read_error: OnceCell::new(),
+            steps_before: Vec::new(),
             steps: Vec::new(),
         }
     }
 
     pub(super) fn closed(&mut self, listing: &Listing) {
+        if self.has_gap_before_open(listing) {
+            self.steps_before = moves_of_unconnected(&listing.closed);
+            return;
+        }
         let runs = self.runs(&listing.closed);
         // The last run may reach the snapshot only together with the open segments.
         let continued = runs.last().filter(|run| self.is_usable(run, !run.is_cut)).map(|_| runs.len() - 1);
@@ -118,13 +126,19 @@ impl LogSelection<'_> {
             } else if chosen.is_some_and(|chosen| position > chosen) || run.next > next || run.is_cut {
                 // These segments are damaged, or lie beyond the end of the log that is kept. Intact segments
                 // before the snapshot may stay, because they are ignored.
-                self.is_cut |= chosen.is_none_or(|chosen| position > chosen);
-                let reason = "not connected with what is kept of the log";
-                let files = run.segments.iter().map(ClosedName::to_string);
-                let moves = files.map(|file| RepairStep::Move { file, reason: reason.into() });
-                self.steps.extend(moves);
+                let is_before = chosen.is_some_and(|chosen| position < chosen);
+                self.is_cut |= !is_before;
+                let steps = if is_before { &mut self.steps_before } else { &mut self.steps };
+                steps.extend(moves_of_unconnected(&run.segments));
             }
         }
+    }
+
+    /// Whether the closed segments end before the snapshot, and the open ones tell that they follow it.
+    fn has_gap_before_open(&self, listing: &Listing) -> bool {
+        let mut open = listing.open.iter().map(|name| self.intact_part(&name.to_string()));
+        listing.closed.iter().all(|name| name.last.next() < self.next)
+            && open.find(|part| !part.entries.is_empty()).is_some_and(|part| part.continues == Some(true))
     }
 
     /// Whether a run may be kept. `is_continued` tells that the open segments follow it, if there are any.
@@ -293,6 +307,11 @@ impl LogSelection<'_> {
         self.last_change = intact.last_change().or(self.last_change.take());
         self.steps.extend(intact.step(name.to_string(), name.to_string()));
     }
+}
+
+fn moves_of_unconnected(segments: &[ClosedName]) -> Vec<RepairStep> {
+    let reason = "not connected with what is kept of the log";
+    segments.iter().map(|name| RepairStep::Move { file: name.to_string(), reason: reason.into() }).collect()
 }
 
 impl Run {

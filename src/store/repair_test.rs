@@ -106,7 +106,7 @@ fn closed_segments_that_continue_the_snapshot_are_kept() {
         assert_repair(dir.snapshot(1, 6, 1).open(1, 10..=11, TORN), "cut open-1 to open-1, keep 11");
     }
     let dir = Built::founded().damage(FIRST, 60).closed(5, 9).snapshot(1, 6, 1).open(1, 10..=11, TORN);
-    assert_repair(dir, "cut open-1 to open-1, move 1-3, keep 11");
+    assert_repair(dir, "move 1-3, cut open-1 to open-1, keep 11");
 }
 
 #[test]
@@ -140,6 +140,20 @@ fn open_segments_count_from_the_end_of_closed_ones_that_are_older_than_the_snaps
     assert_repair(ending_at(6, TORN), "cut open-1 to open-1, keep 6");
     assert_repair(ending_at(5, TORN), "move open-1, keep 6");
     assert_repair(ending_at(5, ZEROS), "move open-1, keep 6");
+}
+
+#[test]
+fn the_segment_that_tells_where_the_open_ones_begin_is_moved_last() {
+    let dir = Built::founded().file(SECOND, b"cut").snapshot(1, 6, 1).open(1, 7..=12, ZEROS);
+    assert_repair(dir, "move 1-3, move 4-6, keep 12");
+}
+
+#[test]
+fn an_open_segment_that_follows_the_snapshot_needs_no_closed_one_before_it() {
+    for last in [7, 12] {
+        let dir = Built::founded().snapshot(1, 6, 1).file("open-1", ZEROS).placed(2, 7..=last).torn(3);
+        assert_repair(dir, &format!("move 1-3, move open-3, keep {last}"));
+    }
 }
 
 #[test]
