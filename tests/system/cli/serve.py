@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 
-from cluster import PATIENCE_S, wait_for
+from cluster import PATIENCE_S, STEADY_MS, wait_for
 from network import Loopback
 
 PROGRAM, DIRECTORY, CERTIFICATE = sys.argv[1:]
@@ -24,7 +24,7 @@ class Service:
     def __init__(self, name, *options):
         self.address = ADDRESSES.address(name)
         self.directory = f"{DIRECTORY}/{name}"
-        self.options = options
+        self.options = [f"--network-latency={STEADY_MS}ms", *options]
         self.told = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.told.bind(f"\0{self.directory}")
         self.states = queue.SimpleQueue()
