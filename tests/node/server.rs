@@ -362,7 +362,7 @@ fn a_server_that_is_dropped_while_it_runs_stops() {
 
 #[test]
 fn addresses_may_be_of_version_6() {
-    let address: SocketAddr = std::net::TcpListener::bind("[::1]:0").unwrap().local_addr().unwrap();
+    let address: SocketAddr = bound_socket("::1".parse().unwrap()).local_addr().unwrap();
     let home = TestNode::new(1).at(address);
     let server = home.c_server();
     server.set_auto_bootstrap(true);

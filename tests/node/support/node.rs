@@ -6,9 +6,10 @@ use dqlite::internals::node::Error;
 use dqlite::internals::raft::{self, Configuration, ServerId};
 use dqlite::{Client, ClientBuilder, Database, Node, NodeBuilder, blocking};
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU16, Ordering};
+use tokio::net::TcpSocket;
 
 /// Returns an address that nobody uses. Each call has an IP address of its own on the loopback device, so
 /// that no other test or process takes the port while a node is stopped.
@@ -16,15 +17,22 @@ pub fn free_address() -> SocketAddr {
     static CALLS: AtomicU16 = AtomicU16::new(1);
     let [high, low] = CALLS.fetch_add(1, Ordering::Relaxed).to_be_bytes();
     let ip = Ipv4Addr::new(127, 1 + (std::process::id() % 250) as u8, high, low);
-    TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap()
+    bound_socket(ip.into()).local_addr().unwrap()
+}
+
+/// Binds a socket to a free port without listening. A listener would keep a node from the port even after
+/// it is closed: a process that another test starts has a copy of it for a moment.
+pub fn bound_socket(ip: IpAddr) -> TcpSocket {
+    let socket = if ip.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }.unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind((ip, 0).into()).unwrap();
+    socket
 }
 
 /// Reserves a port of 127.0.0.1, which all tests share, for as long as the socket exists. A node can listen
 /// on it, but the kernel gives it to nobody else.
-pub fn reserve_port() -> (u16, tokio::net::TcpSocket) {
-    let socket = tokio::net::TcpSocket::new_v4().unwrap();
-    socket.set_reuseaddr(true).unwrap();
-    socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+pub fn reserve_port() -> (u16, TcpSocket) {
+    let socket = bound_socket(Ipv4Addr::LOCALHOST.into());
     (socket.local_addr().unwrap().port(), socket)
 }
 
