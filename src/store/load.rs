@@ -443,11 +443,10 @@ impl Source<'_> {
     fn attempt_without(&self, listing: &Listing, damage: Damage) -> Result<Attempt, Damage> {
         let mut rest = listing.clone();
         let mut aside: Vec<String> = Vec::new();
-        let snapshot_index = self.snapshot.as_ref().map(|(name, _)| name.index);
         match damage.segment {
             None => return Err(damage),
             Some(SegmentName::Missing) => return self.attempt_without_closed(listing, damage),
-            Some(SegmentName::Closed(name)) if Some(name.last) == snapshot_index => {
+            Some(SegmentName::Closed(name)) if self.snapshot_replaces(name, listing) => {
                 return self.attempt_without_closed(listing, damage);
             }
             Some(SegmentName::Open(first)) => rest.open.retain(|open| *open < first),
@@ -474,6 +473,18 @@ impl Source<'_> {
         // and none is ever taken for the continuation of another log.
         attempt.repairs.splice(0..0, aside.into_iter().rev().map(StartupRepair::SetAside));
         Ok(attempt)
+    }
+
+    /// Whether the snapshot contains the last closed segment, and the open ones are known to follow it.
+    fn snapshot_replaces(&self, closed: ClosedName, listing: &Listing) -> bool {
+        let Some((snapshot, _)) = &self.snapshot else { return false };
+        if closed.last >= snapshot.index {
+            return closed.last == snapshot.index;
+        }
+        let first =
+            listing.open.iter().map(|name| self.read_open(*name, &mut Vec::new())).find(holds_entries);
+        let Some(Ok(Open { name, segment: Some(segment) })) = first else { return false };
+        segment.begins_at(snapshot.index.next(), self.fs.first_index(&self.file(name))) == Some(true)
     }
 
     /// Tries again without the closed segments, which the snapshot contains. The open ones follow that.

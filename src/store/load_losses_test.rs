@@ -45,6 +45,23 @@ fn a_single_batch_after_the_snapshot_does_not_take_the_place_of_a_missing_segmen
 }
 
 #[test]
+fn damage_before_a_missing_segment_costs_no_entry_after_the_snapshot() {
+    let damaged = || {
+        let dir = Built::founded().closed(4, 6).snapshot(1, 9, 1).file("open-1", ZEROS);
+        dir.damage("0000000000000004-0000000000000006", 12)
+    };
+    for last in [10, 15] {
+        let loaded = damaged().placed(2, 10..=last).load().unwrap();
+        assert_eq!((loaded.next_index(), loaded.is_lossy), (Index(last + 1), false));
+    }
+    // These continue the damaged segment, so they must not be put after the snapshot.
+    for dir in [damaged().placed(2, 7..=11), damaged().open(2, 7..=11, ZEROS)] {
+        let loaded = dir.load().unwrap();
+        assert_eq!((loaded.next_index(), loaded.is_lossy), (Index(10), true));
+    }
+}
+
+#[test]
 fn a_log_that_ends_before_a_known_commit_is_a_loss() {
     let dir = Built::founded().placed(1, 4..=5);
     Committed { index: Index(6), term: Term(1), is_sole_voter: false }.write(&Disk, dir.path());
