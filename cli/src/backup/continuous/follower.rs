@@ -306,7 +306,10 @@ impl Follower {
                 return Ok(false);
             }
         }
-        if !is_complete && !is_stuck {
+        if is_complete {
+            // The proof may have come after the last answer, with the digest at the beginning.
+            self.note_answer()?;
+        } else if !is_stuck {
             return Ok(false);
         }
         self.close(None, is_complete)?;

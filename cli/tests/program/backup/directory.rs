@@ -175,6 +175,22 @@ fn another_history_with_the_same_index_and_term_is_refused_also_if_it_has_rewrit
     assert_eq!((code, &found["databases"][0]["diverged"]), (0, &json!(false)), "{found}");
 }
 
+#[test]
+fn a_backup_that_is_stopped_while_it_reads_its_files_records_that_it_has_continued() {
+    let scene = Scene::new();
+    let node = with_value("a");
+    // Reading this takes longer than receiving the change.
+    exec(&node, "app", "CREATE TABLE ballast AS SELECT zeroblob(20000000)");
+    node.open("app").wait_for("SELECT count(cluster_id) FROM dqlite_status", 1);
+    scene.follow(&node, "backup", &[]).after("copied").stop();
+    fs::remove_file(scene.path("backup/cluster")).unwrap();
+    exec(&node, "app", "UPDATE t SET v = 'b'");
+    let output = scene.follow(&node, "backup", &[]).after("started").stop();
+    assert!(output.contains("\"continued\""), "{output}");
+    assert!(scene.path("backup/cluster").exists());
+    assert_eq!(scene.newest("backup"), "b");
+}
+
 /// Returns a node that keeps only the last few entries of its log.
 pub fn forgetful() -> TestNode {
     let node = lone_node_with(|raw| raw.set_snapshot_params(8, 8, TrailingStrategy::Static));
