@@ -56,7 +56,6 @@ class Tally:
 def build(tests):
     """Compiles what the tests need, so that their time is their own."""
     commands = [test.command for test in tests]
-    # The simulator puts its own build of the library in the place of that of the tests, so it comes first.
     if any(SIMULATOR in command for command in commands):
         subprocess.run(["sh", "tests/sim/build.sh", SIMULATOR], check=True)
     if any("--workspace" in command for command in commands):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import BUILD, CARGO, building, downloaded, musl
+from harness import BUILD, CARGO, SUPPORT, building, downloaded, musl
 from harness.builds import BUILD_S, LEAN, UNOPTIMISED
 
 # Its Rust is the oldest that the library allows.
@@ -143,7 +143,8 @@ class Debian:
             self.run(*git, *command)
         self.run("cargo", "vendor", "--quiet", "--locked", self.root / "vendor")
         (self.root / "root/.cargo").mkdir()
-        (self.root / "root/.cargo/config.toml").write_text(VENDORED)
+        profile = (SUPPORT / "unoptimised.toml").read_text()
+        (self.root / "root/.cargo/config.toml").write_text(VENDORED + profile)
 
 
 @pytest.fixture

@@ -86,9 +86,6 @@ class Builds:
             tests = [each for each in made if each.get("executable") and each["profile"]["test"]]
             return {test["target"]["src_path"]: test["executable"] for test in tests}
 
-        if self.is_gate and self.is_long:
-            # It puts its own build of the library in the place of that of the tests, so it comes first.
-            self.simulator()
         return self.once("rust", build)
 
     def program(self, name: str) -> Path:

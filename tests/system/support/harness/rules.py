@@ -18,6 +18,10 @@ from harness.processes import adopt_orphans, end_descendants
 IS_CI = os.environ.get("CI", "").lower() in ("true", "1")
 # The groups of tests/system/source, each of which occupies a worker for the whole run.
 LANES = 4
+# The groups of tests/system/packages, which only the long form has.
+LONG_LANES = 4
+# Fixtures with a slow build. The tests of each form a group, so that only one worker waits for it.
+SLOW_FIXTURES = {"build_release", "packages"}
 # Above the port of the recordings in tests/conformance/wire, and below those that the kernel gives to clients.
 PORTS = range(20000, 32000)
 # Unused ports after those of a worker: some programs count up from the port that they are given.
@@ -44,9 +48,10 @@ def log_of(item: pytest.Item) -> Path:
     return logs(item.config) / f"{name}.log"
 
 
-def pytest_xdist_auto_num_workers() -> int:
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Scenarios wait most of the time, so there are more of them than processors. Memory sets the bound."""
-    return LANES + min(2 * len(os.sched_getaffinity(0)) + 1, 12)
+    lanes = LANES + (LONG_LANES if config.option.long else 0)
+    return lanes + min(2 * len(os.sched_getaffinity(0)) + 1, 12)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -105,6 +110,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if config.option.long and item.get_closest_marker("timed"):
             item.add_marker(pytest.mark.alone)
+        for name in SLOW_FIXTURES.intersection(getattr(item, "fixturenames", ())):
+            item.add_marker(pytest.mark.xdist_group(name))
     items[:] = sorted(filter(is_selected, items), key=turn)
     for item in items:
         if item.get_closest_marker("alone"):
