@@ -14,7 +14,10 @@
 //!
 //! **The configuration may be lost with the log.** A server that knows its last commit before the loss also
 //! asks whoever wants its vote. It *borrows* the configuration of a log that reaches that commit. A shorter
-//! log may name voters that were replaced long ago.
+//! log may name voters that were replaced long ago, so it lends its configuration only if it is the most
+//! complete one of **all** voters that the server knows. A server without amnesia borrows nothing, so its
+//! answer also counts with the configuration of a shorter log. Only a voter of a configuration lends it,
+//! because the floor must cover the lender's log.
 //!
 //! **Why this is safe.** While a quorum is without amnesia, no round counts, so one server that was put back
 //! never votes. Otherwise, the answers return the nonce of the round, so they were sent after the server's
@@ -29,7 +32,7 @@
 //! * A server with an empty directory, whose disk may just not be mounted.
 //! * A server whose leader is no voter in its configuration. The caller may have lost later configurations,
 //!   and would miss the real voters. This goes unnoticed only if all voters of an old configuration are back
-//!   in it and hear nothing from the later ones.
+//!   in it or before it, and hear nothing from the later ones.
 //! * C and releases without roll calls. The question has term 0, which they refuse without any effect.
 
 use super::input::Peer;
@@ -46,7 +49,7 @@ pub struct Roll {
     due: Time,
     /// Nonce of the current round, and its answers.
     nonce: Nonce,
-    answers: BTreeMap<ServerId, RequestVote>,
+    answers: BTreeMap<ServerId, Answer>,
     /// Term and index of the end of the most complete log, once a round has counted.
     floor: Option<(Term, Index)>,
     /// Last leader that was heard.
@@ -72,6 +75,34 @@ impl Roll {
             asker: None,
             borrowed: None,
         }
+    }
+
+    /// Takes the configuration of an answer, if its sender votes there and has the most complete log so far.
+    fn borrow_from(&mut self, answer: &Answer) {
+        let is_best = self.borrowed.as_ref().is_none_or(|(best, _)| answer.end > *best);
+        if is_best && answer.configuration.is_voter(answer.id) {
+            self.borrowed = Some((answer.end, answer.configuration.clone()));
+        }
+    }
+}
+
+/// Answer of a server to a roll call.
+#[derive(Debug, Clone)]
+struct Answer {
+    id: ServerId,
+    term: Term,
+    /// Term and index of the end of its log.
+    end: (Term, Index),
+    has_amnesia: bool,
+    configuration: Configuration,
+}
+
+impl Answer {
+    /// Returns `None` for a question.
+    fn of(message: RequestVote) -> Option<Answer> {
+        let RollCall::Answer { has_amnesia, configuration } = message.roll_call? else { return None };
+        let end = (message.last_term, message.last_index);
+        Some(Answer { id: message.candidate, term: message.term, end, has_amnesia, configuration })
     }
 }
 
@@ -102,13 +133,16 @@ impl Raft {
         }
     }
 
-    /// Whether this server is one of several voters, and nothing says that these are outdated.
-    fn is_on_roll(&self) -> bool {
+    /// Whether this server knows several voters, and nothing says that these are outdated.
+    fn knows_voters(&self) -> bool {
         let roster = self.roster();
         let leader = self.amnesia.as_ref().and_then(|amnesia| amnesia.roll.leader);
-        roster.is_voter(self.options.id)
-            && roster.voters().count() > 1
-            && leader.is_none_or(|leader| roster.is_voter(leader))
+        roster.voters().count() > 1 && leader.is_none_or(|leader| roster.is_voter(leader))
+    }
+
+    /// Whether it is also one of them.
+    fn is_on_roll(&self) -> bool {
+        self.knows_voters() && self.roster().is_voter(self.options.id)
     }
 
     /// Notes a server that asks this one as a voter, because it may have the configuration that was lost.
@@ -166,55 +200,48 @@ impl Raft {
     pub(super) fn receive_roll_call(&mut self, from: &Peer, message: RequestVote, out: &mut Outputs) {
         // During an installation the log does not tell which entries this server has.
         let Some(nonce) = message.asks_log_end.filter(|_| self.installation.is_none()) else { return };
-        let is_question = message.roll_call == Some(RollCall::Question);
-        let is_current = self.amnesia.as_ref().is_some_and(|amnesia| amnesia.roll.nonce == nonce);
-        if is_question {
+        let Some(answer) = Answer::of(message) else {
             self.note_asker(from);
-        } else if is_current {
-            self.borrow_configuration(&message);
-        }
-        if !self.is_on_roll() || !self.roster().is_voter(from.id) {
+            if self.knows_voters() && self.roster().contains(from.id) {
+                let answer = Message::RequestVote(self.roll_call_answer(nonce));
+                self.send(from.id, &from.address, answer, None, out);
+            }
             return;
+        };
+        let Some(amnesia) = self.amnesia.as_mut().filter(|it| it.roll.nonce == nonce) else { return };
+        if amnesia.roll.lost_commit.is_some_and(|lost| answer.end >= lost) {
+            amnesia.roll.borrow_from(&answer);
         }
-        if is_question {
-            self.send(from.id, &from.address, Message::RequestVote(self.roll_call_answer(nonce)), None, out);
-        } else if let Some(amnesia) = self.amnesia.as_mut().filter(|_| is_current) {
-            amnesia.roll.answers.insert(from.id, message);
-            self.count_roll(out);
-        }
-    }
-
-    /// Takes the configuration of an answer whose log has the lost commit, and is the most complete so far.
-    fn borrow_configuration(&mut self, answer: &RequestVote) {
-        let Some(RollCall::Answer { configuration, .. }) = &answer.roll_call else { return };
-        let Some(roll) = self.amnesia.as_mut().map(|amnesia| &mut amnesia.roll) else { return };
-        let end = (answer.last_term, answer.last_index);
-        let is_best = roll.borrowed.as_ref().is_none_or(|(best, _)| end > *best);
-        if is_best && roll.lost_commit.is_some_and(|lost| end >= lost) {
-            roll.borrowed = Some((end, configuration.clone()));
+        if self.knows_voters() && self.roster().is_voter(from.id) {
+            self.count_answer(answer, out);
         }
     }
 
-    /// Sets the floor, if the round counts.
-    fn count_roll(&mut self, out: &mut Outputs) {
-        let own = self.roll_call_answer(Nonce(0));
+    /// Notes the answer of a voter. After the last one, it borrows a later configuration, or sets the floor
+    /// if the round counts.
+    fn count_answer(&mut self, answer: Answer, out: &mut Outputs) {
+        let own = Answer::of(self.roll_call_answer(Nonce(0)));
         let roster = self.roster().clone();
         let Some(roll) = self.amnesia.as_mut().map(|amnesia| &mut amnesia.roll) else { return };
-        roll.answers.insert(own.candidate, own);
-        let answers: Vec<_> = roster.voters().filter_map(|voter| roll.answers.get(&voter.id)).collect();
-        let count = |has_amnesia| {
-            let part = Some(RollCall::Answer { has_amnesia, configuration: roster.clone() });
-            answers.iter().filter(|answer| answer.roll_call == part).count()
-        };
-        let whole = count(false);
-        let amnesiacs = count(true);
-        if whole + amnesiacs < roster.voters().count() || whole >= roster.quorum() || amnesiacs < 2 {
+        roll.answers.extend(own.into_iter().chain([answer]).map(|answer| (answer.id, answer)));
+        let answers = roster.voters().map(|voter| roll.answers.get(&voter.id).cloned());
+        let Some(answers) = answers.collect::<Option<Vec<_>>>() else { return };
+        let Some(best) = answers.iter().max_by_key(|answer| answer.end) else { return };
+        if best.configuration != roster {
+            for answer in answers.iter().filter(|answer| answer.configuration == best.configuration) {
+                roll.borrow_from(answer);
+            }
+            return;
+        }
+        let agrees = |it: &Answer| it.configuration == roster || !it.has_amnesia && it.end < best.end;
+        let amnesiacs = answers.iter().filter(|answer| answer.has_amnesia).count();
+        let is_needed = amnesiacs >= 2 && answers.len() - amnesiacs < roster.quorum();
+        if !is_needed || !answers.iter().all(agrees) || !roster.is_voter(self.options.id) {
             return;
         }
         let term = answers.iter().map(|answer| answer.term).fold(self.term, Term::max);
-        let end = answers.iter().map(|answer| (answer.last_term, answer.last_index)).max();
         // Each round that counts is sufficient. A crash may have taken the end of an earlier one away.
-        roll.floor = roll.floor.into_iter().chain(end).min();
+        roll.floor = roll.floor.into_iter().chain([best.end]).min();
         self.was_put_back |= roll.leader.is_none();
         if term > self.term {
             self.set_term_and_vote(term, Some(self.options.id), out);
@@ -224,3 +251,7 @@ impl Raft {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "roll_call_test.rs"]
+mod tests;

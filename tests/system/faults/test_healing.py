@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import LIBRARIES, OURS, QUICK_MS, C, wait_for
+from cluster import LIBRARIES, OURS, QUICK_MS, STANDBY, C, wait_for
 
 
 def flip(path):
@@ -85,6 +85,38 @@ def test_voters_that_were_put_back_serve_the_most_complete_log(members, victims)
         wait_for(
             "the warning", lambda: any(member.traced("too many voters were put back") for member in earlier)
         )
+        cluster.converge()
+
+
+def close_segments(cluster):
+    """Restarts all members, and returns their segments. It kills them, because a stop hands roles over."""
+    cluster.converge()
+    for member in cluster.members:
+        member.kill()
+        member.start(OURS)
+    return {segment for member in cluster.members for segment in segments_of(member)}
+
+
+@pytest.mark.parametrize("behind_id", [1, 3])
+def test_voters_that_were_put_back_to_both_sides_of_a_promotion_serve(members, behind_id):
+    with members(OURS, OURS, latency_ms=QUICK_MS) as cluster:
+        third = cluster.join(OURS, STANDBY)
+        cluster.exec_repeatable("CREATE TABLE IF NOT EXISTS t (n UNIQUE)")
+        before = close_segments(cluster)
+        cluster.add(third)
+        cluster.exec_repeatable("INSERT OR IGNORE INTO t VALUES (1)")
+        after = close_segments(cluster)
+        cluster.exec_repeatable("DELETE FROM t")
+        cluster.converge()
+        for member in cluster.members:
+            member.stop()
+        for member in cluster.members:
+            kept = before if member.id == behind_id else after
+            for segment in set(segments_of(member)) - kept:
+                segment.unlink()
+            member.start(OURS)
+        cluster.exec_repeatable("INSERT OR IGNORE INTO t VALUES (2)")
+        assert cluster.query("SELECT n FROM t ORDER BY n") == [(1,), (2,)]
         cluster.converge()
 
 
