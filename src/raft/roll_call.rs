@@ -16,8 +16,9 @@
 //! asks whoever wants its vote. It *borrows* the configuration of a log that reaches that commit. A shorter
 //! log may name voters that were replaced long ago, so it lends its configuration only if it is the most
 //! complete one of **all** voters that the server knows. A server without amnesia borrows nothing, so its
-//! answer also counts with the configuration of a shorter log. Only a voter of a configuration lends it,
-//! because the floor must cover the lender's log.
+//! answer also counts with the configuration of a shorter log, unless that has a further voter, which may
+//! have overwritten its own demotion. Only a voter of a configuration lends it, because the floor must cover
+//! the lender's log.
 //!
 //! **Why this is safe.** While a quorum is without amnesia, no round counts, so one server that was put back
 //! never votes. Otherwise, the answers return the nonce of the round, so they were sent after the server's
@@ -31,8 +32,8 @@
 //!
 //! * A server with an empty directory, whose disk may just not be mounted.
 //! * A server whose leader is no voter in its configuration. The caller may have lost later configurations,
-//!   and would miss the real voters. This goes unnoticed only if all voters of an old configuration are back
-//!   in it or before it, and hear nothing from the later ones.
+//!   and would miss the real voters. This goes unnoticed only if each voter of an old configuration has lost
+//!   the later ones or never had them, and hears nothing from their leader.
 //! * C and releases without roll calls. The question has term 0, which they refuse without any effect.
 
 use super::input::Peer;
@@ -136,7 +137,8 @@ impl Raft {
     /// Whether this server knows several voters, and nothing says that these are outdated.
     fn knows_voters(&self) -> bool {
         let roster = self.roster();
-        let leader = self.amnesia.as_ref().and_then(|amnesia| amnesia.roll.leader);
+        let (_, current_leader) = self.role();
+        let leader = self.amnesia.as_ref().map_or(current_leader, |amnesia| amnesia.roll.leader);
         roster.voters().count() > 1 && leader.is_none_or(|leader| roster.is_voter(leader))
     }
 
@@ -233,7 +235,9 @@ impl Raft {
             }
             return;
         }
-        let agrees = |it: &Answer| it.configuration == roster || !it.has_amnesia && it.end < best.end;
+        let is_covered = |it: &Answer| it.configuration.voters().all(|voter| roster.is_voter(voter.id));
+        let lags = |it: &Answer| !it.has_amnesia && it.end < best.end;
+        let agrees = |it: &Answer| it.configuration == roster || lags(it) && is_covered(it);
         let amnesiacs = answers.iter().filter(|answer| answer.has_amnesia).count();
         let is_needed = amnesiacs >= 2 && answers.len() - amnesiacs < roster.quorum();
         if !is_needed || !answers.iter().all(agrees) || !roster.is_voter(self.options.id) {

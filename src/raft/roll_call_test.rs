@@ -1,7 +1,8 @@
 //! Roll calls of whole clusters whose logs end around a change of the configuration. Traces of single servers
 //! are in `tests/raft/roll_call.txt`.
 
-use crate::raft::tests::{change, command, options, receive, start_of, voters};
+use crate::raft::message::{Nonce, RequestVote, RollCall};
+use crate::raft::tests::{change, command, options, receive, start_of, started, step, voters};
 use crate::raft::*;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -27,13 +28,13 @@ fn all_lengths(servers: u32) -> impl Iterator<Item = Vec<usize>> {
 
 /// Runs servers 1, 2 and so on with logs of these lengths for a minute, and returns the first leader. All
 /// but `whole` have amnesia.
-fn first_leader([old, new]: &Change, lengths: &[usize], whole: Option<u64>) -> Option<u64> {
+fn first_leader([old, new]: &Change, lengths: &[usize], whole: &[u64]) -> Option<u64> {
     let log = [change(1, old), command(1, 1), change(1, new), command(1, 2)];
     let mut servers = BTreeMap::new();
     let mut inputs = VecDeque::new();
     for (id, length) in (1..).zip(lengths) {
         let mut start = start_of(1, log[..*length].to_vec());
-        start.has_amnesia = whole != Some(id);
+        start.has_amnesia = !whole.contains(&id);
         start.recollection.lost_commit = start.has_amnesia.then_some((Index(9), Term(1)));
         let options = Options { id: ServerId(id), address: format!("s{id}"), ..options() };
         servers.insert(id, Raft::new(options, id));
@@ -59,7 +60,7 @@ fn first_leader([old, new]: &Change, lengths: &[usize], whole: Option<u64>) -> O
 }
 
 /// Checks that a leader is elected, and that none of its voters has a longer log.
-fn assert_longest_log_leads(change: &Change, lengths: &[usize], whole: Option<u64>) {
+fn assert_longest_log_leads(change: &Change, lengths: &[usize], whole: &[u64]) {
     let case = format!("lengths {lengths:?}, whole {whole:?}, {change:?}");
     let leader = first_leader(change, lengths, whole).unwrap_or_else(|| panic!("no leader: {case}"));
     let length_of = |id: u64| lengths[id as usize - 1];
@@ -71,9 +72,9 @@ fn assert_longest_log_leads(change: &Change, lengths: &[usize], whole: Option<u6
 #[test]
 fn the_longest_log_leads_around_the_promotion_of_a_third_voter() {
     let promotion = [with_spare(&[1, 2], 3), voters(&[1, 2, 3])];
-    assert_longest_log_leads(&promotion, &[BEFORE, WITH, AFTER], Some(1));
+    assert_longest_log_leads(&promotion, &[BEFORE, WITH, AFTER], &[1]);
     for lengths in all_lengths(3) {
-        assert_longest_log_leads(&promotion, &lengths, None);
+        assert_longest_log_leads(&promotion, &lengths, &[]);
     }
 }
 
@@ -86,9 +87,10 @@ fn the_longest_log_leads_around_each_change_of_a_fourth_server() {
         [[&absent, &spare], [&spare, &voter], [&voter, &spare], [&voter, &absent], [&spare, &absent]];
     for change in changes.map(|change| change.map(Clone::clone)) {
         for lengths in all_lengths(4) {
-            for whole in [None, Some(1), Some(4)] {
-                // Only the voter that leaves has the change, and perhaps commits before it.
-                if change[0] == voter && lengths[..3] == [BEFORE; 3] && lengths[3] >= WITH {
+            for whole in [&[][..], &[1], &[4]] {
+                // A voter that leaves may have later commits, unless the others all know that it left.
+                let is_unknown = lengths[..3] == [BEFORE; 3] || whole == [1] && lengths[0] == BEFORE;
+                if change[0] == voter && lengths != [BEFORE; 4] && is_unknown {
                     assert_eq!(first_leader(&change, &lengths, whole), None);
                 } else {
                     assert_longest_log_leads(&change, &lengths, whole);
@@ -99,10 +101,34 @@ fn the_longest_log_leads_around_each_change_of_a_fourth_server() {
 }
 
 #[test]
+fn a_server_without_amnesia_does_not_answer_while_it_follows_a_later_voter() {
+    for (leader_id, is_answered) in [(3, true), (4, false)] {
+        let mut raft = started(start_of(1, vec![change(1, &voters(&[1, 2, 3]))]));
+        let leader = Peer { id: ServerId(leader_id), address: format!("s{leader_id}") };
+        raft.become_follower(Some(leader), &mut Outputs::new());
+        let question = raft.roll_call_message(RollCall::Question, Nonce(7));
+        let question = RequestVote { term: Term(0), candidate: ServerId(2), ..question };
+        let out = step(&mut raft, receive(2, Message::RequestVote(question)));
+        assert_eq!(out.iter().any(|output| matches!(output, Output::Send { .. })), is_answered);
+    }
+}
+
+#[test]
 fn nobody_leads_while_a_voter_of_either_configuration_is_down() {
     let two = with_spare(&[1, 2], 3);
     let three = voters(&[1, 2, 3]);
     for change in [[two.clone(), three.clone()], [three, two]] {
-        assert_eq!(first_leader(&change, &[AFTER, BEFORE], None), None);
+        assert_eq!(first_leader(&change, &[AFTER, BEFORE], &[]), None);
+    }
+}
+
+/// Servers 3 and 4 may have elected 5, which then overwrote the change and committed entries with 1 and 2.
+#[test]
+fn nobody_leads_by_a_change_that_the_missing_voter_may_have_overwritten() {
+    for four in [with_spare(&[1, 2, 3, 4], 5), voters(&[1, 2, 3, 4])] {
+        let change = [voters(&[1, 2, 3, 4, 5]), four];
+        for whole in [&[][..], &[3], &[3, 4]] {
+            assert_eq!(first_leader(&change, &[WITH, WITH, BEFORE, BEFORE], whole), None, "whole {whole:?}");
+        }
     }
 }
