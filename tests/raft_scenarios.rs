@@ -331,8 +331,11 @@ fn parse_message(from: ServerId, words: &[&str], details: &[&str]) -> Result<Mes
                 asks_log_end: value("asks")?.map(|nonce| Nonce(nonce as u16)),
                 roll_call: match (has("roll-call"), has("present")) {
                     (true, _) => Some(RollCall::Question),
-                    (_, present) => present
-                        .then_some(RollCall::Answer { has_amnesia: has("past-unknown"), configuration }),
+                    (_, present) => present.then_some(RollCall::Answer {
+                        has_amnesia: has("past-unknown"),
+                        configuration,
+                        is_committed: false,
+                    }),
                 },
             })
         }

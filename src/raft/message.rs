@@ -78,6 +78,8 @@ pub enum RollCall {
         has_amnesia: bool,
         /// Newest configuration that the sender knows.
         configuration: Configuration,
+        /// Whether the sender knows that this configuration is committed.
+        is_committed: bool,
     },
 }
 

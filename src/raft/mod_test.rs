@@ -384,7 +384,8 @@ fn any_message() -> impl Strategy<Value = Message> {
         )| {
             let candidate = ServerId(candidate);
             let configuration = voters(&[1, 2, 3]);
-            let answer = RollCall::Answer { has_amnesia: pre_vote, configuration };
+            let answer =
+                RollCall::Answer { has_amnesia: pre_vote, configuration, is_committed: supports_lease };
             let parts = [None, Some(RollCall::Question), None, Some(answer)];
             Message::RequestVote(RequestVote {
                 term,

@@ -16,9 +16,13 @@
 //! asks whoever wants its vote. It *borrows* the configuration of a log that reaches that commit. A shorter
 //! log may name voters that were replaced long ago, so it lends its configuration only if it is the most
 //! complete one of **all** voters that the server knows. A server without amnesia borrows nothing, so its
-//! answer also counts with the configuration of a shorter log, unless that has a further voter, which may
-//! have overwritten its own demotion. Only a voter of a configuration lends it, because the floor must cover
-//! the lender's log.
+//! answer also counts with the configuration of a shorter log. Only a voter of a configuration lends it,
+//! because the floor must cover the lender's log.
+//!
+//! **A demotion or removal may have been overwritten** since the log with it was copied, and then that voter
+//! may have the last commits. So a server borrows it only if it is committed or the voter has answered, and
+//! no answer counts whose configuration has a further voter. If no configuration that is left has the voter,
+//! it is missed.
 //!
 //! **Why this is safe.** While a quorum is without amnesia, no round counts, so one server that was put back
 //! never votes. Otherwise, the answers return the nonce of the round, so they were sent after the server's
@@ -96,15 +100,24 @@ struct Answer {
     end: (Term, Index),
     has_amnesia: bool,
     configuration: Configuration,
+    is_committed: bool,
 }
 
 impl Answer {
     /// Returns `None` for a question.
     fn of(message: RequestVote) -> Option<Answer> {
-        let RollCall::Answer { has_amnesia, configuration } = message.roll_call? else { return None };
+        let RollCall::Answer { has_amnesia, configuration, is_committed } = message.roll_call? else {
+            return None;
+        };
+        let RequestVote { candidate: id, term, .. } = message;
         let end = (message.last_term, message.last_index);
-        Some(Answer { id: message.candidate, term: message.term, end, has_amnesia, configuration })
+        Some(Answer { id, term, end, has_amnesia, configuration, is_committed })
     }
+}
+
+/// Whether each voter of `earlier` is also one of `later`.
+fn keeps_voters(earlier: &Configuration, later: &Configuration) -> bool {
+    earlier.voters().all(|voter| later.is_voter(voter.id))
 }
 
 impl Raft {
@@ -195,7 +208,10 @@ impl Raft {
 
     fn roll_call_answer(&self, nonce: Nonce) -> RequestVote {
         let configuration = self.roster().clone();
-        self.roll_call_message(RollCall::Answer { has_amnesia: self.has_amnesia(), configuration }, nonce)
+        let is_own = configuration == *self.configurations.current();
+        let is_committed = is_own && self.configurations.current_index() <= self.known_commit();
+        let answer = RollCall::Answer { has_amnesia: self.has_amnesia(), configuration, is_committed };
+        self.roll_call_message(answer, nonce)
     }
 
     /// Handles a question or an answer.
@@ -210,8 +226,9 @@ impl Raft {
             }
             return;
         };
+        let misses_nobody = answer.is_committed || keeps_voters(self.roster(), &answer.configuration);
         let Some(amnesia) = self.amnesia.as_mut().filter(|it| it.roll.nonce == nonce) else { return };
-        if amnesia.roll.lost_commit.is_some_and(|lost| answer.end >= lost) {
+        if misses_nobody && amnesia.roll.lost_commit.is_some_and(|lost| answer.end >= lost) {
             amnesia.roll.borrow_from(&answer);
         }
         if self.knows_voters() && self.roster().is_voter(from.id) {
@@ -235,9 +252,9 @@ impl Raft {
             }
             return;
         }
-        let is_covered = |it: &Answer| it.configuration.voters().all(|voter| roster.is_voter(voter.id));
         let lags = |it: &Answer| !it.has_amnesia && it.end < best.end;
-        let agrees = |it: &Answer| it.configuration == roster || lags(it) && is_covered(it);
+        let agrees =
+            |it: &Answer| it.configuration == roster || lags(it) && keeps_voters(&it.configuration, &roster);
         let amnesiacs = answers.iter().filter(|answer| answer.has_amnesia).count();
         let is_needed = amnesiacs >= 2 && answers.len() - amnesiacs < roster.quorum();
         if !is_needed || !answers.iter().all(agrees) || !roster.is_voter(self.options.id) {

@@ -28,14 +28,25 @@ fn all_lengths(servers: u32) -> impl Iterator<Item = Vec<usize>> {
 
 /// Runs servers 1, 2 and so on with logs of these lengths for a minute, and returns the first leader. All
 /// but `whole` have amnesia.
-fn first_leader([old, new]: &Change, lengths: &[usize], whole: &[u64]) -> Option<u64> {
+fn first_leader(change: &Change, lengths: &[usize], whole: &[u64]) -> Option<u64> {
+    first_leader_with(change, lengths, |id, start| {
+        start.has_amnesia = !whole.contains(&id);
+        start.recollection.lost_commit = start.has_amnesia.then_some((Index(9), Term(1)));
+    })
+}
+
+/// Does the same with servers whose starts `adjust` has changed.
+fn first_leader_with(
+    [old, new]: &Change,
+    lengths: &[usize],
+    adjust: impl Fn(u64, &mut Start),
+) -> Option<u64> {
     let log = [change(1, old), command(1, 1), change(1, new), command(1, 2)];
     let mut servers = BTreeMap::new();
     let mut inputs = VecDeque::new();
     for (id, length) in (1..).zip(lengths) {
         let mut start = start_of(1, log[..*length].to_vec());
-        start.has_amnesia = !whole.contains(&id);
-        start.recollection.lost_commit = start.has_amnesia.then_some((Index(9), Term(1)));
+        adjust(id, &mut start);
         let options = Options { id: ServerId(id), address: format!("s{id}"), ..options() };
         servers.insert(id, Raft::new(options, id));
         inputs.push_back((id, Input::Start(start)));
@@ -130,5 +141,22 @@ fn nobody_leads_by_a_change_that_the_missing_voter_may_have_overwritten() {
         for whole in [&[][..], &[3], &[3, 4]] {
             assert_eq!(first_leader(&change, &[WITH, WITH, BEFORE, BEFORE], whole), None, "whole {whole:?}");
         }
+    }
+}
+
+/// Server 2 has lost a commit from before the removal, and server 3 is down.
+#[test]
+fn the_removal_of_a_silent_voter_is_borrowed_only_if_it_is_committed() {
+    let removal = [voters(&[1, 2, 3]), voters(&[1, 2])];
+    let position = |length: usize| Some((Index(length as u64), Term(1)));
+    for (committed, expected) in [(BEFORE, None), (WITH, Some(1))] {
+        let leader = first_leader_with(&removal, &[WITH, BEFORE - 1], |id, start| {
+            start.has_amnesia = true;
+            match id {
+                1 => start.recollection.committed = position(committed),
+                _ => start.recollection.lost_commit = position(BEFORE),
+            }
+        });
+        assert_eq!(leader, expected, "committed up to {committed}");
     }
 }

@@ -21,7 +21,7 @@
 //!    flags: bit 0 disrupt leader, 1 pre-vote; C sends the other bits as 0: bit 2 observes the rule for
 //!    voters of leases, 3 asks for the end of the log, with a nonce in bits 4 to 15; bits 16 and 17 make it
 //!    a part of a roll call: 1 question, 2 answer, 3 answer of a server with amnesia. Only an answer
-//!    goes on: 40 configuration
+//!    goes on: 40 configuration, which is committed if bit 18 is set
 //! 4  0 term | 8 granted, not 0 for yes | 16 flags, absent from old servers
 //!    flags: bit 0 pre-vote; C sends the other bits as 0: bit 1 observes the rule for voters of leases,
 //!    2 the log of the candidate was lost, 3 returns the end of the log, with the nonce in bits 4 to 15
@@ -77,6 +77,7 @@ const ROLL_CALL_SHIFT: u32 = 16;
 const ROLL_CALL_QUESTION: u64 = 1;
 const ROLL_CALL_ANSWER: u64 = 2;
 const ROLL_CALL_AMNESIAC_ANSWER: u64 = 3;
+const ROLL_CALL_COMMITTED: u64 = 1 << 2;
 
 /// Type of a message, with its number in the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -260,9 +261,9 @@ fn encode_request_vote(message: &RequestVote) -> Bytes {
     let (roll_call, configuration) = match &message.roll_call {
         None => (0, Bytes::new()),
         Some(RollCall::Question) => (ROLL_CALL_QUESTION, Bytes::new()),
-        Some(RollCall::Answer { has_amnesia, configuration }) => {
+        Some(RollCall::Answer { has_amnesia, configuration, is_committed }) => {
             let part = if *has_amnesia { ROLL_CALL_AMNESIAC_ANSWER } else { ROLL_CALL_ANSWER };
-            (part, configuration.encode())
+            (part | flag(*is_committed, ROLL_CALL_COMMITTED), configuration.encode())
         }
     };
     let flags = flag(message.disrupt_leader, VOTE_DISRUPT)
@@ -497,6 +498,7 @@ fn decode_request_vote(header: &mut Reader) -> Result<Message, MessageError> {
         part => Some(RollCall::Answer {
             has_amnesia: part == ROLL_CALL_AMNESIAC_ANSWER,
             configuration: Configuration::decode(header.take(header.remaining())?)?,
+            is_committed: flags >> ROLL_CALL_SHIFT & ROLL_CALL_COMMITTED != 0,
         }),
     };
     if header.remaining() > 0 {

@@ -325,7 +325,8 @@ fn votes() -> impl Strategy<Value = Message> {
                     part => {
                         let server = Server { id: ServerId(7), address: "seven".into(), role: Role::Voter };
                         let configuration = Configuration { servers: vec![server] };
-                        Some(RollCall::Answer { has_amnesia: part == 3, configuration })
+                        let is_committed = words[0] & 4 != 0;
+                        Some(RollCall::Answer { has_amnesia: part == 3, configuration, is_committed })
                     }
                 },
             })
