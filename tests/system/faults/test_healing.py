@@ -186,4 +186,5 @@ def test_a_log_that_the_leader_has_sent_again_is_not_reported_as_lost(members):
         flip(segments_of(damaged)[0])
         damaged.start(OURS)
         assert damaged.traced("set aside as corrupt")
-        wait_for(lambda: f"a sound status: {status(cluster)['problems']}", lambda: not status(cluster)["problems"])
+        # Until the leader has sent the log, the server knows no cluster, and `status` fails.
+        wait_for(lambda: f"a sound status: {status(cluster)}", lambda: status(cluster).get("problems") == [])
