@@ -35,7 +35,9 @@ func newWork(c *cluster) (*work, error) {
 	if err != nil {
 		return nil, err
 	}
-	if _, err := db.Exec("CREATE TABLE rows (key INTEGER PRIMARY KEY, writer INT, value TEXT)"); err != nil {
+	// database/sql repeats a statement whose leader was lost, although it may have been committed.
+	const schema = "CREATE TABLE IF NOT EXISTS rows (key INTEGER PRIMARY KEY, writer INT, value TEXT)"
+	if _, err := db.Exec(schema); err != nil {
 		return nil, fmt.Errorf("create the table: %w", err)
 	}
 	w := &work{db: db, stop: make(chan struct{}), acknowledged: map[int64]string{}, failures: map[string]int{}}
