@@ -211,6 +211,8 @@ class Run:
 
     def strike(self, cluster, bank, together, seconds):
         """The names of the faults that took place."""
+        if SERVES and any(KINDS[name].fails_a_start for name, _ in together):
+            wait_for("all servers to have started", lambda: all(each.is_ready() for each in cluster.members), WHOLE_S)
         names, hit, writable = [], [], True
         with contextlib.ExitStack() as lasting:
             chosen = [(*fault, choose(cluster, fault[1])) for fault in together]

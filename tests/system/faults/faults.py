@@ -322,6 +322,8 @@ class Kind(NamedTuple):
     forgets: bool = False
     # Only a leader can notice or mend this.
     needs_leader: bool = False
+    # A running server must survive this, but one that is starting ends with an error.
+    fails_a_start: bool = False
 
 
 KINDS = {
@@ -347,9 +349,9 @@ KINDS = {
     "fill the disk of": Kind(fill_disk, (LEADER, FOLLOWER, ALL), writable=False, ours_only=True),
     "turn read-only the disk of": Kind(fail_disk(LoopDisk.turn_read_only), (LEADER, FOLLOWER), restarts=True, ours_only=True),
     "break the disk of": Kind(fail_disk(LoopDisk.break_down), (LEADER, FOLLOWER), restarts=True, ours_only=True),
-    "few descriptors for": Kind(take_descriptors, (LEADER, FOLLOWER), writable=False, ours_only=True),
-    "no new threads for": Kind(take_threads, (LEADER, ALL), writable=False, ours_only=True),
-    "little memory for": Kind(take_memory, (LEADER, FOLLOWER), writable=False, restarts=True, ours_only=True),
+    "few descriptors for": Kind(take_descriptors, (LEADER, FOLLOWER), writable=False, ours_only=True, fails_a_start=True),
+    "no new threads for": Kind(take_threads, (LEADER, ALL), writable=False, ours_only=True, fails_a_start=True),
+    "little memory for": Kind(take_memory, (LEADER, FOLLOWER), writable=False, restarts=True, ours_only=True, fails_a_start=True),
 }
 
 
