@@ -150,6 +150,10 @@ impl Healing<'_> {
         let mut answers = Answers { asker, by_address: BTreeMap::new() };
         let election_wait = Duration::from_millis(settings.election_timeout_ms * ELECTIONS_AWAITED);
         let election_wait = election_wait.clamp(SILENT_WAIT, ELECTION_WAIT_MAX);
+        // Without an address, only the leader can find this server. That of C takes two heartbeats to notice
+        // that it must connect again.
+        let awaits_leader = addresses.is_empty() && node.directory.had_other_voters();
+        let silent_wait = if awaits_leader { election_wait } else { SILENT_WAIT };
         let begin = Instant::now();
         let mut first_answer_at = None;
         let mut progress_at = begin;
@@ -165,7 +169,7 @@ impl Healing<'_> {
                 _ = rounds.tick() => {
                     let answers_end = first_answer_at.map_or(begin, |at| at + election_wait);
                     let is_dialing = !connect.is_built_in() && !dialer.untried.is_empty();
-                    let silence_end = progress_at + if is_dialing { DIAL_WAIT } else { SILENT_WAIT };
+                    let silence_end = progress_at + if is_dialing { DIAL_WAIT } else { silent_wait };
                     if Instant::now() >= answers_end.max(silence_end).min(begin + WAIT_MAX) {
                         break;
                     }

@@ -45,7 +45,8 @@ def test_a_leader_whose_log_is_unreadable_brings_a_c_server_up_to_date(members, 
 
 
 def test_a_server_heals_beside_a_c_leader_although_no_file_names_it(members, c_library):
-    with members(C, C, OURS) as cluster:
+    """The leader connects again only with its heartbeats, which are 2.25 s apart."""
+    with members(C, C, OURS, latency_ms=1500) as cluster:
         cluster.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
         cluster.converge()
         damaged = cluster.member(3)
