@@ -46,7 +46,7 @@ class Site:
     """Nodes with TLS and metrics, and the database shop. The first node leads."""
 
     def __init__(self, run, launch, stage, work, dqlite, free_address, count):
-        from cluster import wait_for
+        from cluster import STEADY_MS, wait_for
 
         self.run, self.program, self.work, self.dqlite = run, stage.program, work, dqlite
         dqlite("certificate", "cluster", "--valid-for", "100")
@@ -55,7 +55,7 @@ class Site:
         self.metrics_address = free_address()
         self.admin = ["-s", addresses[0], "-c", "cluster.crt", "-k", "cluster.key"]
         self.app = ["-s", addresses[0], "-c", "app.crt", "-k", "app.key"]
-        options = [*self.admin[2:], "--allow", "app=read-write"]
+        options = [*self.admin[2:], "--allow", "app=read-write", f"--network-latency={STEADY_MS}ms"]
         launch(*options, "--metrics", self.metrics_address, address=addresses[0])
         dqlite(*self.app, "shop", "CREATE TABLE t (a)")
         for address in addresses[1:]:

@@ -144,7 +144,11 @@ class Scene:
             return subprocess.Popen([self.program, *arguments], cwd=self.work, stdout=output, stderr=output)
 
     def serve(self, launch, address):
+        from cluster import STEADY_MS
+
         options = ["--cluster", *self.client[1:], "--snapshot-threshold=64", "--snapshot-trailing=64"]
+        # A round needs one leader from its beginning to its end.
+        options += [f"--network-latency={STEADY_MS}ms"]
         options += ["--disk-mode"] * (address == self.addresses[1])
         return launch(*options, address=address)
 
