@@ -316,11 +316,15 @@ def test_no_socket_takes_a_standard_descriptor_or_outlives_the_connections(files
             os.close(0), os.close(2)
             for _ in range(50):
                 db.execute("SELECT a FROM t").fetchall()
-            print(os.open(os.devnull, os.O_RDWR), os.open(os.devnull, os.O_RDWR))
+            for path in "/proc/self/fd/0", "/proc/self/fd/2":
+                # After a slow answer the client has searched for the leader, and has opened /dev/null first.
+                if not os.path.exists(path):
+                    os.open(os.devnull, os.O_RDWR)
+                print(os.readlink(path))
             db.close()
             print(descriptors() == before)"""
     link("brief", "-p", "linger=0")
-    assert python(code, "brief")[0] == "\n".join(["0 2\nTrue"] * 3)
+    assert python(code, "brief")[0] == "\n".join(["/dev/null\n/dev/null\nTrue"] * 3)
 
 
 def test_a_reason_that_nobody_reads_raises_no_signal(files):
