@@ -18,9 +18,11 @@ from cluster import Client, Refused, wait_for
 
 MB = 1 << 20
 # Largest growth of the floor from the second third to the last. A leak raises all samples, while buffers for
-# reading the log come and go. A log grows by segments of 8 MiB. Two tables with bounds take longer than the run
-# to fill, each by about 1 MiB in a third: a node's commit ids, and the sizes that a mount has shown.
+# reading the log come and go. A log grows by segments of 8 MiB. The sizes that a mount has shown have a bound
+# that the run does not reach, and take about 1 MiB in a third.
 GROWTH_MAX = {"memory": 2 * MB, "descriptors": 4, "threads": 3, "disk": 16 * MB}
+# As in src/db/replication/commit_ids.rs.
+COMMIT_IDS_MAX = 262_144
 CONNECTIONS = 100
 DATABASES = 10
 # Steps for which one database of each step lives, so that the backup copies it and another leader drops it.
@@ -64,6 +66,13 @@ def usage(pid, directory=None):
 
 def most_descriptors(cluster):
     return max(usage(member.process.pid)["descriptors"] for member in cluster.members)
+
+
+def fill_commit_ids(cluster, dqlite):
+    """Fills the list of commit ids on each node. The steps alone would let it grow for ten times the run."""
+    while cluster.query("SELECT last_index FROM dqlite_status")[0][0] < COMMIT_IDS_MAX:
+        dqlite("bench", "-s", cluster.servers, "ids")
+    cluster.exec(DROP, "ids")
 
 
 class Work:
@@ -174,6 +183,7 @@ def test_resources_level_off(serve, mount_host, stage, work, run, dqlite, settin
     for member in cluster.members:
         cluster.lead(member)
     without_clients = most_descriptors(cluster)
+    fill_commit_ids(cluster, dqlite)
     for database in "main", "lasting":
         cluster.exec(CREATE, database)
 
