@@ -69,7 +69,7 @@ def most_descriptors(cluster):
 
 
 def fill_commit_ids(cluster, dqlite):
-    """Fills the list of commit ids on each node. The steps alone would let it grow for ten times the run."""
+    """Fills the list of commit ids on each node. The steps alone would let it grow until the end."""
     while cluster.query("SELECT last_index FROM dqlite_status")[0][0] < COMMIT_IDS_MAX:
         dqlite("bench", "-s", cluster.servers, "ids")
     cluster.exec(DROP, "ids")
