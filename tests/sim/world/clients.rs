@@ -91,7 +91,7 @@ impl World {
             return;
         }
         let Some(raft) = self.nodes[node].raft() else { return };
-        let configuration = raft.status().configuration.clone();
+        let mut configuration = raft.status().configuration.clone();
         let any = self.random.between(0, self.nodes.len() as u64 - 1) as usize;
         let id = id_of(any);
         let change = match configuration.get(id) {
@@ -119,6 +119,10 @@ impl World {
         };
         if shrinks && self.is_short_of_disks() {
             return;
+        }
+        if shrinks {
+            configuration.servers.retain(|server| server.id != id);
+            self.nodes[node].granted.deferred.push(configuration);
         }
         trace!(self, "admin asks server {} for {change:?} (transfer to {id} if none)", node + 1);
         let order = match change {

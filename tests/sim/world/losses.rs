@@ -100,10 +100,12 @@ impl World {
     }
 
     /// Whether every configuration has a majority with intact disks without this server. A configuration
-    /// that its leader has already forgotten may still reach another server.
+    /// that its leader has already forgotten may still reach another server, and one that waits for read
+    /// leases is appended before the leader can learn of the loss: seed 679173884 with 60 seconds.
     fn can_spare(&self, node: usize) -> bool {
         let known = (0..self.nodes.len()).flat_map(|node| self.configurations_of(node));
-        let known: Vec<Configuration> = known.chain(self.configurations_sent()).collect();
+        let deferred = self.nodes.iter().flat_map(|node| node.granted.deferred.clone());
+        let known: Vec<Configuration> = known.chain(self.configurations_sent()).chain(deferred).collect();
         let keeps = |id: ServerId| {
             let other = &self.nodes[node_of(id)];
             node_of(id) != node

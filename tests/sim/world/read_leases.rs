@@ -12,7 +12,7 @@ use crate::history::Operation;
 use bytes::Bytes;
 use dqlite::internals::config::LEASE_MS_MAX;
 use dqlite::internals::node::replica::ReplicaRequest;
-use dqlite::internals::raft::{Entry, EntryKind, Index, Raft, ServerState, Time};
+use dqlite::internals::raft::{Configuration, Entry, EntryKind, Index, Raft, ServerState, Time};
 
 /// Read leases that the processes of one server have granted.
 #[derive(Debug, Clone, Default)]
@@ -23,6 +23,8 @@ pub struct Granted {
     inherited_until: u64,
     /// Time on the server's clock since which an order waits for read leases.
     awaited_since: Option<Time>,
+    /// Configurations without the servers whose demotion or removal waits for them.
+    pub deferred: Vec<Configuration>,
 }
 
 impl Granted {
@@ -112,6 +114,7 @@ impl World {
         let since = server.granted.awaited_since;
         server.granted.awaited_since = end.map(|_| since.unwrap_or(now));
         match (end, since) {
+            (None, _) => server.granted.deferred.clear(),
             (Some(_), None) => self.count("order waited for read leases"),
             (Some(end), Some(since)) if end.0 > since.0 + LEASE_MS_MAX => {
                 self.fail(format!("an order waits for ever new read leases of server {}", node + 1));
