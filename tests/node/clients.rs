@@ -143,7 +143,8 @@ fn a_query_whose_rows_were_not_taken_ends_with_an_error_instead_of_other_rows() 
 
 #[test]
 fn a_transaction_whose_client_is_silent_for_too_long_is_rolled_back_and_its_client_told() {
-    let node = lone_node_with(|raw| raw.set_transaction_timeout(1000));
+    let timeout = Duration::from_secs(1);
+    let node = lone_node_with(|raw| raw.set_transaction_timeout(timeout.as_millis() as _));
     node.raw().set_busy_timeout(30_000).unwrap();
     let mut silent = node.open("test.db");
     silent.exec("CREATE TABLE t (n INTEGER)").unwrap();
@@ -154,15 +155,27 @@ fn a_transaction_whose_client_is_silent_for_too_long_is_rolled_back_and_its_clie
     silent.send(exec_sql("INSERT INTO t VALUES (3)")).unwrap();
     silent.send(exec_sql("COMMIT")).unwrap();
     let message = "the transaction was rolled back: its client was silent for too long".into();
-    assert_eq!(silent.receive().unwrap_err(), Failure { code: 516, message });
+    let rolled_back = Failure { code: 516, message };
+    assert_eq!(silent.receive().unwrap_err(), rolled_back);
     assert!(silent.receive().is_err(), "the connection goes on");
     assert_eq!(idle.integer("SELECT sum(n) FROM t"), 2);
     // A client that sends something in time keeps its transaction, and it may last.
-    idle.exec("BEGIN IMMEDIATE").unwrap();
-    let begin = Instant::now();
-    while begin.elapsed() < Duration::from_millis(2000) {
-        std::thread::sleep(Duration::from_millis(10));
-        idle.exec("INSERT INTO t VALUES (0)").unwrap();
-    }
-    idle.exec("COMMIT").unwrap();
+    wait_until("a transaction of twice the timeout", || {
+        let mut last_sent = Instant::now();
+        idle.exec("BEGIN IMMEDIATE").unwrap();
+        let end = Instant::now() + 2 * timeout;
+        while last_sent < end {
+            std::thread::sleep(Duration::from_millis(10));
+            let sent = Instant::now();
+            if let Err(failure) = idle.exec(if sent < end { "INSERT INTO t VALUES (0)" } else { "COMMIT" }) {
+                // A stalled machine makes this client silent too.
+                assert!(last_sent.elapsed() >= timeout, "the client was in time: {failure:?}");
+                assert_eq!(failure, rolled_back);
+                idle = node.open("test.db");
+                return false;
+            }
+            last_sent = sent;
+        }
+        true
+    });
 }
