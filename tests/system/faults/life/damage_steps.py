@@ -197,8 +197,10 @@ def damage_too_many(world, source):
     """So many followers are damaged that the others are no majority. The leader is whole.
 
     They restart in turn or together. One that refuses gets its file back, and then the cluster must commit.
+    If the leader steps down before they hear it, they cannot know that it has all commits, and warn.
     """
     leader = world.leader()
+    term = wait_for("the leader's status", leader.status)["term"]
     followers = [machine for machine in world.machines if machine != leader]
     victims = source.sample(followers, world.profile.size // 2 + 1)
     refused = []
@@ -216,6 +218,9 @@ def damage_too_many(world, source):
     world.write("one", [(1, 10)])
     world.await_votes()
     world.verify_on(victims)
+    if any("too many voters" in victim.said() for victim in victims):
+        assert wait_for("the leader's status", leader.status)["term"] > term, "a false alarm under a leader"
+        world.may_fear_loss = True
 
 
 @contextlib.contextmanager

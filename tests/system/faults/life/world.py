@@ -38,6 +38,8 @@ class World:
         self.has_damage = False
         # Whether the present step has filled a disk, or the disks are small.
         self.may_be_full = profile.has_small_disks
+        # Whether a node cannot know that nothing was lost. All writes must be there nevertheless.
+        self.may_fear_loss = False
 
     def create_machines(self):
         for number in range(1, self.profile.size + 1):
@@ -75,9 +77,8 @@ class World:
 
         def is_sound():
             report = self.status()
-            problems[:] = [
-                text for text in report["problems"] if not (self.history.has_losses and SAYS_LOSS in text)
-            ]
+            may_warn = self.history.has_losses or self.may_fear_loss
+            problems[:] = [text for text in report["problems"] if not (may_warn and SAYS_LOSS in text)]
             if self.profile.size > 1:
                 problems.extend(
                     f"{each['address']} differs" for each in report["servers"] if not each["same_data"]
