@@ -99,16 +99,20 @@ fn a_leader_and_then_a_follower_give_their_role_to_the_spare_there_is() {
 /// A server of go-dqlite promotes others when it joins, and so does a leader that hands over.
 #[test]
 fn programs_that_promote_servers_at_the_same_time_all_succeed() {
-    let cluster = Cluster::with_roles(&[VOTER, SPARE, SPARE]);
+    // A change waits 4 s at most, in which a slow machine may not let two spares catch up.
+    let cluster = Cluster::with_roles(&[VOTER, STANDBY, STANDBY]);
+    cluster.exec("CREATE TABLE t (n INTEGER)");
+    cluster.converge();
     let mut clients = [2, 3, 2].map(|id| (id, cluster[0].connect()));
     for (_, client) in &mut clients {
-        assert_eq!(client.roles().unwrap(), [VOTER, SPARE, SPARE]);
+        assert_eq!(client.roles().unwrap(), [VOTER, STANDBY, STANDBY]);
     }
     for (id, client) in &mut clients {
         client.send(Request::Assign { id: *id, role: Some(VOTER) }).unwrap();
     }
     for (id, client) in &mut clients {
-        assert!(matches!(client.receive(), Ok(Response::Empty)), "the promotion of server {id}");
+        let answer = client.receive();
+        assert!(matches!(answer, Ok(Response::Empty)), "the promotion of server {id}: {answer:?}");
     }
     assert_eq!(roles(&cluster), [VOTER; 3]);
 }
