@@ -4,17 +4,6 @@ use crate::support::*;
 use tokio::task::spawn_blocking;
 use tokio::time;
 
-/// Runs a call of the client so that none of its time limits ends.
-pub async fn with_stopped_clock<T>(call: impl Future<Output = T>) -> T {
-    time::pause();
-    // Tokio advances a paused clock whenever it is idle, unless a blocking task runs.
-    let (_running, ended) = std::sync::mpsc::channel::<()>();
-    spawn_blocking(move || ended.recv_timeout(max_wait()));
-    let result = call.await;
-    time::resume();
-    result
-}
-
 /// Runs a call of the client on a clock that stands still. When `is_due` holds, the clock jumps over the time
 /// limit of the call. Whatever the client does after its limit is therefore never too late.
 pub async fn expire<T>(
@@ -22,12 +11,18 @@ pub async fn expire<T>(
     call: impl Future<Output = T>,
     is_due: impl FnMut() -> bool + Send + 'static,
 ) -> T {
+    time::pause();
+    // Tokio advances a paused clock whenever it is idle, unless a blocking task runs.
+    let (_running, ended) = std::sync::mpsc::channel::<()>();
+    spawn_blocking(move || ended.recv_timeout(max_wait()));
     let jump = async {
         spawn_blocking(|| wait_until("the end of the time limit is due", is_due)).await.unwrap();
         // Timers are rounded up to milliseconds.
         time::advance(limit + Duration::from_millis(2)).await;
     };
-    with_stopped_clock(async { tokio::join!(call, jump).0 }).await
+    let (result, ()) = tokio::join!(call, jump);
+    time::resume();
+    result
 }
 
 /// Returns a condition: the node has had a statement that begins with these words for this long.

@@ -1,5 +1,6 @@
 //! Way to the right server: the leader, or a node for follower reads, and the pool of connections to them.
 
+mod awake;
 pub mod census;
 mod followers;
 mod handle;

@@ -14,8 +14,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep};
 
+use super::awake::{AwakeClock, timeout_awake};
 use super::census::{Electorate, LeaderVerdict, Listing, ServerClaim, clusters, server_in};
 use crate::cluster_id::ClusterId;
 use crate::config::LEADER_ANSWER_TIMEOUT_MS;
@@ -134,7 +135,7 @@ impl Search {
             true => STRANGER_MAX_WAIT,
             false => STRANGER_MAX_WAIT.min(deadline.saturating_duration_since(now) / 2),
         };
-        let _ = timeout(max_wait, self.gather(dialer, now + 2 * max_wait)).await;
+        timeout_awake(max_wait, self.gather(dialer, now + 2 * max_wait)).await;
         let Listing { servers, lineage, .. } = listing.clone();
         let server = ServerClaim { address: address.into(), leader: None, servers, lineage };
         if self.claims.iter().all(|claim| claim.address != address) {
@@ -152,13 +153,14 @@ impl Search {
 
     async fn gather(&mut self, dialer: &Dialer, deadline: Instant) {
         let mut led_since = None;
-        let mut asked_at = Instant::now();
+        let mut clock = AwakeClock::start();
+        let mut asked_at = clock.now();
         loop {
             let max_wait = self.max_wait();
             while self.answers.len() < ASKED_SERVERS_MAX && max_wait != Some(Duration::ZERO) {
                 let Some(address) = self.waiting.pop_front() else { break };
                 let dialer = dialer.clone();
-                asked_at = Instant::now();
+                asked_at = clock.now();
                 self.answers.spawn(async move { (address.clone(), ask(&dialer, &address).await) });
             }
             let next = match max_wait {
@@ -166,11 +168,11 @@ impl Search {
                 Some(max_wait) => {
                     // Servers that were silent during an election have had their time.
                     let since =
-                        *led_since.get_or_insert(if self.has_changed { asked_at } else { Instant::now() });
+                        *led_since.get_or_insert(if self.has_changed { asked_at } else { clock.now() });
                     let end = since + max_wait.min(deadline.saturating_duration_since(since) / 2);
-                    timeout_at(end, self.answers.join_next()).await.unwrap_or(None)
+                    clock.wait(Some(end), self.answers.join_next()).await.flatten()
                 }
-                None => self.next_answer(dialer).await,
+                None => clock.wait(None, self.next_answer(dialer)).await.flatten(),
             };
             match next {
                 Some(Ok((address, answer))) => self.note(&address, answer),
@@ -340,7 +342,7 @@ async fn ask(dialer: &Dialer, address: &str) -> Answer {
         let leader = connection.call_both(&Request::Leader, &Request::Members).await.and_then(leader_in);
         Ok::<_, String>((connection, leader.map_err(|error| error.to_string())?))
     };
-    let (mut connection, leader) = timeout(ANSWER_TIMEOUT, asking).await.map_err(|_| "no answer")??;
+    let (mut connection, leader) = timeout_awake(ANSWER_TIMEOUT, asking).await.ok_or("no answer")??;
     let listing = async {
         let mut listing = match connection.response().await.and_then(listing) {
             Err(CallError::Refused(_)) => Listing::default(),
@@ -359,7 +361,7 @@ async fn ask(dialer: &Dialer, address: &str) -> Answer {
         }
         Ok::<_, CallError>(listing)
     };
-    let listing = timeout(ANSWER_TIMEOUT, listing).await.map_err(|_| "no answer")?;
+    let listing = timeout_awake(ANSWER_TIMEOUT, listing).await.ok_or("no answer")?;
     let mut listing = listing.map_err(|error| error.to_string())?;
     if listing.servers.is_empty() {
         listing.servers.extend(leader.clone().filter(|leader| leader.address == address));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
-use tokio::time::sleep;
+use tokio::time::{advance, sleep};
 
 use super::*;
 use crate::cluster_id::Lineage;
@@ -111,6 +111,26 @@ async fn found(client: &Client) -> (String, u128) {
 async fn a_lone_founder_that_answers_first_is_not_followed() {
     let network = Network::of(&[("a", ("a", "a", 0)), ("b", ("b", "abc", 100)), ("c", ("b", "abc", 100))]);
     assert_eq!(found(&network.client("abc")).await.0, "b");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stall_of_the_client_is_no_silence_of_its_servers() {
+    let network = Network::of(&[("a", ("a", "a2", 0)), ("b", ("b", "abc1", 100)), ("c", ("b", "abc1", 100))]);
+    for stall_ms in [600, 2000] {
+        let stall = || async {
+            sleep(Duration::from_millis(10)).await;
+            advance(Duration::from_millis(stall_ms)).await;
+        };
+        let client = network.client("abc");
+        let ((leader, _), ()) = tokio::join!(found(&client), stall());
+        assert_eq!(leader, "b");
+
+        let locator = Locator::new(network.dialer(), None, ["a", "b", "c"].map(String::from).into(), None);
+        let listing = listing_of(&mut locator.dial("a").await.unwrap()).await.unwrap();
+        let deadline = Instant::now() + Duration::from_secs(5);
+        let (census, ()) = tokio::join!(locator.admit("a", &listing, deadline), stall());
+        assert!(census.unwrap_err().starts_with("belongs to another cluster"));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,7 +5,6 @@ use dqlite::internals::pages::Denial;
 
 use super::proxy::Old;
 use super::*;
-use crate::clock::with_stopped_clock;
 
 #[test]
 fn a_leader_without_pages_is_named_at_once_and_later_waited_for() {
@@ -117,13 +116,12 @@ fn readers_of_any_age_without_a_leader_pass_over_a_stranger_at_one_of_their_addr
     let mut absent = Session::open(&options).unwrap();
     absent.connect().unwrap();
     assert_eq!(absent.cluster(), reader.cluster());
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
         let client = client_for(order.map(|member| addresses[member].to_string())).build();
         let database = client.database(NAME).with_read_mode(dqlite::ReadMode::AnyAge);
-        // A new client takes a server that is silent for half a second for gone.
-        let count =
-            with_stopped_clock(database.query_one::<i64>("SELECT count(*) FROM big", dqlite::params![]))
-                .await;
-        assert_eq!(count.unwrap(), 1);
+        assert_eq!(
+            database.query_one::<i64>("SELECT count(*) FROM big", dqlite::params![]).await.unwrap(),
+            1
+        );
     });
 }
