@@ -32,7 +32,7 @@ use super::session::busy_polling::RequestCounter;
 use super::session::gateway::{self, Gateway};
 use super::session::log_reader::{LogReader, LogSource};
 use super::session::socket::{Client, RequestMemory};
-use super::settings::{Bootstrap, Settings};
+use super::settings::Settings;
 use super::shared::Shared;
 use super::status::Observer;
 use super::stopping::{Accepting, Shutdown, Starting};
@@ -133,7 +133,7 @@ impl Running {
         let queues =
             Queues { requests: requests_in, orders: orders_in, log: log_in, visitors, foreign, stop };
         let (driver, spools) = start_store(node, settings, &shared, &clients, directory, &loaded, queues)?;
-        let raft = start_raft(driver, loaded, matches!(settings.bootstrap, Bootstrap::With(_)), &shared)?;
+        let raft = start_raft(driver, loaded, settings.clone(), &shared)?;
         let observer = Observer::new(&shared);
         let stored = stored.unwrap_or_else(|| shared.membership.configuration());
         let warnings: Vec<Warning> = shared.membership.warning(&stored).into_iter().chain(warning).collect();
@@ -388,14 +388,14 @@ fn start_store(
 fn start_raft(
     driver: Driver,
     loaded: Loaded<Snapshot>,
-    is_founded: bool,
+    settings: Settings,
     shared: &Shared,
 ) -> Result<JoinHandle<()>, Error> {
     let fence = shared.fence.clone();
     let leadership = shared.resources.leadership.clone();
     let (ready, started) = oneshot::channel();
     let thread = std::thread::Builder::new().name("dqlite/raft".into()).spawn(move || {
-        fence.guard("dqlite/raft", move || raft_thread(driver, loaded, is_founded, ready));
+        fence.guard("dqlite/raft", move || raft_thread(driver, loaded, &settings, ready));
         // Clients must not wait for a thread that has ended, for whatever reason.
         leadership.end();
     });
@@ -426,7 +426,7 @@ fn store_reports(held: Arc<HeldMessages<Held>>) -> (store::OnEvent, mpsc::Unboun
 fn raft_thread(
     mut driver: Driver,
     loaded: Loaded<Snapshot>,
-    is_founded: bool,
+    settings: &Settings,
     ready: oneshot::Sender<Result<(), Error>>,
 ) {
     let runtime = match raft_runtime() {
@@ -438,7 +438,7 @@ fn raft_thread(
     };
     let started = driver.start(runtime.handle().clone(), loaded);
     let started = started.map_err(|fault| Error::failed(format!("raft_start(): {fault}")));
-    if let Err(error) = started.and_then(|()| driver.begin(is_founded).map_err(Error::failed)) {
+    if let Err(error) = started.and_then(|()| driver.begin(settings).map_err(Error::failed)) {
         driver.close();
         let _ = ready.send(Err(error));
         return;

@@ -56,6 +56,8 @@ pub struct Settings {
     pub has_network_latency: bool,
     /// Whether a silent leader is replaced before the election timeout, unless there is a network latency.
     pub quick_failover: bool,
+    /// Whether a voter that starts campaigns before the election timeout. The pre-vote protects a leader.
+    pub campaigns_at_start: bool,
     /// Number of log entries between two snapshots.
     pub snapshot_threshold: u64,
     /// Number of log entries that remain before a snapshot, for followers that are behind.
@@ -93,6 +95,7 @@ impl Default for Settings {
             heartbeat_timeout_ms: config::HEARTBEAT_TIMEOUT_MS,
             has_network_latency: false,
             quick_failover: false,
+            campaigns_at_start: false,
             snapshot_threshold: config::SNAPSHOT_THRESHOLD,
             snapshot_trailing: config::SNAPSHOT_TRAILING,
             trailing_strategy: TrailingStrategy::Proportional,

@@ -114,7 +114,7 @@ pub enum Input {
         /// Server at the other end. Ignored unless it is the current leader.
         leader: ServerId,
     },
-    /// Reports that the servers of the configuration have just founded their cluster, so that the first
+    /// Reports that there may be no leader, as in a cluster that was just founded, so that the first
     /// election need not wait for a timeout.
     Founded,
     /// Reports that another cluster counts this server as a member. Ignored unless it is a founder that is

@@ -122,13 +122,16 @@ pub enum Error {
 impl Server {
     /// Creates a server that stores its files in an existing directory. Does not access the directory yet.
     pub fn new(path: &Path) -> Server {
+        let mut member = Setup::new(Connect::TcpWithNames);
+        // A start needs a leader within its time limit, which has no room for a timeout and a split vote.
+        member.settings.campaigns_at_start = true;
         let settings = Settings {
             address: None,
             bind_address: None,
             auto_bootstrap: false,
             auto_join: Vec::new(),
             join_timeout: Duration::from_millis(SERVER_JOIN_TIMEOUT_MS),
-            member: Setup::new(Connect::TcpWithNames),
+            member,
         };
         Server {
             path: absolute(path),

@@ -17,6 +17,7 @@ use crate::node::membership::agreement::Origin;
 use crate::node::membership::founder::{Finding, FounderCheck};
 use crate::node::replica::{Awaited, Event, Fault, Ports, Replica};
 use crate::node::session::log_reader::{LogSource, Question};
+use crate::node::settings::{Bootstrap, Settings};
 use crate::raft::{Index, Peer, Raft, Start, Term, Time};
 use crate::store;
 use std::collections::BTreeSet;
@@ -134,9 +135,10 @@ impl Driver {
         Ok(())
     }
 
-    /// Completes the start: begins the probation of a founder that is alone, or the first election of a
-    /// cluster that `is_founded` at this moment. Fails if another cluster has claimed the founder before.
-    pub fn begin(&mut self, is_founded: bool) -> Result<(), Fault> {
+    /// Completes the start: begins the probation of a founder that is alone, or an election that need not
+    /// wait for a timeout. Fails if another cluster has claimed the founder before.
+    pub fn begin(&mut self, settings: &Settings) -> Result<(), Fault> {
+        let is_founded = matches!(settings.bootstrap, Bootstrap::With(_));
         self.sources.founder.check_mark().map_err(Fault)?;
         self.ports.membership.hold_if_moved();
         self.is_held = self.ports.membership.admissions.decisions().standing == Standing::Held;
@@ -157,7 +159,8 @@ impl Driver {
             self.ports.membership.set_started_alone();
             self.sources.founder.begin(has_written);
         }
-        if is_founded { self.handle(Event::Founded) } else { Ok(()) }
+        let campaigns = is_founded || settings.campaigns_at_start && !self.is_held;
+        if campaigns { self.handle(Event::Founded) } else { Ok(()) }
     }
 
     /// Whether this server leads a cluster that never had another server.

@@ -213,7 +213,8 @@ pub enum Event<M: StateMachine, S> {
         /// Server at the other end. Ignored unless it is the current leader.
         leader: ServerId,
     },
-    /// The servers of the configuration have just founded their cluster, or found each other after a move.
+    /// The cluster may have no leader to wait for: its servers have just founded it or found each other
+    /// after a move, or this one has started.
     Founded,
     /// Another cluster counts this server as a member.
     ClaimedByOtherCluster,
