@@ -297,7 +297,7 @@ impl Demo {
         self.say(&format!("kill -9 {name}, and 16 bytes of its snapshot are overwritten"));
 
         self.start_again(victim).await?;
-        let status = self.cluster.status_of(&address, "dqlite_status").await?;
+        let status = self.cluster.with_timeout(PATIENCE).status_of(&address, "dqlite_status").await?;
         let damaged_files: i64 = status.first().ok_or("a status has no row")?.get("damaged_files")?;
         if damaged_files == 0 {
             return Err(format!("{name} has not noticed the damage").into());
