@@ -77,10 +77,11 @@ func serve(dir string, server, port, standBys int) error {
 	if server > 1 {
 		join = []string{address(port, 1)}
 	}
+	// The election timeout is the default, so that a stall deposes no leader: Handover keeps asking a deposed one.
 	node, err := app.New(directory(dir, server),
 		app.WithAddress(address(port, server)), app.WithCluster(join), app.WithTLS(app.SimpleTLSConfig(cert, pool)),
 		app.WithVoters(voters), app.WithStandBys(standBys), app.WithFailureDomain(uint64(server)),
-		app.WithRolesAdjustmentFrequency(500*time.Millisecond), app.WithNetworkLatency(50*time.Millisecond),
+		app.WithRolesAdjustmentFrequency(500*time.Millisecond),
 		app.WithSnapshotParams(dqlite.SnapshotParams{Threshold: 64, Trailing: 128}),
 		app.WithLogFunc(func(level client.LogLevel, format string, a ...interface{}) {
 			log.Printf(level.String()+": "+format, a...)
