@@ -162,11 +162,15 @@ def test_a_start_ends_although_its_connect_function_never_returns(members, monke
 
 def test_two_voters_that_lost_their_whole_logs_elect_the_third(members):
     with members(OURS, OURS, OURS, latency_ms=QUICK_MS) as cluster:
-        cluster.exec_repeatable("CREATE TABLE IF NOT EXISTS t AS SELECT 1 AS n")
+        cluster.exec_repeatable("CREATE TABLE IF NOT EXISTS t AS SELECT 0 AS n")
         cluster.converge()
-        for member in cluster.members:
-            member.stop()
-        for member in cluster.members[1:]:
+        whole, second, third = cluster.members
+        # From here on each commit needs the whole voter, also that of a handover.
+        third.stop()
+        cluster.exec_repeatable("UPDATE t SET n = 1")
+        second.stop()
+        whole.stop()
+        for member in second, third:
             for segment in segments_of(member):
                 segment.unlink()
         for member in cluster.members:
