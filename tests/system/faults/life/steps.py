@@ -49,13 +49,18 @@ def write_many(world, source):
         world.write("three", [(1, 10)] * 1000)
 
 
+def use_up_segments(world):
+    """Writes more than the spare segments of a log hold. Returns the first error, if there is one."""
+    errors = (world.attempt("two", world.history.statements("two", [(0, 3 << 20)])) for _ in range(10))
+    return next(filter(None, errors), None)
+
+
 def fill_followers(world):
     """Followers whose disks fill up let the leader refuse writes, so that none has an unknown outcome."""
     for follower in world.machines[1:]:
         follower.may_lack_fallback = True
         fill(follower.mount)
-    errors = (world.attempt("two", world.history.statements("two", [(0, 3 << 20)])) for _ in range(10))
-    error = next(filter(None, errors), None)
+    error = use_up_segments(world)
     for follower in world.machines[1:]:
         (follower.mount / "foreign").unlink()
     assert error is None or isinstance(error, Refused), f"a write hangs on full followers: {error}"
@@ -144,6 +149,10 @@ def fill_disks(world, source):
     rows = [(0, LARGE)] if source.random() < 0.5 else [(1, 6000)]
     error = world.attempt("two", world.history.statements("two", rows), timeout_s=1)
     if "no space left in the data directory" in str(error):
+        # The refused commit must never appear.
+        world.history.commits.pop()
+        # A large transaction is refused in advance. The alert says that all writes have stopped.
+        use_up_segments(world)
         world.expect_alert("DqliteDiskFull")
     for victim in victims:
         (victim.mount / "foreign").unlink()
