@@ -188,6 +188,9 @@ pub const INBOUND_CONNECTIONS_MAX: usize = 256;
 pub const INBOUND_PER_SERVER_MAX: usize = 4;
 /// Longest delay between attempts to connect to another server, in milliseconds.
 pub const PEER_RECONNECT_MAX_MS: u64 = 1000;
+/// Time after its start at which a `dqlite_server` without a leader campaigns, in milliseconds. A running
+/// leader has reached it by then. Sooner, followers that restart together would depose that leader.
+pub const START_CAMPAIGN_DELAY_MS: u64 = PEER_RECONNECT_MAX_MS + 2 * HEARTBEAT_TIMEOUT_MS;
 
 /// Time limit for stopping a node in milliseconds, a third of it for client sessions. Everything that can be
 /// interrupted ends in a fraction of a second. A host program that shuts down slowly may be killed.

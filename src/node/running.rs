@@ -438,7 +438,8 @@ fn raft_thread(
     };
     let started = driver.start(runtime.handle().clone(), loaded);
     let started = started.map_err(|fault| Error::failed(format!("raft_start(): {fault}")));
-    if let Err(error) = started.and_then(|()| driver.begin(settings).map_err(Error::failed)) {
+    if let Err(error) = started.and_then(|()| driver.begin(runtime.handle(), settings).map_err(Error::failed))
+    {
         driver.close();
         let _ = ready.send(Err(error));
         return;

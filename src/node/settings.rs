@@ -56,7 +56,7 @@ pub struct Settings {
     pub has_network_latency: bool,
     /// Whether a silent leader is replaced before the election timeout, unless there is a network latency.
     pub quick_failover: bool,
-    /// Whether a voter that starts campaigns before the election timeout. The pre-vote protects a leader.
+    /// Whether the first campaign comes after [`config::START_CAMPAIGN_DELAY_MS`], with quick retries.
     pub campaigns_at_start: bool,
     /// Number of log entries between two snapshots.
     pub snapshot_threshold: u64,

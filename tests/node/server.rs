@@ -1,6 +1,7 @@
 //! `dqlite_server`: servers that found, join, leave and find their cluster again by themselves.
 
 use crate::support::*;
+use dqlite::internals::config::{HEARTBEAT_TIMEOUT_MS, PEER_RECONNECT_MAX_MS};
 use dqlite::internals::member::server::{Error, Server};
 use std::fs;
 use std::net::SocketAddr;
@@ -158,12 +159,15 @@ fn a_cluster_of_voters_starts_again_when_its_servers_start_at_the_same_time() {
     for server in &servers {
         server.server.stop().unwrap();
     }
+    let begun = std::time::Instant::now();
     // Each alone would find no leader.
     std::thread::scope(|scope| {
         for server in &servers {
             scope.spawn(|| server.server.start().unwrap());
         }
     });
+    let first_heartbeat = Duration::from_millis(PEER_RECONNECT_MAX_MS + HEARTBEAT_TIMEOUT_MS);
+    assert!(begun.elapsed() > first_heartbeat, "so early an election would depose a running leader");
 }
 
 #[test]

@@ -7,6 +7,9 @@
 //!
 //! While there is no leader and a server is silent, those that have answered are asked again and again. The
 //! silent one may be a leader that has vanished, whom they are about to replace.
+//!
+//! All waits for silent servers leave out the stalls of this process ([`super::awake`]). So a throttled
+//! client may reach the deadline of its call, which is safer than to choose a cluster without listening.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};

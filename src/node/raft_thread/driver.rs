@@ -7,7 +7,7 @@ use super::inbound::{Inbound, Received, Receivers};
 use super::orders::Order;
 use super::ports::{NodeEvent, NodePorts, request};
 use super::way_back::{WayBack, store_last_snapshot};
-use crate::config::APPLY_RETRY_MS;
+use crate::config::{APPLY_RETRY_MS, START_CAMPAIGN_DELAY_MS};
 use crate::db::{Registry, Resources, Snapshot, clock_ms};
 use crate::net::peer::PeerEvent;
 use crate::node::fault::Fence;
@@ -57,7 +57,7 @@ pub struct Sources {
     pub store: mpsc::UnboundedReceiver<store::Event>,
     /// Reports of the connections to other servers.
     pub peers: mpsc::UnboundedReceiver<PeerEvent>,
-    /// Results of reading snapshots and log entries for the replica.
+    /// Results of reading snapshots and log entries for the replica, and the call for a first campaign.
     pub reads: mpsc::UnboundedReceiver<NodeEvent>,
     /// New connections of other servers.
     pub inbound: mpsc::Receiver<Inbound>,
@@ -137,7 +137,7 @@ impl Driver {
 
     /// Completes the start: begins the probation of a founder that is alone, or an election that need not
     /// wait for a timeout. Fails if another cluster has claimed the founder before.
-    pub fn begin(&mut self, settings: &Settings) -> Result<(), Fault> {
+    pub fn begin(&mut self, runtime: &Handle, settings: &Settings) -> Result<(), Fault> {
         let is_founded = matches!(settings.bootstrap, Bootstrap::With(_));
         self.sources.founder.check_mark().map_err(Fault)?;
         self.ports.membership.hold_if_moved();
@@ -159,8 +159,14 @@ impl Driver {
             self.ports.membership.set_started_alone();
             self.sources.founder.begin(has_written);
         }
-        let campaigns = is_founded || settings.campaigns_at_start && !self.is_held;
-        if campaigns { self.handle(Event::Founded) } else { Ok(()) }
+        if settings.campaigns_at_start && !self.is_held {
+            let events = self.ports.reads.clone();
+            runtime.spawn(async move {
+                tokio::time::sleep(Duration::from_millis(START_CAMPAIGN_DELAY_MS)).await;
+                drop(events.send(Event::Founded));
+            });
+        }
+        if is_founded { self.handle(Event::Founded) } else { Ok(()) }
     }
 
     /// Whether this server leads a cluster that never had another server.
