@@ -49,9 +49,9 @@ def write_many(world, source):
         world.write("three", [(1, 10)] * 1000)
 
 
-def use_up_segments(world):
+def use_up_segments(world, slot):
     """Writes more than the spare segments of a log hold. Returns the first error, if there is one."""
-    errors = (world.attempt("two", world.history.statements("two", [(0, 3 << 20)])) for _ in range(10))
+    errors = (world.attempt("two", world.history.statements("two", [(slot, 3 << 20)])) for _ in range(10))
     return next(filter(None, errors), None)
 
 
@@ -60,7 +60,7 @@ def fill_followers(world):
     for follower in world.machines[1:]:
         follower.may_lack_fallback = True
         fill(follower.mount)
-    error = use_up_segments(world)
+    error = use_up_segments(world, slot=0)
     for follower in world.machines[1:]:
         (follower.mount / "foreign").unlink()
     assert error is None or isinstance(error, Refused), f"a write hangs on full followers: {error}"
@@ -151,8 +151,9 @@ def fill_disks(world, source):
     if "no space left in the data directory" in str(error):
         # The refused commit must never appear.
         world.history.commits.pop()
-        # A large transaction is refused in advance. The alert says that all writes have stopped.
-        use_up_segments(world)
+        # A large transaction is refused in advance, as is one that replaces the large row in slot 0. The
+        # alert says that all writes have stopped.
+        use_up_segments(world, slot=1)
         world.expect_alert("DqliteDiskFull")
     for victim in victims:
         (victim.mount / "foreign").unlink()
