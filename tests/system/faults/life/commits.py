@@ -33,6 +33,10 @@ def read(client):
         return [], {}
 
 
+def read_marker(client):
+    return client.query("PRAGMA user_version")
+
+
 class History:
     def __init__(self):
         # Database, slot and number of each commit. A drop has no slot.
@@ -40,6 +44,7 @@ class History:
         # Number of commits that must be there. Later ones have an unknown outcome.
         self.acknowledged = 0
         self.last_number = 0
+        self.markers = 0
         # Whether nodes have a reason to report lost commits.
         self.has_losses = False
 
@@ -52,6 +57,11 @@ class History:
             values = f"SELECT {slot} AS slot, {self.last_number} AS number, {size} AS size"
             statements.append(f"REPLACE INTO t SELECT slot, number, size, {CONTENT} FROM ({values})")
         return ";".join(statements)
+
+    def marker(self):
+        """Returns the SQL for a commit that changes no row. `read_marker` shows whether it is there."""
+        self.markers += 1
+        return f"{SCHEMA}; PRAGMA user_version = {self.markers}"
 
     def drop(self, database):
         self.commits.append((database, None, None))

@@ -80,7 +80,7 @@ def damage_followers(world, source, victims):
     world.verify_on(victims)
 
 
-def does_c_survive(world, machine):
+def does_c_survive(world, machine, markers):
     """Whether C serves all commits from a copy of the directory."""
     if world.has_dropped:
         return False
@@ -89,7 +89,7 @@ def does_c_survive(world, machine):
     shutil.copytree(own, machine.directory)
     try:
         machine.launch(C)
-        return machine.has_started(C_START_S) and world.is_complete_on(machine)
+        return machine.has_started(C_START_S) and world.is_complete_on(machine, markers)
     except AssertionError:
         # Some damage lets C hang.
         return False
@@ -117,6 +117,7 @@ def repair(world, damage):
 def damage_sole_node(world, source):
     """The only node serves everything, says what it has lost, or refuses and keeps all for a repair."""
     [machine] = world.machines
+    markers = world.markers()
     how = source.choice(ENDS)
     if how == "kill":
         time.sleep(POSITION_DELAY_S)
@@ -137,7 +138,7 @@ def damage_sole_node(world, source):
         is_unnoticed_by_c = re.search(f"{SNAPSHOT}: checksum mismatch", said) or (
             damage.holds_last_copy and "a file is missing" in said
         )
-        assert is_unnoticed_by_c or not does_c_survive(world, machine), f"only C survives: {said}"
+        assert is_unnoticed_by_c or not does_c_survive(world, machine, markers), f"only C survives: {said}"
         if source.random() < 0.2 or not repair(world, damage):
             damage.undo()
         machine.start()

@@ -8,7 +8,7 @@ import sqlite3
 import subprocess
 import time
 
-from commits import DATABASES, SCHEMA, History, content_of, read
+from commits import DATABASES, History, content_of, read, read_marker
 from machine import Machine, dqlite, program_of
 
 from cluster import BUSY, NOT_LEADER, OURS, PATIENCE_S, VOTER, C, Client, Refused, wait_for, word
@@ -199,17 +199,21 @@ class World:
         if not self.history.is_certain():
             # A commit that is still under way ends before this one.
             database = self.history.commits[-1][0]
-            self.on_leader(lambda client: client.exec(f"{SCHEMA}; PRAGMA user_version = 1"), database)
+            self.on_leader(lambda client: client.exec(self.history.marker()), database)
         self.history.verify({database: self.on_leader(read, database) for database in DATABASES})
 
-    def is_complete_on(self, machine):
-        """Whether a node that is alone serves every acknowledged commit at once."""
+    def markers(self):
+        return {database: self.on_leader(read_marker, database) for database in DATABASES}
+
+    def is_complete_on(self, machine, markers):
+        """Whether a node that is alone serves every acknowledged commit at once, also these markers."""
         seen = {}
         with contextlib.suppress(OSError, Refused):
             for database in DATABASES:
                 with Client(machine.address, 3) as client:
                     client.open(database)
-                    seen[database] = read(client)
+                    if read_marker(client) == markers[database]:
+                        seen[database] = read(client)
         return self.history.prefix(seen) == len(self.history.commits)
 
     def verify_on(self, machines):
