@@ -98,6 +98,9 @@ class World:
     def status(self):
         return dqlite("status", "-s", self.servers(), *self.machines[0].tls_options)[1]
 
+    def excuse_overtaken_links(self):
+        """Notes the transactions that a leader of the last release has failed, if this world has links."""
+
     def expect_alert(self, name):
         """Checks that an alert fires, if this world has a Prometheus."""
 
