@@ -68,6 +68,10 @@ pub struct State {
     pub seen: Vec<Operation>,
     /// Fates of the next COMMITs.
     pub cuts: VecDeque<Cut>,
+    /// Id of the last commit that the proxy has read.
+    pub last_id: Option<u64>,
+    /// Id of a commit whose further copies never arrive.
+    pub lost_id: Option<u64>,
     /// Function that runs after the next cut, before the client notices it.
     pub meanwhile: Option<Action>,
     pub delayed: Vec<u8>,
@@ -297,7 +301,9 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, relay: &Relay) -> io::R
             };
             if let Some(commit) = commit {
                 commit.images = Bytes::new();
-                cut = state.cuts.pop_front();
+                state.last_id = Some(commit.id);
+                let is_lost = state.lost_id == state.last_id;
+                cut = if is_lost { Some(Cut::BeforeRequest) } else { state.cuts.pop_front() };
                 if let Some(left) = state.stray_lines.checked_sub(1) {
                     state.stray_lines = left;
                     let position = request.len() - 4100;

@@ -20,7 +20,10 @@ fn lose_commit(served: &Proxied, cut: Cut) -> CommitTicket {
     served.proxy.state().meanwhile = Some(Box::new(move || sender.send(()).unwrap()));
     assert_fails(commit(&mut writer, written), 10506, "may or may not be committed");
     was_cut.recv_timeout(max_wait()).unwrap();
-    served.proxy.state().cuts.clear();
+    let mut state = served.proxy.state();
+    // The proxy may not have read the last copy yet.
+    state.lost_id = state.last_id;
+    state.cuts.clear();
     let [ticket] = tickets.try_iter().collect::<Vec<_>>()[..] else { panic!("not one ticket") };
     ticket
 }
