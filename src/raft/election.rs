@@ -28,7 +28,7 @@ use super::message::{Message, RequestVote, RequestVoteResult, TimeoutNow};
 use super::output::{Output, Outputs, Refusal, ServerState};
 use super::planted::RaftDefect;
 use super::suspicion::LeaderSilence;
-use super::types::{Index, Seq, ServerId, Term, Time};
+use super::types::{Seq, ServerId, Term, Time};
 use std::collections::BTreeSet;
 
 /// Number of consecutive campaigns with a short timeout after the connection to the leader has ended.
@@ -244,16 +244,13 @@ impl Raft {
     // ---- states ----
 
     /// Starts the election timer, or the leadership of a server that was always alone: no other server can
-    /// have led, so it leads in its current term and persists nothing, as C does. `was_always_alone` tells
-    /// this if the whole log says so. A sole voter that was not always alone must be elected in a new term,
-    /// because another server may have led in the current one, with other entries at the same indexes.
+    /// have led, so it leads in its current term and persists nothing, as C does. A sole voter that was not
+    /// always alone must be elected in a new term, because another server may have led in the current one,
+    /// with other entries at the same indexes. One that must wait for read leases is elected after them.
     pub(super) fn start_election_timer(&mut self, was_always_alone: bool, out: &mut Outputs) {
-        let configuration = self.configurations.current();
-        let sole_voter = configuration.is_sole_voter(self.options.id);
-        let always_alone = configuration.servers.len() == 1
-            && (was_always_alone || self.configurations.current_index() <= Index(1));
-        if sole_voter && self.amnesia.is_none() && (always_alone || self.has(RaftDefect::SoleVoterKeepsTerm))
-        {
+        let sole_voter = self.configurations.current().is_sole_voter(self.options.id);
+        let keeps_term = was_always_alone || self.has(RaftDefect::SoleVoterKeepsTerm);
+        if sole_voter && keeps_term && self.amnesia.is_none() && self.now >= self.abstains_until() {
             self.become_leader(out);
             return;
         }

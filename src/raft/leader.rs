@@ -130,7 +130,7 @@ impl Raft {
         if let Some(command) = commands.iter().find(|command| command.len() % 8 != 0) {
             return Err(StepError::UnalignedCommand { len: command.len() });
         }
-        if self.accepting_leader().is_none() || self.has_inherited_read_leases() {
+        if self.accepting_leader().is_none() {
             out.push(Output::Complete { token, result: Err(Refusal::NotLeader) });
             return Ok(());
         }

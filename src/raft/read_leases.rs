@@ -18,7 +18,7 @@
 //!   the lease rests: with three voters, its vote would elect a server that has not heard from it.
 //! * **After a start** the server does not know its promises. If it may have made any
 //!   ([`Start::has_lease_mark`](super::Start::has_lease_mark)), it assumes the longest one, whatever its
-//!   timeouts are now. A server that leads at once, because it is alone, serves no request until then.
+//!   timeouts are now. Not even a server that is alone leads until then, as it would commit a held entry.
 
 use super::input::MembershipChange;
 use super::output::{Output, Outputs, Refusal};
@@ -32,8 +32,6 @@ use crate::config::LEASE_MS_MAX;
 pub struct ReadLeases {
     /// End of the last read lease, also of earlier terms and processes.
     end: Time,
-    /// End of the read leases of earlier processes, which the owner cannot recall.
-    inherited_end: Time,
     change: Option<(Token, MembershipChange)>,
     transfer: Option<(Token, Option<ServerId>)>,
 }
@@ -41,8 +39,7 @@ pub struct ReadLeases {
 impl ReadLeases {
     /// Notes that an earlier process may have granted a read lease just before `now`.
     pub fn inherit(&mut self, now: Time) {
-        self.inherited_end = Time(now.0 + LEASE_MS_MAX);
-        self.end = self.inherited_end;
+        self.end = Time(now.0 + LEASE_MS_MAX);
     }
 
     /// Keeps a valid change until the read leases have ended.
@@ -81,11 +78,6 @@ impl Raft {
         self.read_leases.end
     }
 
-    /// Whether this server leads, but refuses proposals because of the read leases of an earlier process.
-    pub fn has_inherited_read_leases(&self) -> bool {
-        self.now < self.read_leases.inherited_end && matches!(self.state, StateData::Leader(_))
-    }
-
     /// Whether a change, a promotion or a transfer waits for the end of the read leases.
     pub fn awaits_read_leases(&self) -> bool {
         self.read_leases.has_order() || self.promotion_awaiting_read_leases().is_some()
@@ -119,8 +111,7 @@ impl Raft {
 
     /// Returns the time at which something that waits for read leases can go on.
     pub(super) fn read_leases_deadline(&self) -> Option<Time> {
-        let inherited = self.has_inherited_read_leases().then_some(self.read_leases.inherited_end);
-        inherited.or_else(|| self.awaits_read_leases().then_some(self.read_leases.end))
+        self.awaits_read_leases().then_some(self.read_leases.end)
     }
 
     /// Carries out the orders that have waited, once the read leases have ended. They are checked again,

@@ -23,7 +23,7 @@ impl Raft {
         check(&start)?;
         self.configurations = configurations(&start)?;
         self.companions = Companions::of(&start, self.options.id);
-        let was_always_alone = was_always_alone(&start, self.options.id);
+        let was_always_alone = was_always_alone(&start, &self.configurations, self.options.id);
 
         let had_amnesia = start.has_amnesia;
         let had_no_log = has_no_log(&start);
@@ -66,13 +66,22 @@ impl Raft {
     }
 }
 
-/// Whether the whole history of a cluster is in the log, and it never had another server. Such a history has
-/// several configurations if one was forced by a recovery, as LXD does before the first start.
-fn was_always_alone(start: &Start, id: ServerId) -> bool {
+impl Start {
+    /// Whether the cluster never had another server, so that this one can lead without an election.
+    pub fn was_always_alone(&self, id: ServerId) -> bool {
+        let history = check(self).and_then(|()| configurations(self));
+        history.is_ok_and(|history| was_always_alone(self, &history, id))
+    }
+}
+
+/// Whether a cluster never had a second server: it has its first configuration, or the whole log says so. A
+/// log has several configurations if one was forced by a recovery, as LXD does before the first start.
+fn was_always_alone(start: &Start, history: &ConfigurationHistory, id: ServerId) -> bool {
     let is_alone = |payload: &Bytes| {
         Configuration::decode(payload.clone()).is_ok_and(|it| it.servers.iter().all(|server| server.id == id))
     };
-    start.snapshot.is_none() && start.log.changes().all(|(_, payload)| is_alone(payload))
+    let is_alone_in_log = start.snapshot.is_none() && start.log.changes().all(|(_, change)| is_alone(change));
+    history.current().servers.len() == 1 && (is_alone_in_log || history.current_index() <= Index(1))
 }
 
 fn snapshot_position(start: &Start) -> (Index, Term) {

@@ -157,9 +157,9 @@ fn a_stop_outlasts_the_leases_and_only_a_start_after_a_crash_waits() {
     std::fs::write(&mark, "").unwrap();
     let begin = Instant::now();
     node.start_with(|raw| raw.set_read_leases(false));
-    // The log may have an entry that was held for a lease, so readers wait too.
-    node.open(NAME).integer("SELECT count(*) FROM t");
-    assert!(begin.elapsed() >= LEASE_MAX - Duration::from_millis(1));
+    // The start commits the whole log, which may end with an entry that was held for a lease.
+    assert!(begin.elapsed() >= LEASE_MAX);
+    assert_eq!(node.open(NAME).integer("SELECT term FROM dqlite_status"), 1, "it leads without an election");
     node.raw().stop().unwrap();
     assert!(!mark.exists());
 }

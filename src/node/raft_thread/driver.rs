@@ -7,7 +7,7 @@ use super::inbound::{Inbound, Received, Receivers};
 use super::orders::Order;
 use super::ports::{NodeEvent, NodePorts, request};
 use super::way_back::{WayBack, store_last_snapshot};
-use crate::config::{APPLY_RETRY_MS, START_CAMPAIGN_DELAY_MS};
+use crate::config::{APPLY_RETRY_MS, LEASE_MS_MAX, START_CAMPAIGN_DELAY_MS};
 use crate::db::{Registry, Resources, Snapshot, clock_ms};
 use crate::net::peer::PeerEvent;
 use crate::node::fault::Fence;
@@ -117,7 +117,7 @@ impl Driver {
         let snapshot_bytes = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.stored_bytes);
         self.registry.vfs().transaction_limits().set_snapshot_bytes(snapshot_bytes);
         let (snapshot, content) = loaded.snapshot.map(|s| (s.point, s.content)).unzip();
-        let start = Start {
+        let mut start = Start {
             term: loaded.term,
             voted_for: loaded.voted_for,
             snapshot,
@@ -128,6 +128,11 @@ impl Driver {
             has_lease_mark: self.lease_mark.may_exist(),
             recollection: self.ports.store.recollection(),
         };
+        // Hosts expect such a server to lead after its start, so the start waits instead of the core.
+        if start.has_lease_mark && start.was_always_alone(self.replica.core().id()) {
+            std::thread::sleep(Duration::from_millis(LEASE_MS_MAX));
+            start.has_lease_mark = false;
+        }
         let now = self.now();
         self.ports.peers.introduce(self.ports.membership.own(), self.ports.membership.record().as_ref());
         self.replica.start(&mut self.ports, now, start, content)?;

@@ -297,8 +297,7 @@ pub struct Awaited {
     pub messages: bool,
     /// Whether requests of sessions are accepted. They wait while the disk is behind, and during a transfer
     /// of the leadership. After the transfer, either this server still leads and handles them, or it refuses
-    /// them and the clients find the new leader at once. They also wait for the read leases of an earlier
-    /// process.
+    /// them and the clients find the new leader at once.
     pub requests: bool,
 }
 

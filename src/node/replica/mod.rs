@@ -137,11 +137,10 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Returns the end of the lease, until which reads need no confirmation by other servers. There is no
-    /// lease while committed entries are not applied, or while clients of an earlier process may still read
-    /// the state before an entry that it has held.
+    /// lease while committed entries are not applied.
     pub fn lease_until(&self) -> Option<Time> {
         let is_behind = self.applied < self.committed && !self.has(ReplicaDefect::LeaseWhileBehind);
-        if is_behind || self.core.has_inherited_read_leases() { None } else { self.core.lease_until() }
+        if is_behind { None } else { self.core.lease_until() }
     }
 
     /// Returns the events that are accepted now. `disk_has_room` is the result of [`Ports::disk_has_room`].
@@ -153,12 +152,12 @@ impl<M: StateMachine> Replica<M> {
             deadline: self.core.deadline(),
             retry: self.is_blocked || self.read_back.must_retry() || self.core.delayed_commit().is_some(),
             messages,
-            requests: messages && !is_transferring && !self.core.has_inherited_read_leases(),
+            requests: messages && !is_transferring,
         }
     }
 
     /// Restores the state machine from the snapshot on disk, and starts the core. A server that has always
-    /// been the only voter is the leader when this returns.
+    /// been the only voter is the leader when this returns, unless it has the mark of read leases.
     pub fn start(
         &mut self,
         ports: &mut impl Ports<M>,

@@ -386,12 +386,7 @@ impl World {
         let running = self.running(node);
         running.taking = false;
         if !running.replica().awaits(room).requests {
-            let what = match (room, running.replica().core().is_transferring()) {
-                (true, true) => "requests waited for a transfer",
-                (true, false) => "requests waited for read leases",
-                (false, _) => "requests waited for the disk",
-            };
-            self.count(what);
+            self.count(if room { "requests waited for a transfer" } else { "requests waited for the disk" });
             return self.take_later(node);
         }
         if !room || running.replica().core().is_transferring() {

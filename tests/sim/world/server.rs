@@ -147,7 +147,6 @@ impl World {
             } else {
                 match waits {
                     (true, _) => self.count("messages waited for the disk"),
-                    (_, true) if room && !transferring => self.count("requests waited for read leases"),
                     (_, true) if room => self.count("requests waited for a transfer"),
                     (_, true) => self.count("requests waited for the disk"),
                     _ => {}
