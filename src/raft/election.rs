@@ -230,8 +230,8 @@ impl Raft {
             return;
         }
         if self.is_lone_founder() {
-            // A higher term ended its leadership. Only this server can lead its own cluster, so it needs no
-            // new term; one would depose the leader of the cluster that an emptied founder belonged to.
+            // Only this server can lead its own cluster, so it needs no new term. One would depose the leader
+            // of the cluster that an emptied founder belonged to.
             self.become_leader(out);
             return;
         }
@@ -246,7 +246,7 @@ impl Raft {
     /// Starts the election timer, or the leadership of a server that was always alone: no other server can
     /// have led, so it leads in its current term and persists nothing, as C does. A sole voter that was not
     /// always alone must be elected in a new term, because another server may have led in the current one,
-    /// with other entries at the same indexes. One that must wait for read leases is elected after them.
+    /// with other entries at the same indexes. One that must wait for read leases leads only after them.
     pub(super) fn start_election_timer(&mut self, was_always_alone: bool, out: &mut Outputs) {
         let sole_voter = self.configurations.current().is_sole_voter(self.options.id);
         let keeps_term = was_always_alone || self.has(RaftDefect::SoleVoterKeepsTerm);
