@@ -388,7 +388,8 @@ fn write_frame(handle: &MainHandle, state: &mut DatabaseState, bytes: &[u8], off
         return ffi::SQLITE_IOERR_WRITE;
     };
     let size = implied_size(bytes);
-    if size > handle.size_limit.load(Ordering::Relaxed) && size > state.revision_of(View::Speculative).size {
+    let size_before = state.revision_of(View::Speculative).size;
+    if size > handle.size_limit.load(Ordering::Relaxed) && size > size_before {
         *handle.exceeded.lock() = Some(Limit::Size);
         return ffi::SQLITE_FULL;
     }
@@ -403,12 +404,13 @@ fn write_frame(handle: &MainHandle, state: &mut DatabaseState, bytes: &[u8], off
     } else if database.transaction_limits.is_large(state.wal.frame_count() - writer.base) {
         state.fresh_frames.extend(frame_of_page(offset));
     }
-    match state.wal.write(bytes, offset, writer.base) {
-        Ok(()) => ffi::SQLITE_OK,
-        Err(access) => {
-            database.fault.record(&access.to_string());
-            ffi::SQLITE_IOERR_WRITE
-        }
+    if let Err(access) = state.wal.write(bytes, offset, writer.base) {
+        database.fault.record(&access.to_string());
+        return ffi::SQLITE_IOERR_WRITE;
+    }
+    match frame_of_page(offset) {
+        Some(last) if state.wal.has_undeclared_growth(writer.base, last, size_before) => ffi::SQLITE_CORRUPT,
+        _ => ffi::SQLITE_OK,
     }
 }
 

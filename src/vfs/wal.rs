@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use crate::config::PAGE_SIZE;
 
-use super::pages::{PageNumber, PageRef};
+use super::pages::{PageNumber, PageRef, declared_size};
 use super::scratch::{Content, FilePage, Page};
 
 const FILE_HEADER_SIZE: usize = 32;
@@ -87,7 +87,12 @@ pub(super) fn frame_of_page(offset: u64) -> Option<u32> {
 /// Returns the number of pages that a database has at least after this write of SQLite to its WAL.
 pub(super) fn implied_size(bytes: &[u8]) -> u32 {
     let Ok(header) = <&[u8; FRAME_HEADER_SIZE]>::try_from(bytes) else { return 0 };
-    page_number(header).max(u32::from_be_bytes([header[4], header[5], header[6], header[7]]))
+    page_number(header).max(size_after_commit(header))
+}
+
+/// Returns the number of pages of the database in the header of a frame that commits, and 0 for others.
+fn size_after_commit(header: &[u8; FRAME_HEADER_SIZE]) -> u32 {
+    u32::from_be_bytes([header[4], header[5], header[6], header[7]])
 }
 
 fn place(offset: u64) -> Option<Place> {
@@ -153,6 +158,19 @@ impl Wal {
     /// Returns page numbers and images of the frames from `first` to `last`, both included.
     pub(super) fn range(&self, first: u32, last: u32) -> impl Iterator<Item = (PageNumber, &Page)> {
         self.frames[first as usize - 1..last as usize].iter().map(|f| (page_number(&f.header), &f.page))
+    }
+
+    /// Whether the frames after `base` up to `last` commit a growth beyond `size_before` that their page 1
+    /// does not state. With `auto_vacuum`, a damaged pointer makes SQLite write a page anywhere behind the
+    /// end. Followers take the size from page 1, so they would differ from their leader.
+    pub(super) fn has_undeclared_growth(&self, base: u32, last: u32, size_before: u32) -> bool {
+        let frames = &self.frames[base as usize..last as usize];
+        let size = frames.last().map_or(0, |frame| size_after_commit(&frame.header));
+        if size <= size_before {
+            return false;
+        }
+        let page1 = frames.iter().rfind(|frame| page_number(&frame.header) == 1);
+        page1.and_then(|frame| frame.page.in_memory()).is_none_or(|page| declared_size(page) != size)
     }
 
     /// Returns the place of the page of a frame, if the frame exists.

@@ -7,6 +7,7 @@ use dqlite::internals::vfs::{self, Page, PageRef, Vfs, View};
 use crate::support::{Bench, DELETE, assert_intact, assert_same_content, create_big, int, text, try_int};
 
 const SQLITE_BUSY: i32 = 5;
+const SQLITE_CORRUPT: i32 = 11;
 const SQLITE_CANTOPEN: i32 = 14;
 const SQLITE_BUSY_SNAPSHOT: i32 = 517;
 const SQLITE_CONSTRAINT_UNIQUE: i32 = 2067;
@@ -990,6 +991,28 @@ fn an_image_that_is_no_wal_database_is_refused() {
     page[18] = 1;
     for pages in [vec![Page::new(PageRef::new(page))], Vec::new()] {
         assert_eq!(bench.database.restore(vfs::Image::new(pages)), Err(vfs::Error::BadImage));
+    }
+}
+
+#[test]
+fn a_damaged_pointer_cannot_make_the_leader_larger_than_its_followers() {
+    const FIRST_OVERFLOW_PAGE: u32 = 4;
+    let spilling = format!("PRAGMA cache_size = 2; BEGIN; {}; COMMIT", create_big("u", 1000));
+    for (target, sql) in [(1000, "CREATE TABLE u(a)"), (1 << 27, "CREATE TABLE u(a)"), (2000, &spilling)] {
+        let bench = Bench::new();
+        let connection = bench.connect();
+        bench.commit(&connection, "PRAGMA auto_vacuum = INCREMENTAL; VACUUM");
+        bench.commit(&connection, "CREATE TABLE t(a); INSERT INTO t VALUES(zeroblob(10000))");
+        let mut damaged = [0; PAGE_SIZE];
+        damaged[..4].copy_from_slice(&u32::to_be_bytes(target));
+        bench.database.append(&[(FIRST_OVERFLOW_PAGE, damaged.into())]).unwrap();
+
+        // The root of a new table takes the place of that page, so SQLite updates the map for its successor.
+        assert_eq!(bench.write(&connection, sql).unwrap_err().code, SQLITE_CORRUPT);
+        assert_eq!(bench.depth(), 0);
+        bench.commit(&connection, "INSERT INTO t VALUES(zeroblob(10000))");
+        assert_eq!(int(&connection, "SELECT count(*) FROM sqlite_master"), 1);
+        assert_eq!(int(&connection, "PRAGMA page_count"), i64::from(bench.database.head().size));
     }
 }
 
