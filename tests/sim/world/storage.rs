@@ -39,7 +39,8 @@ impl World {
     /// Ends a sync, and reports its results like the disk thread.
     pub(super) fn synced(&mut self, node: usize) {
         let full = self.is_full(node);
-        let full_of_log = self.nodes[node].disk.entries.len() >= self.disk_entries(node);
+        let capacity = self.disk_entries(node).max(self.uncommitted_on_other_leaders(node));
+        let full_of_log = self.nodes[node].disk.entries.len() >= capacity;
         for event in self.nodes[node].disk.finish_sync(full, full_of_log, &mut self.random) {
             match &event {
                 store::Event::Full { seq, stored, .. } => {
@@ -66,6 +67,17 @@ impl World {
     /// lack of space, so its disk is large enough.
     fn disk_entries(&self, node: usize) -> usize {
         if self.settings.plain[node] { usize::MAX } else { self.settings.disk_entries }
+    }
+
+    /// Returns the largest number of uncommitted entries that another leader has stored. A disk takes all
+    /// that was queued in time, even beyond its size. The others must then hold as much, because no snapshot
+    /// can make room for these entries: only an operator could.
+    fn uncommitted_on_other_leaders(&self, node: usize) -> usize {
+        let leads = |other: &usize| *other != node && self.nodes[*other].state == ServerState::Leader;
+        let leaders = (0..self.nodes.len()).filter(leads).filter_map(|other| self.nodes[other].raft());
+        let counts =
+            leaders.map(Raft::status).map(|it| it.persisted_index.0.saturating_sub(it.commit_index.0));
+        counts.max().unwrap_or(0) as usize
     }
 
     /// Reports the beginning and the end of a lack of space that is caused by the log itself. As in the
