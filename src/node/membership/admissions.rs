@@ -65,6 +65,8 @@ pub struct Decisions {
     /// Whether this node is held, and its list may be that of another cluster. It then names no servers to
     /// its clients, which would go on to the cluster from which it was copied.
     pub may_be_outside: bool,
+    /// Address at which this held node has last seen its cluster run outside of its list.
+    pub seen_outside_at: Option<String>,
     /// Whether this node has started as the only voter that is left of a cluster, as after a recovery.
     pub has_started_as_last_voter: bool,
     /// Other servers, the oldest admission first.

@@ -117,9 +117,16 @@ impl World {
             of.learned.extend(other.cluster.servers.iter().map(|server| server.address.clone()));
             note_sighting(of, &other.own);
         }
+        if round.runs_outside(&list).is_none() {
+            of.decisions.seen_outside_at = None;
+        }
         match former.map(|former| round.check_self(&former, &list)) {
             Some(Finding::Original(address)) => of.decisions.standing = Standing::Copy(address),
-            Some(Finding::Doubt(_) | Finding::Outside(_)) => of.doubted_at = self.now,
+            Some(Finding::Doubt(_)) => of.doubted_at = self.now,
+            Some(Finding::Outside(address)) => {
+                of.doubted_at = self.now;
+                of.decisions.seen_outside_at = Some(address);
+            }
             Some(Finding::Alone) if self.now < of.doubted_at + GRACE_MS => {}
             Some(Finding::Alone | Finding::Reached) => of.decisions.standing = Standing::Cleared,
             None => {}

@@ -281,7 +281,10 @@ impl Moves {
         let admissions = &self.shared.membership.admissions;
         let own = self.own();
         if round.runs_outside(list).is_none() {
-            admissions.decide(|decisions| decisions.may_be_outside = false);
+            admissions.decide(|decisions| {
+                decisions.may_be_outside = false;
+                decisions.seen_outside_at = None;
+            });
         }
         match round.check_self(former.first().unwrap_or(&own.address), list) {
             Finding::Reached => {
@@ -306,7 +309,10 @@ impl Moves {
             }
             Finding::Outside(address) => {
                 progress.doubted_at = Instant::now();
-                admissions.decide(|decisions| decisions.may_be_outside = true);
+                admissions.decide(|decisions| {
+                    decisions.may_be_outside = true;
+                    decisions.seen_outside_at = Some(address.clone());
+                });
                 self.warn(outside(&address), progress);
             }
             Finding::Alone => {

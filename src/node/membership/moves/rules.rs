@@ -133,7 +133,10 @@ impl Round<'_> {
             Answer::Node(node) if node.leads => !listed.iter().any(|answer| is_shared(node, answer)),
             _ => false,
         };
-        self.answers.keys().filter(runs).find(is_outside)
+        // Silence does not show that a cluster has stopped: a cut of the network must not let a copy in.
+        let is_cut_off = |address: &&String| matches!(self.answer(address), Answer::Silent | Answer::Stalled);
+        let cut_off = self.decisions.seen_outside_at.iter().filter(is_cut_off);
+        self.answers.keys().filter(runs).chain(cut_off).find(is_outside)
     }
 
     /// Decides about a claim.

@@ -155,6 +155,25 @@ fn a_node_does_not_move_into_a_running_cluster_of_which_its_list_names_no_runnin
 }
 
 #[test]
+fn a_cluster_that_was_seen_outside_the_list_still_runs_while_it_is_silent() {
+    let own = held(1, "new:1");
+    let decisions = Decisions { seen_outside_at: Some("b:1".into()), ..Decisions::default() };
+    let check = |seen: Answer, listed: Identity| {
+        let answers = [("a:1", Answer::Vacant), ("b:1", seen), ("new:3", Answer::Node(listed))];
+        let answers = answers.into_iter().map(|(address, answer)| (address.to_owned(), answer)).collect();
+        let round =
+            Round { node: &own, configuration: &own.cluster, decisions: &decisions, answers: &answers };
+        round.check_self("a:1", &["new:1".into(), "new:3".into()])
+    };
+    let outside = Finding::Outside("b:1".into());
+    assert_eq!(check(Answer::Silent, held(3, "new:3")), outside);
+    assert_eq!(check(Answer::Stalled, held(3, "new:3")), outside);
+    assert_eq!(check(Answer::Vacant, held(3, "new:3")), Finding::Alone);
+    // All servers move, and the last of them has found the old machines switched off.
+    assert_eq!(check(Answer::Silent, node(3, "new:3")), Finding::Alone);
+}
+
+#[test]
 fn ids_of_clusters_decide_whatever_the_lists_say() {
     let of = |digit: &str, node: Identity| {
         let record = IdRecord::proposed(digit.repeat(32).parse().unwrap(), 2);
