@@ -1,32 +1,37 @@
-//! Buffers for direct I/O, which requires that the size, the position in the file and the address in memory
-//! are multiples of [`BLOCK_SIZE`].
+//! Provides aligned memory buffers for direct I/O.
 //!
-//! A buffer that grows large asks for huge pages. The disk then gets one piece of memory instead of one for
-//! each block. On a virtual disk, a durable write of 132 KiB took 310 instead of 500 us.
+//! The Raft log is written with `O_DIRECT`, which requires that the size of a write, its offset in the file
+//! and its address in memory are all multiples of the disk's block size. A `Vec<u8>` guarantees no such
+//! address. So [`Blocks`] takes its memory from an anonymous mapping, which is page-aligned, and can pad its
+//! content to a multiple of [`BLOCK_SIZE`].
+//!
+//! A buffer that grows large also asks the kernel for huge pages. The disk then receives one contiguous range
+//! of physical memory instead of a separate range for each block. On a virtual disk, this reduced the time
+//! for a durable write of 132 KiB from 500 us to 310 us.
 
 use crate::config::HUGE_PAGE_SIZE;
 use memmap2::{Advice, MmapMut};
 use std::io;
 use std::ops::Range;
 
-/// Size from which a buffer for the log asks for huge pages, in bytes. Smaller writes gain nothing.
+/// A buffer that grows to at least this many bytes asks for huge pages. Smaller writes gain nothing from
+/// them.
 const HUGE_BUFFER_BYTES_MIN: usize = 64 << 10;
 
-/// Unit of direct I/O in bytes. Disks have blocks of 512 or 4096 bytes.
+/// Unit of direct I/O in bytes. Disks have blocks of 512 or 4096 bytes, and this size suits both.
 pub(super) const BLOCK_SIZE: usize = 4096;
 
-/// Buffer whose content begins at a multiple of [`BLOCK_SIZE`] in memory.
+/// A growable byte buffer whose address is a multiple of [`BLOCK_SIZE`].
 #[derive(Default)]
 pub(super) struct Blocks {
     mapping: Option<MmapMut>,
-    /// Part of the mapping that may be used. Its size is a multiple of [`BLOCK_SIZE`].
+    /// The usable part of `mapping`. Its length is a multiple of [`BLOCK_SIZE`].
     room: Range<usize>,
     len: usize,
 }
 
 impl Blocks {
-    /// Creates a buffer of zeros, with a size of at least `size` bytes, rounded up to whole blocks. Fails if
-    /// there is no memory.
+    /// Creates a buffer of `size` zeros, rounded up to whole blocks. Fails if memory cannot be mapped.
     pub(super) fn zeros(size: usize) -> io::Result<Blocks> {
         Ok(Blocks { len: size.next_multiple_of(BLOCK_SIZE), ..Blocks::in_ordinary_pages(size)? })
     }
@@ -37,11 +42,12 @@ impl Blocks {
     }
 
     fn in_huge_pages(capacity: usize) -> io::Result<Blocks> {
-        // Huge pages begin at multiples of their size. The unused ends of the mapping take no memory.
+        // A huge page must be aligned to its own size, so map one huge page more than needed and use an
+        // aligned range inside. The unused ends of the mapping are never touched and take no memory.
         let size = capacity.next_multiple_of(HUGE_PAGE_SIZE);
         let mapping = MmapMut::map_anon(size + HUGE_PAGE_SIZE)?;
         let start = mapping.as_ptr().align_offset(HUGE_PAGE_SIZE);
-        // A kernel without huge pages refuses the advice, and uses ordinary ones.
+        // A kernel without huge pages rejects the advice and uses ordinary pages, which is fine.
         let _ = mapping.advise_range(Advice::HugePage, start, size);
         Ok(Blocks { mapping: Some(mapping), room: start..start + size, len: 0 })
     }
@@ -62,7 +68,8 @@ impl Blocks {
         &mut self.mapping.as_deref_mut().unwrap_or_default()[self.room.start..][..self.len]
     }
 
-    /// Appends `size` bytes of any value, and returns them. Fails without a change if there is no memory.
+    /// Grows the content by `size` bytes of unspecified value, and returns those bytes for the caller to
+    /// fill. If memory cannot be mapped, fails and leaves the buffer unchanged.
     pub(super) fn extend(&mut self, size: usize) -> io::Result<&mut [u8]> {
         let old_len = self.len;
         if old_len + size > self.capacity() {
@@ -72,20 +79,20 @@ impl Blocks {
         Ok(&mut self.as_mut_slice()[old_len..])
     }
 
-    /// Appends zeros up to the end of the last block.
+    /// Appends zeros until the length is a multiple of [`BLOCK_SIZE`].
     pub(super) fn pad(&mut self) {
         let old_len = self.len;
         self.len = old_len.next_multiple_of(BLOCK_SIZE);
         self.as_mut_slice()[old_len..].fill(0);
     }
 
-    /// Keeps only the bytes of this range and moves them to the beginning.
+    /// Discards all bytes outside `range`, and moves the remaining bytes to the start of the buffer.
     pub(super) fn keep(&mut self, range: Range<usize>) {
         self.as_mut_slice().copy_within(range.clone(), 0);
         self.len = range.len();
     }
 
-    /// Frees the memory that the content does not need, unless there is none for a smaller buffer.
+    /// Moves the content to a smaller mapping to free unused memory. Does nothing if that mapping fails.
     pub(super) fn shrink(&mut self) {
         let _ = self.move_to(self.len);
     }

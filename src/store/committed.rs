@@ -1,17 +1,38 @@
-//! Files with positions in the log. They may be old, damaged or missing.
+//! Reads and writes four small files that record positions (index and term) in the Raft log.
+//!
+//! The log itself does not say which of its entries are committed, and a log that has lost its last file
+//! looks like a log that was always shorter. These files give a restarting node that knowledge. They are only
+//! hints: each file may be out of date, damaged or missing, and a record with a wrong checksum is ignored.
+//!
+//! * `committed` names a recent entry that is both committed and durable. After a start without a leader,
+//!   this position tells how much of the log readers may see. It also reveals lost entries: if the file names
+//!   entry 120 and the log ends at entry 100, the end of the log is missing.
+//! * `term-starts` names the first entry of each recent term, which a snapshot would otherwise hide. A leader
+//!   sends these positions to a follower before it sends a snapshot. With `committed` and `term-starts`, a
+//!   follower can notice that its leader [lacks committed entries](crate::raft::lost_commits), for example
+//!   because a voter was restored from a backup. Neither file is ever synced.
+//! * `recovery-started` names the configuration entry that `dqlite recover` forced onto the log, once the
+//!   server has started with that entry. From then on the server may have voted, so a missing vote file means
+//!   a lost vote.
+//! * `past-unknown` exists while the server has *amnesia*: it may have forgotten votes or acknowledged
+//!   entries, and so must not vote. If the log has lost committed entries, this file names the last such
+//!   entry that is known.
+//!
+//! # Format
+//!
+//! All numbers are little-endian.
 //!
 //! ```text
-//! committed          u64 index, u64 term, u32 checksum of both, u32 1 if the server was the only voter
-//! term-starts        the same for each position, with 0 at the end
-//! recovery-started   the same for a forced configuration with which the server has started
-//! past-unknown       the same for the last commit, if the log has lost it; otherwise empty
+//! record             u64 index | u64 term | u32 checksum of index and term | u32 flag
+//!
+//! committed          one record; the flag is 1 if the server was the only voter, and otherwise 0
+//! term-starts        one record for each term, with the flag 0
+//! recovery-started   one record, with the flag 0
+//! past-unknown       one record with the flag 0, or empty
 //! ```
 //!
-//! The log does not say which of its entries are committed. After a start without a leader, `committed` tells
-//! how much of it readers may see. It names only durable entries, so a start also notices a log that has lost
-//! its end. Releases up to 0.1.2 ignore it if it is that of the only voter, who needs it for nothing else.
-//! `committed` and `term-starts` are never synced, and serve to notice
-//! [lost commits](crate::raft::lost_commits).
+//! Releases up to 0.1.2 ignore a `committed` file whose flag is 1. That is harmless, because a sole voter
+//! needs the file only to notice that its log has lost its end.
 
 use super::Store;
 use super::crc::crc;
@@ -28,22 +49,22 @@ pub(super) const TERM_STARTS: &str = "term-starts";
 const RECOVERY_STARTED: &str = "recovery-started";
 const SIZE: usize = 24;
 const SOLE_VOTER_OFFSET: usize = 20;
-/// Size above which a file is not read, in bytes.
+/// A file that is larger than this many bytes is ignored without being read.
 const FILE_SIZE_MAX: u64 = 4096;
 
-/// Position of the newest entry that is known to be committed.
+/// The content of the file `committed`: the position of the newest entry that is known to be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Committed {
     /// Index of the entry.
     pub index: Index,
     /// Term of the entry.
     pub term: Term,
-    /// Whether the server was the only voter.
+    /// Whether this server was the only voter when the position was recorded.
     pub is_sole_voter: bool,
 }
 
 impl Committed {
-    /// Reads the file.
+    /// Reads the file `committed`. Returns `None` if the file is missing, unreadable or damaged.
     pub(super) fn read(fs: &dyn Fs, dir: &Path) -> Option<Committed> {
         let mut bytes = read_small(fs, dir, COMMITTED)?;
         let mark = bytes.get_mut(SOLE_VOTER_OFFSET).filter(|mark| **mark == 1);
@@ -51,6 +72,7 @@ impl Committed {
         decode(&bytes).map(|(index, term)| Committed { index, term, is_sole_voter })
     }
 
+    /// Overwrites the file `committed` in place, without a sync. A failure is only logged.
     pub(super) fn write(&self, fs: &dyn Fs, dir: &Path) {
         let mut bytes = encode(self.index, self.term);
         bytes[SOLE_VOTER_OFFSET] = self.is_sole_voter.into();
@@ -62,25 +84,29 @@ impl Committed {
     }
 }
 
-/// Position that waits to be written. A newer one replaces it, so nothing piles up behind a slow disk.
+/// The commit position that the read thread has yet to write. A newer position replaces the waiting position,
+/// so that requests do not pile up behind a slow disk.
 #[derive(Default)]
 pub(super) struct Unwritten(Mutex<Option<Committed>>);
 
 impl Unwritten {
+    /// Takes the waiting position, if there is one, and writes it to the file `committed`.
     pub(super) fn write(&self, fs: &dyn Fs, dir: &Path) {
         let Some(position) = self.0.lock().take() else { return };
         position.write(fs, dir);
     }
 }
 
-/// Removes the file `committed`, which an earlier history has left.
+/// Removes the file `committed` if it exists. A bootstrap calls this, because such a file describes an
+/// earlier log.
 pub(super) fn forget(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
     let path = dir.join(COMMITTED);
     if fs.size(&path).is_ok() { fs.remove(&path) } else { Ok(()) }
 }
 
-/// Copies the position of the last commit into the mark of amnesia, if the log ends before it. The position
-/// of an earlier loss stays.
+/// Copies the position in `committed` into the amnesia file `past-unknown`, if the log has lost that entry.
+/// `next_index` is the index after the last entry of the log. If `past-unknown` already names an earlier
+/// loss, that position is kept.
 pub(super) fn note_lost_commit(fs: &dyn Fs, dir: &Path, next_index: Index) {
     let lost = Committed::read(fs, dir).filter(|committed| committed.index >= next_index);
     let Some(lost) = lost.filter(|_| lost_commit(fs, dir).is_none()) else { return };
@@ -94,12 +120,14 @@ fn lost_commit(fs: &dyn Fs, dir: &Path) -> Option<(Index, Term)> {
     decode(&read_small(fs, dir, AMNESIA_MARK)?)
 }
 
-/// Whether the server has started with the forced configuration at this position, and may have voted since.
+/// Returns whether the server has already started with the forced configuration at the position `forced`. If
+/// so, the server may have voted since the recovery.
 pub(super) fn has_started_after(fs: &dyn Fs, dir: &Path, forced: (Index, Term)) -> bool {
     read_small(fs, dir, RECOVERY_STARTED).and_then(|bytes| decode(&bytes)) == Some(forced)
 }
 
-/// Makes [`has_started_after`] true, durably.
+/// Durably records that the server starts with the forced configuration at the position `forced`, so that
+/// [`has_started_after`] returns true from now on.
 pub(super) fn note_start_after(fs: &dyn Fs, dir: &Path, forced: (Index, Term)) -> io::Result<()> {
     if has_started_after(fs, dir, forced) {
         return Ok(());
@@ -107,7 +135,7 @@ pub(super) fn note_start_after(fs: &dyn Fs, dir: &Path, forced: (Index, Term)) -
     write_file(fs, dir, RECOVERY_STARTED, &encode(forced.0, forced.1))
 }
 
-/// Replaces the file `term-starts`.
+/// Overwrites the file `term-starts`, without a sync. A failure is only logged.
 pub(super) fn write_term_starts(fs: &dyn Fs, dir: &Path, starts: &[(Index, Term)]) {
     let bytes: Vec<u8> = starts.iter().flat_map(|(index, term)| encode(*index, *term)).collect();
     let file = fs.create(&dir.join(TERM_STARTS), Existing::Replace);
@@ -136,13 +164,15 @@ fn decode(bytes: &[u8]) -> Option<(Index, Term)> {
 }
 
 impl Store {
-    /// Reads the position that [`Store::note_committed`] has stored. It counts only if the log has it.
+    /// Reads the position that [`Store::note_committed`] has stored. The caller may trust the position only
+    /// if the log contains an entry with that index and term.
     pub fn read_committed(&self) -> Option<(Index, Term)> {
         let committed = Committed::read(&*self.directory.fs, &self.directory.path)?;
         Some((committed.index, committed.term))
     }
 
-    /// Reads `committed`, `past-unknown` and `term-starts`.
+    /// Reads the hints that the Raft core needs at startup from the files `committed`, `past-unknown` and
+    /// `term-starts`.
     pub fn recollection(&self) -> Recollection {
         let starts = read_small(&*self.directory.fs, &self.directory.path, TERM_STARTS).unwrap_or_default();
         let term_starts = starts.chunks(SIZE).filter_map(decode).collect();
@@ -150,14 +180,16 @@ impl Store {
         Recollection { committed: self.read_committed(), lost_commit, term_starts }
     }
 
-    /// Requests that the beginnings of terms are stored, if there are any. Does not wait.
+    /// Queues a write of the positions at which recent terms started, unless `starts` is empty. Does not
+    /// wait.
     pub fn note_term_starts(&self, starts: Vec<(Index, Term)>) {
         if !starts.is_empty() {
             self.read(ReadBack::TermStarts(starts));
         }
     }
 
-    /// Requests that the position of a committed entry is stored, which must be durable. Does not wait.
+    /// Queues a write of the file `committed`. The entry at `position` must be committed and durable on this
+    /// server. Does not wait.
     pub fn note_committed(&self, position: Committed) {
         if self.committed.0.lock().replace(position).is_none() {
             self.read(ReadBack::Committed(self.committed.clone()));

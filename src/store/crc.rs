@@ -1,9 +1,12 @@
-//! Checksum of segments and snapshot metadata.
+//! Computes the checksum that protects the log files and the snapshot metadata in a data directory.
 //!
-//! It is a CRC-32 with the polynomial 0x04C11DB7, most significant bit first, initial value 0 and without
-//! final inversion, unlike that of zlib. Apart from the inversion it is the checksum of `cksum`, which
-//! `crc-fast` computes with carry-less multiplication. Compared with a slicing-by-8 table on x86-64, 4 KiB
-//! are processed at 8.4 instead of 1.4 GB/s, and 24 bytes take 32 instead of 13 ns.
+//! The files must be readable by C dqlite (Canonical's original C implementation), which does not use the
+//! common CRC-32 of zlib. Its CRC-32 has the polynomial 0x04C11DB7, processes the most significant bit first,
+//! starts at 0 and does not invert the result. Apart from that final inversion, this is the CRC of POSIX
+//! `cksum`, which the `crc-fast` crate computes with carry-less multiplication.
+//!
+//! On x86-64, that crate processes 4 KiB at 8.4 GB/s, where a slicing-by-8 table reaches 1.4 GB/s. Tiny
+//! inputs are slower: 24 bytes take 32 ns instead of 13 ns.
 
 use crc_fast::{CrcAlgorithm, CrcParams, checksum, checksum_with_params};
 use std::sync::LazyLock;
@@ -13,12 +16,14 @@ pub(super) fn crc(bytes: &[u8]) -> u32 {
     if cfg!(debug_assertions) { by_parameters(bytes) } else { by_name(bytes) }
 }
 
-/// Uses inline code, which is compiled with this crate. Without optimisation it takes 40 times as long.
+/// Computes the checksum in release builds. The named algorithm is inlined and so compiled with this crate's
+/// optimisation level, which makes it 40 times slower in a debug build.
 fn by_name(bytes: &[u8]) -> u32 {
     !(checksum(CrcAlgorithm::Crc32Cksum, bytes) as u32)
 }
 
-/// Uses the code within `crc-fast`, which is optimised for tests too. It never frees its table of keys.
+/// Computes the checksum in debug builds. This path runs code that is compiled inside `crc-fast`, which is
+/// optimised even for tests. The drawback is that `crc-fast` never frees its table of keys.
 fn by_parameters(bytes: &[u8]) -> u32 {
     static PARAMETERS: LazyLock<CrcParams> =
         LazyLock::new(|| CrcParams::new("dqlite", 32, 0x04C1_1DB7, 0, false, 0, 0x89A1_897F));

@@ -1,9 +1,17 @@
-//! The data directory before the node runs: it is checked when the node is created, locked when the node
-//! starts, and bootstrapped if it is new. Runs on the caller's thread.
+//! Opens, locks and bootstraps a node's data directory before the node runs.
 //!
-//! The lock is `flock` on the empty file `dqlite-lock`, as in the C library since 1.16.5. It also excludes
-//! two nodes in one process. Files are removed only under the lock, so creating a node on a directory in use
-//! changes nothing.
+//! Two nodes that used the same directory would corrupt each other's log. The types here enforce the order of
+//! the steps. Creating a node yields a [`Directory`], whose path has been checked. Starting the node turns
+//! that into a [`LockedDirectory`], and only a locked directory can be bootstrapped (given the first
+//! configuration of a new cluster) or loaded. All steps run on the caller's thread.
+//!
+//! The lock is an `flock` on the empty file `dqlite-lock`. C dqlite (Canonical's original C implementation)
+//! has used the same lock since 1.16.5, so the two implementations exclude each other. An `flock` also
+//! excludes a second node in the same process. Temporary files of an interrupted run are removed only under
+//! the lock, so merely creating a node on a directory that is in use changes nothing.
+//!
+//! This module also names the *marker files*, whose mere existence records a fact about the server, for
+//! example that the server must not vote.
 
 use super::committed;
 use super::error::{Error, describe, synced};
@@ -21,32 +29,35 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Empty file that a running node has locked.
+/// Name of the empty file on which a running node holds an exclusive `flock`.
 pub const LOCK_NAME: &str = "dqlite-lock";
-/// Prefix of the names of folders for files that are moved away.
+/// Prefix of the subdirectories `removed-N`, into which a repair or a start moves files instead of deleting
+/// them.
 pub(super) const REMOVED_PREFIX: &str = "removed-";
-/// Empty file that marks a server with [`amnesia`](crate::raft::amnesia). The C library ignores it.
+/// Name of the file that marks a server with [`amnesia`](crate::raft::amnesia), which must not vote. The file
+/// is empty, or holds the position of a lost commit. C dqlite ignores the file.
 pub(super) const AMNESIA_MARK: &str = "past-unknown";
-/// File with the reason why a founder must not start: another cluster counts it as a member. The C library
-/// ignores it.
+/// Name of the file that keeps a bootstrap node from starting, because another cluster counts this server as
+/// a member. The file contains the explanation. C dqlite ignores the file.
 pub const CLAIM_MARK: &str = "other-cluster";
-/// File with the reason why a node must not start: its server runs with another directory. The C library
-/// ignores it.
+/// Name of the file that keeps a clone from starting, because the same server is running with another
+/// directory. The file contains the explanation. C dqlite ignores the file.
 pub const COPY_MARK: &str = "copied";
 
-/// Writes one of these two marks with its text, atomically and durably. A failure is only logged, because the
-/// node ends anyway.
+/// Writes [`CLAIM_MARK`] or [`COPY_MARK`] with the explanation `text`, atomically and durably. A failure is
+/// only logged, because the node is about to stop anyway.
 pub fn write_mark(directory: &Path, name: &str, text: &str) {
     if let Err(error) = write_file(&Disk, directory, name, format!("{text}\n").as_bytes()) {
         tracing::error!(%error, "cannot write {}", directory.join(name).display());
     }
 }
-/// Empty file that marks a node that has had TLS. The C library ignores it.
+/// Name of the empty file that records that the node has run with TLS, so that a start without TLS can warn.
+/// C dqlite ignores the file.
 pub(super) const ENCRYPTION_MARK: &str = "tls-in-use";
-/// Term of the bootstrap configuration.
+/// Term of the first log entry, which holds the bootstrap configuration.
 const BOOTSTRAP_TERM: Term = Term(1);
 
-/// Data directory that passed the checks.
+/// A data directory that exists and is writable, but is not locked yet.
 #[derive(Clone)]
 pub struct Directory {
     pub(super) fs: Arc<dyn Fs>,
@@ -59,20 +70,25 @@ impl Directory {
         &self.path
     }
 
-    /// Checks the directory, and removes temporary files of an interrupted run. Damaged metadata is an error
-    /// only without a log. Otherwise the start decides, which may heal the directory.
+    /// Checks that `path` is a writable directory. If no other node has locked the directory, also removes
+    /// the temporary files of an interrupted run.
+    ///
+    /// Damaged metadata (the term and the vote) is an error here only if the directory has neither a log nor
+    /// a snapshot. Otherwise the decision is left to the start of the node, which may be able to repair the
+    /// directory.
     pub fn open(path: &Path) -> Result<Directory, Error> {
         Directory::open_on(Arc::new(Disk), path)
     }
 
-    /// Does the same as [`open`](Directory::open) with other file operations.
+    /// Like [`open`](Directory::open), but performs the file operations through `fs`, so that tests can
+    /// inject faults.
     pub fn open_on(fs: Arc<dyn Fs>, path: &Path) -> Result<Directory, Error> {
         check(path)?;
-        // The host may change its working directory later.
+        // Make the path absolute, because the host application may change its working directory later.
         let path = &std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let directory = Directory { fs, path: path.clone() };
         let listing = Listing::scan(&*directory.fs, path).unwrap_or_default();
-        // Locking creates a file, so it is avoided if there is nothing to remove.
+        // Locking creates the lock file, so take the lock only if there is something to remove.
         if !listing.leftovers.is_empty() {
             if let Ok(_lock) = lock(path) {
                 tidy(&*directory.fs, path);
@@ -84,8 +100,8 @@ impl Directory {
         Ok(directory)
     }
 
-    /// Locks the directory until the result is dropped. Reads the metadata again, because the previous owner
-    /// may have changed it.
+    /// Locks the directory until the result is dropped, and removes temporary files. The term and the vote
+    /// are read only after the lock is taken, because the previous holder of the lock may have changed them.
     pub fn lock(&self) -> Result<LockedDirectory, Error> {
         let lock = lock(&self.path)?;
         tidy(&*self.fs, &self.path);
@@ -97,7 +113,7 @@ impl Directory {
     }
 }
 
-/// Data directory that only this process uses.
+/// A data directory whose lock is held, so that no other node or command can use the directory.
 pub struct LockedDirectory {
     pub(super) fs: Arc<dyn Fs>,
     pub(super) path: PathBuf,
@@ -116,16 +132,17 @@ impl LockedDirectory {
         self.metadata
     }
 
-    /// Writes the bootstrap configuration into a new directory. Does nothing if the directory has any
-    /// history.
+    /// Makes a new directory the start of a cluster, by writing `configuration` as log entry 1. Does nothing
+    /// if the directory has been used before.
     ///
-    /// The segment is written before the term. [`load`](LockedDirectory::load) completes what a crash between
-    /// the two leaves. In the opposite order, a crash would leave a directory that counts as used but has no
-    /// configuration.
+    /// The segment with that entry is written before the term. If the process crashes between the two writes,
+    /// [`load`](LockedDirectory::load) adds the missing term. In the opposite order, a crash would leave a
+    /// directory that counts as used but has no configuration.
     pub fn bootstrap(&mut self, configuration: &Configuration) -> Result<(), Error> {
         let listing = Listing::scan(&*self.fs, &self.path)
             .map_err(|e| Error::Bootstrap(describe("list", &self.path, &e)))?;
-        // Healing may have moved all files away.
+        // Healing (the automatic repair at startup) may have moved all files away. Such a directory looks
+        // new, but belongs to an existing cluster and must not be bootstrapped again.
         let has_removed = self.fs.size(&self.path.join(format!("{REMOVED_PREFIX}1"))).is_ok();
         let is_healed = has_removed && has_amnesia_mark(&*self.fs, &self.path)?;
         if self.metadata.term != Term(0) || listing.has_history() || is_healed {
@@ -142,18 +159,20 @@ impl LockedDirectory {
             .map_err(|e| Error::Bootstrap(e.to_string()))
     }
 
-    /// Returns the path of the file that marks a node that has had TLS, if it exists.
+    /// Returns the path of the file `tls-in-use` if that file exists, which means that the node has run with
+    /// TLS.
     pub fn encryption_mark(&self) -> Option<PathBuf> {
         Some(self.path.join(ENCRYPTION_MARK)).filter(|path| self.fs.size(path).is_ok())
     }
 
-    /// Creates that file. It serves a warning only, so it is not synced.
+    /// Creates the file `tls-in-use`. The file only triggers a warning, so it is not synced.
     pub fn set_encryption_mark(&self) -> Result<(), Error> {
         let path = self.path.join(ENCRYPTION_MARK);
         self.fs.create(&path, Existing::Replace).map(drop).map_err(|e| Error::disk("create", &path, &e))
     }
 
-    /// Creates an empty file without a name. Its space becomes free when it is closed.
+    /// Creates the scratch file of disk mode, which holds the database pages that are not kept in memory. The
+    /// file is unlinked at once, so its space is freed when it is closed.
     pub fn scratch_file(&self) -> Result<fs::File, Error> {
         let path = temporary_path(&self.path, "pages");
         let mut options = fs::OpenOptions::new();
@@ -163,7 +182,8 @@ impl LockedDirectory {
         Ok(file)
     }
 
-    /// Reads the snapshot and the log, and repairs what a crash left; see [`Loaded`].
+    /// Reads the snapshot and the log, and cleans up after a crash. The uncompressed content of the snapshot
+    /// is returned as bytes in [`Loaded`].
     pub fn load(&mut self, recovery: load::AutoRecovery) -> Result<Loaded, Error> {
         self.load_with(recovery, |content| {
             let mut bytes = Vec::new();
@@ -172,8 +192,8 @@ impl LockedDirectory {
         })
     }
 
-    /// Does the same as [`load`](LockedDirectory::load), but passes the content of the snapshot to `restore`,
-    /// which must read it to its end. If `restore` fails, the directory is not repaired.
+    /// Like [`load`](LockedDirectory::load), but streams the content of the snapshot to `restore`, which must
+    /// read the content to its end. If `restore` fails, none of the planned repairs is made.
     pub fn load_with<T>(
         &mut self,
         recovery: load::AutoRecovery,
@@ -183,19 +203,20 @@ impl LockedDirectory {
     }
 }
 
-/// Whether a directory has segments or snapshots, which name the servers of its cluster.
+/// Returns whether `dir` contains segments or snapshots, and so records the servers of its cluster.
 pub fn has_log(dir: &Path) -> bool {
     Listing::scan(&Disk, dir).is_ok_and(|listing| listing.has_history())
 }
 
-/// Writes a closed segment with these entries, durably.
+/// Writes `entries` durably as one closed segment whose first entry has the index `first`.
 pub(super) fn write_closed(fs: &dyn Fs, dir: &Path, first: Index, entries: &[Entry]) -> io::Result<()> {
     let last = Index(first.0 + entries.len() as u64 - 1);
     write_file(fs, dir, &ClosedName::new(first, last).to_string(), &segment::encode_closed(entries))
 }
 
-/// Creates the next folder `removed-N` for files that are moved away, durably: otherwise a crash could lose
-/// them.
+/// Creates the subdirectory `removed-N` with the lowest unused N, for files that are to be moved away. The
+/// creation is made durable first, because otherwise a crash could lose the subdirectory together with the
+/// moved files.
 pub(super) fn create_removed_folder(fs: &dyn Fs, dir: &Path) -> io::Result<PathBuf> {
     for number in 1_u64.. {
         let folder = dir.join(format!("{REMOVED_PREFIX}{number}"));
@@ -207,7 +228,7 @@ pub(super) fn create_removed_folder(fs: &dyn Fs, dir: &Path) -> io::Result<PathB
     unreachable!("the numbers do not end")
 }
 
-/// Whether the file that marks amnesia exists.
+/// Returns whether the file [`AMNESIA_MARK`] exists.
 pub(super) fn has_amnesia_mark(fs: &dyn Fs, dir: &Path) -> Result<bool, Error> {
     let path = dir.join(AMNESIA_MARK);
     match fs.size(&path) {
@@ -217,11 +238,11 @@ pub(super) fn has_amnesia_mark(fs: &dyn Fs, dir: &Path) -> Result<bool, Error> {
     }
 }
 
-/// Creates or removes the file that marks amnesia, durably.
+/// Durably creates the file [`AMNESIA_MARK`] if `unknown` is true, and durably removes the file otherwise.
 pub(super) fn set_amnesia_mark(fs: &dyn Fs, dir: &Path, unknown: bool) -> Result<(), Error> {
     let path = dir.join(AMNESIA_MARK);
     let change = || match unknown {
-        // An existing mark may name a lost commit.
+        // Do not truncate an existing file, which may hold the position of a lost commit.
         true if fs.size(&path).is_ok() => Ok(()),
         true => fs.create(&path, Existing::Replace).map(drop),
         false => remove_if_present(fs, &path),
@@ -237,7 +258,7 @@ fn check(path: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks that the path is a directory, which may be read-only. Returns its attributes.
+/// Checks that `path` is a directory, and returns its attributes. A read-only directory is accepted.
 pub(super) fn exists(path: &Path) -> Result<fs::Metadata, Error> {
     if path.as_os_str().as_bytes().len() > DATA_DIR_PATH_MAX {
         return Err(Error::PathTooLong);
@@ -255,7 +276,8 @@ pub(super) fn exists(path: &Path) -> Result<fs::Metadata, Error> {
     Ok(attributes)
 }
 
-/// Returns the reason of an error. For two errors that a path can cause, the text is that of libuv.
+/// Returns the text of an error from `stat`. For two errors that a bad path can cause, the text is libuv's
+/// wording, which C dqlite reports.
 fn reason(error: &io::Error) -> String {
     match error.raw_os_error().map(rustix::io::Errno::from_raw_os_error) {
         Some(rustix::io::Errno::NAMETOOLONG) => "name too long".into(),
@@ -264,19 +286,23 @@ fn reason(error: &io::Error) -> String {
     }
 }
 
-/// Lock on a directory. It is released explicitly when dropped: closing the file is not enough, because a
-/// child process that another thread has just forked keeps it open until it executes its program.
+/// An exclusive `flock` on the lock file of a directory.
+///
+/// Dropping the value unlocks the file explicitly. Closing the file would not be enough: if another thread
+/// has just forked, the child process shares the open file, and with it the lock, until the child calls
+/// `exec`.
 #[derive(Debug)]
 pub(super) struct Lock(fs::File);
 
 impl Lock {
-    /// Whether the directory has another lock file than this one, and so may be that of another node.
+    /// Returns whether the lock file in `dir` is a different file from the locked file. In that case the
+    /// directory was replaced, and may belong to another node.
     pub(super) fn is_replaced(&self, dir: &Path) -> bool {
         let files = self.0.metadata().and_then(|own| Ok((own, fs::metadata(dir.join(LOCK_NAME))?)));
         files.is_ok_and(|(own, found)| (own.dev(), own.ino()) != (found.dev(), found.ino()))
     }
 
-    /// Locks an open file.
+    /// Locks `file` without waiting. Fails with [`Error::Locked`] if the lock is held elsewhere.
     pub(super) fn take(file: fs::File, path: &Path) -> Result<Lock, Error> {
         use rustix::io::Errno;
         match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
@@ -289,11 +315,12 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Unlocking a locked file cannot fail. The file is closed next in any case.
+        // Unlocking a locked file cannot fail, and the file is closed next in any case.
         let _ = rustix::fs::flock(&self.0, rustix::fs::FlockOperation::Unlock);
     }
 }
 
+/// Locks the directory `dir`, and creates its lock file if necessary.
 pub(super) fn lock(dir: &Path) -> Result<Lock, Error> {
     let mut options = fs::OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
@@ -302,7 +329,8 @@ pub(super) fn lock(dir: &Path) -> Result<Lock, Error> {
     Lock::take(file, &path)
 }
 
-/// Removes temporary files. Files that cannot be removed stay.
+/// Removes the temporary files of an interrupted run. A file that cannot be removed is logged and left in
+/// place.
 fn tidy(fs: &dyn Fs, dir: &Path) {
     let Ok(listing) = Listing::scan(fs, dir) else { return };
     for name in listing.leftovers {

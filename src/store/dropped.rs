@@ -1,10 +1,18 @@
-//! Directories `dropped-INDEX-TERM`, which keep snapshot and log of a server whose leader
-//! [lacks committed entries](crate::raft::lost_commits). The name has the last entry that was known as
-//! committed. The disk thread makes them; C and 0.1.0 ignore them, and only an operator removes
-//! them.
+//! Preserves a server's snapshot and log in a subdirectory before a leader overwrites committed entries.
 //!
-//! Each is a data directory without an identity. Its snapshot and its segments are hard links, so they need
-//! no space before the originals are removed. The metadata is written last and shows that all is there.
+//! Raft normally guarantees that a leader has every committed entry. That guarantee breaks if a voter is
+//! restored from a backup, or if an operator forces a new configuration onto a log that is not the newest. A
+//! follower of [such a leader](crate::raft::lost_commits) may hold the only copy of committed transactions,
+//! and following the leader would delete them. So before the log is changed, the thread that writes the log
+//! saves it in the subdirectory `dropped-INDEX-TERM`, named after the last entry that the follower knew to be
+//! committed.
+//!
+//! The subdirectory is itself a data directory, except that it has no files that identify a server or a
+//! cluster. Its snapshot and log files are hard links, which take no extra space until the originals are
+//! removed. Its term file `metadata1` is written last, and so shows that the subdirectory is complete.
+//!
+//! Only an operator removes these subdirectories. C dqlite (Canonical's original C implementation) and our
+//! release 0.1.0 ignore them.
 
 use super::committed::TERM_STARTS;
 use super::error::{Error, synced};
@@ -15,15 +23,16 @@ use crate::raft::{Index, Term};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Beginning of the names.
+/// Prefix of the names of the subdirectories.
 const DROPPED_PREFIX: &str = "dropped-";
 
-/// Returns the directory in `dir` for the log that was committed up to this position.
+/// Returns the path of the subdirectory of `dir` that preserves a log whose last known commit is at `index`
+/// and `term`.
 pub fn dropped_path(dir: &Path, index: Index, term: Term) -> PathBuf {
     dir.join(format!("{DROPPED_PREFIX}{index}-{term}"))
 }
 
-/// Returns all such directories in `dir`, sorted by name.
+/// Returns the paths of all subdirectories `dropped-INDEX-TERM` in `dir`, sorted by name.
 pub fn find_dropped(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut names = Disk.list(dir)?;
     names.retain(|name| name.to_str().is_some_and(is_dropped));
@@ -31,14 +40,14 @@ pub fn find_dropped(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(names.into_iter().map(|name| dir.join(name)).collect())
 }
 
-/// Whether a name is that of such a directory.
+/// Returns whether `name` has the form `dropped-INDEX-TERM`.
 pub(super) fn is_dropped(name: &str) -> bool {
     let position = name.strip_prefix(DROPPED_PREFIX).and_then(|rest| rest.split_once('-'));
     position.is_some_and(|(index, term)| index.parse::<u64>().is_ok() && term.parse::<u64>().is_ok())
 }
 
-/// Keeps the newest snapshot and the closed segments of `dir` in `aside`, durably. May be retried after a
-/// failure or a crash.
+/// Durably links the newest snapshot and the closed segments of `dir` into the directory `aside`, and writes
+/// `term` there as the current term. The call may be retried after a failure or a crash.
 pub(super) fn keep_aside(fs: &dyn Fs, dir: &Path, aside: &Path, term: Term) -> Result<(), Error> {
     let keep = || {
         unless_it_exists(fs.create_dir(aside))?;
@@ -49,7 +58,7 @@ pub(super) fn keep_aside(fs: &dyn Fs, dir: &Path, aside: &Path, term: Term) -> R
         }
         synced(fs.sync_dir(aside))?;
         write_file(fs, aside, "metadata1", &Metadata::first(term).encode())?;
-        // These positions may not be true of the history that comes next.
+        // The recorded starts of terms describe the old log, and may be wrong for the log that replaces it.
         let _ = fs.remove(&dir.join(TERM_STARTS));
         synced(fs.sync_dir(dir))
     };

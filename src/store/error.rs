@@ -1,11 +1,18 @@
-//! Errors of the store. Callers of the C API compare the texts of start-up errors, so they are those of the C
-//! library, and each has a test.
+//! Defines the errors of the data directory, and classifies the I/O errors behind them.
+//!
+//! The classification matters for safety. After a *shortage* (no disk space, file descriptors or memory), the
+//! content of the disk is known, and the operation can be retried. After any other failed write, and after
+//! every failed sync, the content is unknown and the node must halt.
+//!
+//! The messages of startup errors, such as `raft_init(): io: directory '...' does not exist`, are copied from
+//! C dqlite (Canonical's original C implementation). Applications that use the C API compare these messages,
+//! so each message has a test and must not change.
 
 use rustix::io::Errno;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Error of an operation on a data directory.
+/// An error of an operation on a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The path is longer than `DATA_DIR_PATH_MAX`.
@@ -17,24 +24,24 @@ pub enum Error {
     /// The path, or one of its parents, is not a directory.
     #[error("raft_init(): io: path '{}' is not a directory", .0.display())]
     NotADirectory(PathBuf),
-    /// The owner has no write permission.
+    /// The mode of the directory does not allow its owner to write.
     #[error("raft_init(): io: directory '{}' is not writable", .0.display())]
     DirectoryNotWritable(PathBuf),
-    /// A parent directory has no search permission.
+    /// The process has no search permission for a parent of the directory.
     #[error("raft_init(): io: can't access directory '{}'", .0.display())]
     DirectoryNotAccessible(PathBuf),
-    /// The attributes of the directory cannot be read for another reason.
+    /// `stat` of the directory failed for a reason that has no variant of its own.
     #[error("raft_init(): io: can't stat '{}': {reason}", path.display())]
     DirectoryUnknown {
         /// Path of the directory.
         path: PathBuf,
-        /// Reason given by the operating system.
+        /// The reason that the operating system gave.
         reason: String,
     },
-    /// The metadata files are damaged.
+    /// The files `metadata1` and `metadata2`, which hold the term and the vote, are damaged or unreadable.
     #[error("raft_init(): io: {0}")]
     Metadata(String),
-    /// Another node uses the directory.
+    /// Another node or command holds the lock of the directory.
     #[error("couldn't lock the raft directory")]
     Locked,
     /// The lock file cannot be opened or locked.
@@ -43,21 +50,21 @@ pub enum Error {
     /// The bootstrap configuration cannot be written.
     #[error("raft_bootstrap(): {0}")]
     Bootstrap(String),
-    /// The snapshot or the log is damaged and cannot be repaired automatically.
+    /// The snapshot or the log cannot be read, or is damaged in a way that loading cannot repair.
     #[error("raft_start(): io: {0}")]
     Load(String),
-    /// The directory is damaged in that way, and there may be a remedy.
+    /// Like `Load`, but the message may also advise the operator what to do.
     #[error("raft_start(): io: {cause}{advice}")]
     Damaged {
-        /// Damage.
+        /// Description of the damage.
         cause: String,
-        /// Remedy, with the punctuation before it.
+        /// The advice, including the punctuation that joins it to `cause`. Empty if there is no advice.
         advice: String,
     },
-    /// A configuration cannot be forced upon the log.
+    /// A recovery could not force a new configuration onto the log.
     #[error("raft_recover(): {0}")]
     Recover(String),
-    /// A file operation failed while the node ran.
+    /// A file operation failed while the node was running, and not because of a shortage.
     #[error("{0}")]
     Disk(String),
     /// The disk was full. The operation had no effect.
@@ -72,7 +79,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Creates the error of a failed file operation on `path` while the node runs.
+    /// Describes a failed `action` on `path` in a running node, as `NoSpace`, `Shortage` or `Disk` depending
+    /// on `error`.
     pub(super) fn disk(action: &str, path: &Path, error: &io::Error) -> Error {
         let text = describe(action, path, error);
         match error {
@@ -82,7 +90,8 @@ impl Error {
         }
     }
 
-    /// Returns why a directory cannot be loaded, without prefix and remedy; `None` for other errors.
+    /// If this error means that the directory cannot be loaded, returns the cause without the message's
+    /// prefix and advice. Returns `None` for all other errors.
     pub fn unloadable(&self) -> Option<&str> {
         match self {
             Error::Load(cause) | Error::Metadata(cause) | Error::Damaged { cause, .. } => Some(cause),
@@ -90,20 +99,21 @@ impl Error {
         }
     }
 
-    /// Whether the operation failed for lack of space, descriptors or memory, and can be retried.
+    /// Returns whether the operation failed for lack of disk space, file descriptors or memory, and so can be
+    /// retried.
     pub(super) fn is_shortage(&self) -> bool {
         matches!(self, Error::NoSpace(_) | Error::Shortage(_))
     }
 }
 
-/// Whether an operation failed because the file system or the quota is full, or because the process may not
-/// write files of this size (`ulimit -f`).
+/// Returns whether an operation failed because the file system or the quota is full, or because the file
+/// would exceed the size limit of the process (`ulimit -f`).
 pub(super) fn is_no_space(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOSPC | Errno::DQUOT | Errno::FBIG))
 }
 
-/// Whether an operation failed for lack of space, file descriptors or kernel memory, which may be available
-/// later.
+/// Returns whether an operation failed for lack of disk space, file descriptors or kernel memory. Such a
+/// resource may be available again later.
 pub(super) fn is_shortage(error: &io::Error) -> bool {
     is_no_space(error)
         || matches!(
@@ -112,31 +122,31 @@ pub(super) fn is_shortage(error: &io::Error) -> bool {
         )
 }
 
-/// Returns the error of a failed read that says nothing about the content of the file; `None` if it is no
-/// regular file.
+/// Classifies a failed read for a repair. Returns an error if the failure says nothing about the content of
+/// the file, which may be intact. Returns `None` if `path` is not a regular file, which counts as damage.
 pub(super) fn read_error(path: &Path, error: &io::Error) -> Option<Error> {
     let is_other_kind = matches!(Errno::from_io_error(error), None | Some(Errno::ISDIR));
     (!is_other_kind).then(|| Error::Disk(describe("read", path, error)))
 }
 
-/// Converts the result of a sync. After a failure the state of the disk is unknown, so the error is never
-/// reported as a lack of space.
+/// Must wrap the result of a sync. After a failed sync the content of the disk is unknown, so this function
+/// hides an error code such as `ENOSPC`, which would make the caller retry as after a harmless shortage.
 pub(super) fn synced(result: io::Result<()>) -> io::Result<()> {
     result.map_err(|e| if is_shortage(&e) { io::Error::other(e.to_string()) } else { e })
 }
 
-/// Describes a failed file operation: what was done, with which file, and why it failed.
+/// Formats a failed file operation as `ACTION PATH: ERROR`.
 pub(super) fn describe(action: &str, path: &Path, error: &io::Error) -> String {
     format!("{action} {}: {error}", path.display())
 }
 
-/// Counter of successive shortages of the same kind. It limits their lines in the log, which may be on the
-/// same full disk.
+/// Counts consecutive failures due to a shortage, in order to rate-limit their log messages. Those messages
+/// may be written to the same full disk.
 #[derive(Debug, Default)]
 pub(super) struct Shortages(u32);
 
 impl Shortages {
-    /// Counts a shortage. Returns whether it gets a line: the first one does, and then fewer and fewer.
+    /// Counts one failure, and returns whether to log it. Failures number 1, 2, 4, 8 and so on are logged.
     pub(super) fn count(&mut self) -> bool {
         self.0 = self.0.saturating_add(1);
         self.0.is_power_of_two()

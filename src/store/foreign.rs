@@ -1,8 +1,15 @@
-//! Log of a cluster that never had the server which starts with it, as after a first run under another id.
+//! Handles a data directory whose Raft log belongs to a cluster of which the starting server was never a
+//! member.
 //!
-//! The server starts as a new one. Its id may be a mistake, and the log the only copy of the data, so the
-//! files stay where they are until a cluster adds the server, see `node/newcomer.rs`. Until then the store
-//! is asked to write nothing, and does not scrub.
+//! For example, a directory is first used by the server with the id 1, and is then started with the id 2. No
+//! configuration in the log contains server 2. We call such a log *foreign*. If server 2 joined a cluster
+//! with that log, two unrelated logs could be merged. But deleting the log is wrong too: the id 2 may be a
+//! mistake, and the log may be the only copy of the data.
+//!
+//! So the server starts as a new server with an empty log in memory, and leaves the files where they are.
+//! Only when a cluster has added the server and connects to it are the files moved into a subdirectory
+//! `removed-N` (see `node/newcomer.rs`). Until then, the node writes nothing to the log, and does not run its
+//! background check for damaged files.
 
 use super::committed::{COMMITTED, TERM_STARTS};
 use super::directory::{Lock, LockedDirectory, create_removed_folder};
@@ -17,10 +24,10 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
-/// Files of such a log, which the store does not know.
+/// A foreign log whose files are still in the data directory, although the node has started without them.
 #[derive(Clone)]
 pub struct ForeignLog {
-    /// Last configuration in the log.
+    /// The last configuration in the foreign log.
     pub configuration: Configuration,
     fs: Arc<dyn Fs>,
     path: PathBuf,
@@ -28,15 +35,20 @@ pub struct ForeignLog {
 }
 
 impl LockedDirectory {
-    /// Empties what was `loaded` if none of its configurations has the server `own`. A server with amnesia
-    /// keeps it: it has been added, and has not received that entry yet.
+    /// Checks whether the log in `loaded` is foreign, which means that none of its configurations contains
+    /// the server `own`. If so, resets `loaded` to the state of a new server, and returns a handle to the
+    /// files.
+    ///
+    /// The log of a server with amnesia (one that may have forgotten votes or entries) is never foreign. Such
+    /// a server has been added to the cluster, but has not yet received the entry that adds it.
     pub fn disown<T>(&mut self, own: ServerId, loaded: &mut Loaded<T>) -> Result<Option<ForeignLog>, Error> {
         let first = loaded.snapshot.as_ref().map(|snapshot| snapshot.point.configuration.clone());
         let later = loaded.log.changes().filter_map(|(_, bytes)| Configuration::decode(bytes.clone()).ok());
         let mut all: Vec<Configuration> = first.into_iter().chain(later).collect();
         let is_member = loaded.has_amnesia || all.iter().any(|configuration| configuration.contains(own));
         let Some(configuration) = all.pop().filter(|_| !is_member) else { return Ok(None) };
-        // The log can do without these hints, which the new server would take for its own.
+        // Remove the files with positions in the foreign log, because the new server would take them for
+        // positions in its own log. They are only hints, so the foreign log stays usable without them.
         for path in [COMMITTED, TERM_STARTS].map(|name| self.path.join(name)) {
             remove_if_present(&*self.fs, &path).map_err(|e| Error::disk("remove", &path, &e))?;
         }
@@ -52,8 +64,8 @@ impl LockedDirectory {
 }
 
 impl ForeignLog {
-    /// Moves the files into a folder `removed-N`, durably, and returns its path. The log becomes shorter at
-    /// its end, so a crash leaves a foreign log or none.
+    /// Durably moves the files into a new subdirectory `removed-N`, and returns its path. The segments are
+    /// moved from the last to the first, so a crash leaves either a shorter foreign log or no log.
     pub fn set_aside(&self) -> io::Result<PathBuf> {
         let _lock = self.lock.upgrade().ok_or_else(|| io::Error::other("the node has stopped"))?;
         let listing = Listing::scan(&*self.fs, &self.path)?;

@@ -1,5 +1,13 @@
-//! File operations of the store, as a trait, so that tests can record them and let them fail. [`Disk`] is the
-//! real implementation.
+//! Abstracts the file operations on a node's data directory behind the traits [`Fs`] and [`File`].
+//!
+//! Whether the Raft log survives a crash depends on the exact order of writes, syncs and renames. Tests must
+//! therefore be able to record these operations, make any one of them fail, and simulate a power failure
+//! between any two. The storage code calls the traits instead of `std::fs`, and tests substitute their own
+//! implementations.
+//!
+//! [`Disk`] is the real implementation. It falls back to ordinary system calls where a file system or a
+//! sandbox refuses direct I/O, `pwritev2` or hard links. The module also has helpers for common sequences,
+//! such as the atomic replacement of a file in `write_file`.
 
 use super::blocks::BLOCK_SIZE;
 use super::error::synced;
@@ -16,24 +24,25 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Mode of new files. The log contains the databases, so only its owner may read it.
+/// Permissions of new files. The log contains the content of the databases, so only its owner may read it.
 const FILE_MODE: u32 = 0o600;
-/// Extended attribute of an open segment: the index of its first entry, a little-endian u64.
+/// Name of the extended attribute that holds the index of an open segment's first entry, as a little-endian
+/// u64.
 const FIRST_INDEX_ATTRIBUTE: &str = "user.dqlite.first-index";
 
-/// Number of bytes of a file that are copied at a time.
+/// Size of the buffer with which `copy_file` copies, in bytes.
 const COPY_PIECE_SIZE: usize = 1 << 20;
 
-/// Behaviour when a file to be created exists.
+/// Tells [`Fs::create`] what to do if the file already exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Existing {
-    /// Fails with [`io::ErrorKind::AlreadyExists`].
+    /// Fail with [`io::ErrorKind::AlreadyExists`].
     Refuse,
-    /// Truncates the file.
+    /// Truncate the existing file to zero bytes.
     Replace,
 }
 
-/// File system.
+/// The operations on paths that the store needs from a file system.
 pub trait Fs: Send + Sync {
     /// Returns the names in a directory, in any order.
     fn list(&self, dir: &Path) -> io::Result<Vec<OsString>>;
@@ -41,15 +50,17 @@ pub trait Fs: Send + Sync {
     fn size(&self, path: &Path) -> io::Result<u64>;
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
-    /// Opens a file for reading in pieces. It stays readable after it is removed.
+    /// Opens a file for positioned reads. The handle stays readable after the file is removed.
     fn open_read(&self, path: &Path) -> io::Result<Arc<dyn ReadAt>> {
         Ok(Arc::new(self.read(path)?))
     }
-    /// Returns the free space in bytes, if known.
+    /// Returns the free space of the file system that holds the directory, in bytes, or `None` if it is
+    /// unknown.
     fn free_space(&self, _dir: &Path) -> Option<u64> {
         None
     }
-    /// Returns the index that [`File::note_first_index`] has stored, if the file still has it.
+    /// Returns the index that [`File::note_first_index`] has stored, or `None` if the file has no such
+    /// attribute.
     fn first_index(&self, _path: &Path) -> Option<Index> {
         None
     }
@@ -57,10 +68,10 @@ pub trait Fs: Send + Sync {
     fn create(&self, path: &Path, existing: Existing) -> io::Result<Box<dyn File>>;
     /// Opens an existing file for writing.
     fn open(&self, path: &Path) -> io::Result<Box<dyn File>>;
-    /// Renames a file atomically, replacing the one at `to`.
+    /// Renames a file atomically. An existing file at `to` is replaced.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Gives a file that never changes a second name, which must not exist. The content is durable, the name
-    /// only after a sync of its directory.
+    /// Makes the immutable file `from` also available as `to`, by a hard link or a copy. `to` must not exist.
+    /// The content of `to` is durable on return, but its name is durable only after a sync of its directory.
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
         copy_file(self, from, to)
     }
@@ -70,55 +81,59 @@ pub trait Fs: Send + Sync {
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Makes the creation, renaming and removal of files in a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Returns the same file system with `dir` kept open, if that makes a difference. A renaming cannot be
-    /// undone, so the sync of the directory must not fail for lack of a file descriptor.
+    /// Returns a variant of this file system that keeps `dir` open, or `None` if the implementation gains
+    /// nothing from that.
+    ///
+    /// A rename cannot be undone, so the [`sync_dir`](Fs::sync_dir) that follows the rename must not fail
+    /// merely because the process has run out of file descriptors.
     fn with_open_dir(&self, _dir: &Path) -> io::Result<Option<Arc<dyn Fs>>> {
         Ok(None)
     }
 }
 
-/// File open for reading.
+/// A file that is open for reading at arbitrary offsets.
 pub trait ReadAt: Send + Sync {
-    /// Reads bytes at `offset`. Returns 0 at the end of the file.
+    /// Reads bytes at `offset` into `out`, and returns their number. Returns 0 at the end of the file.
     fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<usize>;
 }
 
-/// File open for writing.
+/// A file that is open for writing.
 pub trait File: Send {
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// Switches to direct I/O, if the file system supports it. From then on, only whole
-    /// blocks of 4096 bytes may be written.
+    /// Switches to direct I/O if the file system supports it. From then on, the caller may write only whole,
+    /// aligned blocks of 4096 bytes.
     fn set_direct(&self) {}
-    /// Writes all of `bytes` at `offset` and makes them durable. Reports a lack of space only if the content
-    /// of the file is known all the same.
+    /// Writes all of `bytes` at `offset` and makes them durable. The error is a shortage, such as `ENOSPC`,
+    /// only if the content of the file is still known. A failed sync is never reported as a shortage.
     fn write_durably(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.write_at(bytes, offset)?;
         synced(self.sync_data())
     }
-    /// Asks the kernel to drop these bytes from its cache. It begins to write those that are not on the disk
-    /// yet, and keeps them until the next call. This is only a hint, and does not wait.
+    /// Asks the kernel to drop a range of the file from the page cache. For dirty pages, the kernel only
+    /// starts the writeback, and a later call drops them. This is only a hint, and does not wait.
     fn evict(&self, _offset: u64, _size: u64) {}
-    /// Returns the size in bytes if the file has no name any more and no reader from [`Fs::open_read`].
+    /// Returns the size of the file in bytes if nobody else can read the file any more: all its names are
+    /// removed, and no handle from [`Fs::open_read`] is open. Returns `None` otherwise.
     fn size_if_unused(&self) -> Option<u64> {
         None
     }
-    /// Stores the index of the first log entry in an attribute of the file. This is only a hint: some file
-    /// systems do not support it, copies of the file may lack it, and a power failure may remove it.
+    /// Stores the index of the file's first log entry in an extended attribute. The attribute is only a hint:
+    /// some file systems do not support it, a copy of the file may lack it, and a power failure may lose it.
     fn note_first_index(&self, _index: Index) {}
     /// Reserves disk space for the first `size` bytes and extends the file to that size. Fails with
     /// [`io::ErrorKind::Unsupported`] if the file system does not support this.
     fn allocate(&self, size: u64) -> io::Result<()>;
     /// Truncates or extends the file.
     fn set_len(&self, size: u64) -> io::Result<()>;
-    /// Makes the content durable, with the attributes needed to read it (`fdatasync`).
+    /// Makes the content durable, together with the attributes that are needed to read it (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
     /// Makes the content and all attributes durable (`fsync`).
     fn sync(&self) -> io::Result<()>;
 }
 
-/// Writes a file atomically and durably: after a crash the name stands for the file that had it before, or
-/// for all of the new one. The content is synced under a temporary name before it is renamed.
+/// Creates or replaces the file `name` atomically and durably. After a crash, `name` has either its old
+/// content or all of `bytes`, because the new content is synced under a temporary name and only then renamed.
 pub(super) fn write_file(fs: &dyn Fs, dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = temporary_path(dir, name);
     let write = || {
@@ -128,18 +143,18 @@ pub(super) fn write_file(fs: &dyn Fs, dir: &Path, name: &str, bytes: &[u8]) -> i
         fs.rename(&temporary, &dir.join(name))
     };
     write().inspect_err(|_| {
-        // An incomplete file takes space. If this fails, the next start removes it.
+        // Free the space of the incomplete file. If this removal fails, the next start removes the file.
         let _ = fs.remove(&temporary);
     })?;
     synced(fs.sync_dir(dir))
 }
 
-/// Removes a file, unless somebody else has.
+/// Removes a file, and treats a file that does not exist as success.
 pub(super) fn remove_if_present(fs: &dyn Fs, path: &Path) -> io::Result<()> {
     fs.remove(path).or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
 }
 
-/// Copies a file to a name that does not exist, and makes the content durable.
+/// Copies `from` to `to`, which must not exist, and makes the content (but not the name) of the copy durable.
 fn copy_file(fs: &(impl Fs + ?Sized), from: &Path, to: &Path) -> io::Result<()> {
     if fs.size(to).is_ok() {
         return Err(io::ErrorKind::AlreadyExists.into());
@@ -157,8 +172,11 @@ fn copy_file(fs: &(impl Fs + ?Sized), from: &Path, to: &Path) -> io::Result<()> 
     fs.rename(&temporary, to)
 }
 
-/// Replaces a file on a full disk: writes into the blocks of the old one, under a temporary name. After a
-/// crash there is no file of this name, or the new one, so the old content must not be needed any more.
+/// Replaces the file `name` without needing free space, for use on a full disk. The old file is renamed to a
+/// temporary name, overwritten in place and renamed back.
+///
+/// After a crash, `name` may be missing, but it is never partly written. So the caller must not need the old
+/// content any more.
 pub(super) fn overwrite_file(fs: &dyn Fs, dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let path = dir.join(name);
     let temporary = temporary_path(dir, name);
@@ -171,12 +189,13 @@ pub(super) fn overwrite_file(fs: &dyn Fs, dir: &Path, name: &str, bytes: &[u8]) 
     synced(fs.sync_dir(dir))
 }
 
-/// Path of the file `name` until it is complete. The next start removes what has such a name.
+/// Returns the path under which the file `name` is written until it is complete. The next start removes all
+/// files with such paths.
 pub(super) fn temporary_path(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{TEMPORARY_PREFIX}{name}"))
 }
 
-/// The file operations of the operating system.
+/// The implementation of [`Fs`] that uses the real file system.
 #[derive(Debug, Clone, Copy)]
 pub struct Disk;
 
@@ -198,7 +217,8 @@ impl Fs for Disk {
 
     fn open_read(&self, path: &Path) -> io::Result<Arc<dyn ReadAt>> {
         let file = open_existing(fs::OpenOptions::new().read(true), path)?;
-        // The lock shows `size_if_unused` that the file has a reader. Where locks fail, its own fails too.
+        // The shared lock tells `size_if_unused` that the file has a reader. If the file system does not
+        // support locks, the exclusive lock in `size_if_unused` fails too, and the file counts as used.
         let _ = flock(&file, FlockOperation::NonBlockingLockShared);
         Ok(Arc::new(file))
     }
@@ -234,7 +254,7 @@ impl Fs for Disk {
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        // Some file systems have no hard links.
+        // Some file systems do not support hard links, so fall back to a copy.
         fs::hard_link(from, to).or_else(|_| copy_file(self, from, to))
     }
 
@@ -256,8 +276,8 @@ impl Fs for Disk {
     }
 }
 
-/// Opens a regular file, directly or through a symbolic link. Refuses everything else, and does not wait for
-/// the other end of a named pipe.
+/// Opens a regular file with `options`, following symbolic links. Fails for every other kind of file.
+/// `O_NONBLOCK` keeps the call from waiting for the other end of a named pipe.
 pub(super) fn open_existing(options: &mut fs::OpenOptions, path: &Path) -> io::Result<fs::File> {
     crate::host::occupy_standard_descriptors();
     let file = options.custom_flags(OFlags::NONBLOCK.bits() as i32).open(path)?;
@@ -268,7 +288,7 @@ pub(super) fn open_existing(options: &mut fs::OpenOptions, path: &Path) -> io::R
     }
 }
 
-/// File operations of the operating system with one directory kept open.
+/// Like [`Disk`], but keeps one directory open, so that syncing that directory needs no new file descriptor.
 struct DiskWithOpenDir {
     dir: PathBuf,
     handle: fs::File,
@@ -346,7 +366,8 @@ impl ReadAt for Vec<u8> {
 struct DiskFile {
     file: fs::File,
     is_direct: Cell<bool>,
-    /// Whether one system call can write and sync. Emulators and some sandboxes lack `pwritev2`.
+    /// Whether a single `pwritev2` call can both write and sync. Cleared after the first refusal, because
+    /// emulators and some sandboxes lack that system call.
     has_durable_writes: Cell<bool>,
 }
 
@@ -373,7 +394,8 @@ impl DiskFile {
                 false => pwritev2(&self.file, &[IoSlice::new(rest)], offset, flags),
             };
             match written {
-                // A partly written block is written again as a whole.
+                // Direct I/O must continue at a block boundary, so a partly written block is written again in
+                // full.
                 Ok(size) if size >= BLOCK_SIZE => done += size - size % BLOCK_SIZE,
                 Ok(size) if done + size == bytes.len() => break,
                 Ok(_) => return Err(Errno::INVAL),
@@ -385,7 +407,8 @@ impl DiskFile {
     }
 }
 
-/// Whether an error says that the file system, the kernel or a sandbox does not support this kind of write.
+/// Returns whether `error` means that the file system, the kernel or a sandbox does not support this kind of
+/// write.
 fn is_refusal(error: Errno) -> bool {
     matches!(error, Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS | Errno::PERM)
 }
@@ -394,7 +417,7 @@ impl File for DiskFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         if self.is_direct.get() {
             match self.write_direct(bytes, offset, ReadWriteFlags::empty()) {
-                // The file system may need larger blocks. Direct I/O is not tried again for this file.
+                // The file system may require larger blocks. Use buffered writes for this file from now on.
                 Err(error) if is_refusal(error) => self.set_flag(false)?,
                 written => return Ok(written?),
             }
@@ -403,7 +426,7 @@ impl File for DiskFile {
     }
 
     fn set_direct(&self) {
-        // Some file systems do not support direct I/O.
+        // Some file systems do not support direct I/O. The file then keeps using the page cache.
         let _ = self.set_flag(true);
     }
 
@@ -423,7 +446,8 @@ impl File for DiskFile {
     }
 
     fn write_durably(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        // Without the page cache, a lack of space can only concern this write.
+        // A direct write bypasses the page cache, so a lack of space can affect only the bytes of this write.
+        // The error can therefore be returned as it is, without `synced`.
         if self.is_direct.get() && self.has_durable_writes.get() {
             match self.write_direct(bytes, offset, ReadWriteFlags::DSYNC) {
                 Err(error) if is_refusal(error) => self.has_durable_writes.set(false),

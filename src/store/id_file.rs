@@ -1,8 +1,15 @@
-//! File with the [id of the cluster](crate::cluster_id::record). The C library and 0.1.0 ignore
-//! it, so it outlasts a time under them; their snapshots would drop an id in the log.
+//! Reads and writes the file `cluster-id`, in which a server remembers which cluster it belongs to.
 //!
-//! The last line is `checksum N`, with the CRC of the text before it. Releases up to 0.1.2 write none.
-//! Without it, a changed digit would make the server one of another cluster.
+//! The cluster id is a random number that identifies a cluster. Servers compare their ids, so that a wrong
+//! address or a swapped disk cannot mix two clusters. The id has a file of its own, because C dqlite
+//! (Canonical's original C implementation) and our release 0.1.0 do not know cluster ids. If a server were
+//! downgraded to one of those for a while, its next snapshot would drop an id that was stored in the Raft
+//! log, whereas an unknown file is left alone.
+//!
+//! The file holds the text of an [`IdRecord`](crate::cluster_id::record), followed by a last line
+//! `checksum N` with the CRC of that text. Without the checksum, a single damaged digit would make the server
+//! look like a member of another cluster. Releases up to 0.1.2 write no checksum, so a file without that line
+//! is accepted.
 
 use super::crc::crc;
 use super::directory::{Lock, LockedDirectory};
@@ -16,21 +23,22 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-/// Name of the file.
+/// Name of the file that holds the cluster id.
 pub const ID_FILE: &str = "cluster-id";
 const CHECKSUM_LABEL: &str = "checksum ";
 
-/// Access to the file of one directory. All methods wait for the disk.
+/// A handle to the file `cluster-id` of one data directory. All methods block on the disk.
 #[derive(Clone)]
 pub struct IdFile {
     fs: Arc<dyn Fs>,
     directory: PathBuf,
-    /// Lock of the directory. A node that has given it up must not write over a recovery.
+    /// The lock of the directory. `write` fails once the node has released the lock, so that a stopped node
+    /// cannot overwrite the id that a later recovery has written.
     lock: Weak<Lock>,
 }
 
 impl LockedDirectory {
-    /// Returns access to the file of this directory.
+    /// Returns a handle to the file `cluster-id` of this directory.
     pub fn id_file(&self) -> IdFile {
         IdFile { fs: self.fs.clone(), directory: self.path.clone(), lock: Arc::downgrade(&self.lock) }
     }
@@ -49,13 +57,13 @@ fn decode(text: &[u8]) -> Option<IdRecord> {
     IdRecord::parse(record).filter(|_| checksum.is_none_or(|checksum| checksum == crc(record).to_string()))
 }
 
-/// Whether the directory has the file, and its content is no record.
+/// Returns whether the file `cluster-id` exists and can be read, but does not hold a valid record.
 pub(super) fn is_damaged(fs: &dyn Fs, dir: &Path) -> bool {
     let path = dir.join(ID_FILE);
     fs.size(&path).and_then(|_| fs.read(&path)).is_ok_and(|text| decode(&text).is_none())
 }
 
-/// Returns a random id.
+/// Generates a new cluster id from the random numbers of the operating system.
 pub fn draw_cluster_id() -> io::Result<ClusterId> {
     let mut bytes = [0; 16];
     rustix::io::retry_on_intr(|| getrandom(&mut bytes, GetRandomFlags::empty()))?;
@@ -63,12 +71,13 @@ pub fn draw_cluster_id() -> io::Result<ClusterId> {
 }
 
 impl IdFile {
-    /// Reads the file of a directory that need not be locked.
+    /// Like [`read`](IdFile::read), for a directory that the caller has not locked.
     pub fn read_in(directory: &Path) -> Result<Option<IdRecord>, String> {
         IdFile { fs: Arc::new(Disk), directory: directory.to_owned(), lock: Weak::new() }.read()
     }
 
-    /// Returns the record, or `None` if there is no file.
+    /// Returns the stored record, or `None` if the file does not exist. Fails if the file is damaged or
+    /// unreadable.
     pub fn read(&self) -> Result<Option<IdRecord>, String> {
         let path = self.path();
         let text = match self.fs.size(&path).and_then(|_| self.fs.read(&path)) {
@@ -85,7 +94,8 @@ impl IdFile {
         })
     }
 
-    /// Whether the file is missing or has something else than `record`.
+    /// Returns whether the file needs to be rewritten, because it is missing, is damaged or holds a record
+    /// other than `record`. Returns false if reading fails for another reason.
     pub fn differs_from(&self, record: &IdRecord) -> bool {
         match self.fs.read(&self.path()) {
             Ok(text) => decode(&text).as_ref() != Some(record),
@@ -93,14 +103,15 @@ impl IdFile {
         }
     }
 
-    /// Replaces the file, atomically and durably.
+    /// Replaces the file atomically and durably. Fails if the node has released the lock of the directory.
     pub fn write(&self, record: &IdRecord) -> Result<(), String> {
         let _lock = self.lock.upgrade().ok_or("the node has stopped")?;
         let written = write_file(&*self.fs, &self.directory, ID_FILE, encode(record).as_bytes());
         written.map_err(|error| describe("write", &self.path(), &error))
     }
 
-    /// Removes the file that an earlier cluster has left in a directory that was emptied otherwise.
+    /// Durably removes the file if it exists. A bootstrap calls this, because an earlier cluster may have
+    /// left its id in a directory that is otherwise empty.
     pub fn remove(&self) -> Result<(), String> {
         if self.fs.size(&self.path()).is_err() {
             return Ok(());
@@ -109,7 +120,8 @@ impl IdFile {
         removed.map_err(|error| describe("remove", &self.path(), &error))
     }
 
-    /// Gives the `survivors` of a recovery in `term` a new id, which continues that of `old`, if any.
+    /// Writes a new cluster id after a recovery that forced the configuration `survivors` in `term`. If the
+    /// cluster had an id before, the new record lists the id in `old` as a former id.
     pub(super) fn renew(
         &self,
         old: Option<&IdRecord>,

@@ -1,8 +1,13 @@
-//! Inspection of a data directory without changing it: its files, and the result of a start. Runs on the
-//! caller's thread.
+//! Examines the data directory of a stopped node without changing it, for commands such as `dqlite check`.
 //!
-//! The lock is held during the inspection if the lock file exists. The file is not created. C releases before
-//! 1.16.5 do not lock, so without the file it is unknown whether a node is running.
+//! An operator needs to know what a directory contains, and whether a node would start from it or lose data,
+//! before anything is modified. An [`Inspection`] classifies every file and then performs a dry run of the
+//! code that loads the directory at startup. The dry run reports the resulting log, snapshot and
+//! configuration, and the repairs that a real start would make. Everything runs on the caller's thread.
+//!
+//! If the lock file `dqlite-lock` exists, the inspection holds the lock, and fails if a node is using the
+//! directory. A missing lock file is not created. In that case it is unknown whether a node is running,
+//! because C dqlite (Canonical's original C implementation) takes no lock before release 1.16.5.
 
 use super::directory::{AMNESIA_MARK, ENCRYPTION_MARK, LOCK_NAME, Lock, REMOVED_PREFIX, exists};
 use super::error::{Error, describe};
@@ -19,121 +24,127 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// Prefix of damaged files that a start has set aside.
+/// Prefix that a start adds to the name of a damaged segment in order to remove the segment from the log.
 const SET_ASIDE_PREFIX: &str = "corrupt-";
 
-/// Files of a directory, and the result of a start.
+/// The files of a data directory, and the outcome that starting a node on the directory would have.
 #[derive(Debug)]
 pub struct Inspection {
-    /// Whether the lock file exists. If it does, the lock was taken.
+    /// Whether the lock file exists. If so, the lock was held during the inspection, so no node was running.
     pub has_lock_file: bool,
-    /// Current term and vote.
+    /// The current term and vote, or the reason why they cannot be read.
     pub metadata: Result<Metadata, Error>,
     /// All files, sorted by name.
     pub files: Vec<FoundFile>,
-    /// State that a start would load, or the error with which it would be refused.
+    /// The state that a start would load, or the error with which the start would fail.
     pub contents: Result<Contents, Error>,
 }
 
-/// File of a data directory.
+/// One file or subdirectory of a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundFile {
     /// Name of the file.
     pub name: String,
     /// Size in bytes.
     pub size: u64,
-    /// Kind of the file, according to its name.
+    /// The role of the file, as derived from its name.
     pub kind: FileKind,
 }
 
-/// Kind of a file.
+/// The role of a file in a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileKind {
-    /// Current term and vote.
+    /// `metadata1` or `metadata2`, which hold the term and the vote.
     Metadata,
-    /// Lock file.
+    /// The lock file `dqlite-lock`.
     Lock,
-    /// Content of a snapshot.
+    /// The content of a snapshot.
     Snapshot,
-    /// Configuration of a snapshot.
+    /// The `.meta` file of a snapshot, which holds the snapshot's configuration.
     SnapshotMeta,
-    /// Complete part of the log. Its name tells the first and last index.
+    /// A complete part of the log, whose name gives its first and last index.
     ClosedSegment,
-    /// Part of the log that was being written.
+    /// A part of the log that was still being written, or an empty file that was prepared for that purpose.
     OpenSegment {
-        /// Number of entries before the first damage; `None` if the file cannot be read.
+        /// The number of entries before the first damage, or `None` if the file is unreadable or has an
+        /// unknown format.
         entries: Option<u64>,
-        /// Whether a damaged batch follows them.
+        /// Whether a damaged batch follows those entries.
         is_torn: bool,
     },
-    /// File of an interrupted operation or of an incomplete snapshot, which the next start takes away.
+    /// A leftover of an interrupted operation or a part of an incomplete snapshot. The next start removes the
+    /// file or moves it away.
     Unfinished,
-    /// Damaged file that an earlier start has set aside.
+    /// A damaged segment that an earlier start has renamed to `corrupt-*`.
     SetAside,
-    /// Folder with files that a repair or a start has moved away.
+    /// A subdirectory `removed-N` with files that a repair or a start has moved away.
     Removed,
-    /// Directory with committed entries that a leader has lacked.
+    /// A subdirectory `dropped-INDEX-TERM`, which preserves committed entries that a leader lacked.
     Dropped,
-    /// Mark of a server with amnesia.
+    /// The file `past-unknown`: the server may have forgotten votes or entries, and must not vote.
     AmnesiaMark,
-    /// Mark of a node that has had TLS.
+    /// The file `tls-in-use`: the node has run with TLS.
     EncryptionMark,
-    /// Mark of a node whose clients may hold read leases.
+    /// The file `read-leases`: clients of the node may still hold read leases.
     LeaseMark,
-    /// File that does not belong to dqlite.
+    /// Any other file. The store does not know it, although a higher layer may.
     Foreign,
 }
 
-/// State that a start would load.
+/// The state that a start would load from a directory, and the repairs that the start would make.
 #[derive(Debug, Clone)]
 pub struct Contents {
-    /// Newest snapshot, and the uncompressed size of its content in bytes.
+    /// The position of the newest snapshot, and the uncompressed size of its content in bytes.
     pub snapshot: Option<(SnapshotPoint, u64)>,
-    /// Index of the first log entry, or of the next one if the log is empty.
+    /// Index of the first log entry. If the log is empty, the index that the next entry would get.
     pub first_index: Index,
-    /// Index of the last entry, or of the snapshot if the log is empty; 0 without both.
+    /// Index of the last entry, or of the snapshot if the log is empty. 0 if there is neither.
     pub last_index: Index,
     /// Term of the last entry, or of the snapshot if the log is empty.
     pub last_term: Term,
-    /// Highest term in log and snapshot.
+    /// The highest term in the log and the snapshot.
     pub highest_term: Term,
-    /// Configuration in effect, and its index.
+    /// The configuration in effect, with the index of the entry that introduced it.
     pub configuration: Option<(Index, Configuration)>,
-    /// Descriptions of everything that the start would repair or drop, one sentence each.
+    /// One sentence for the operator about each thing that the start would repair or drop.
     pub notes: Vec<String>,
-    /// Files that the start would set aside as damaged, with the number of their entries if known.
+    /// The segments that the start would rename to `corrupt-*`, each with its number of entries if that is
+    /// known.
     pub set_aside: Vec<(String, Option<u64>)>,
-    /// Open segments from which the start would drop a torn write.
+    /// The open segments at whose end the start would drop a torn write.
     pub torn: Vec<String>,
-    /// Whether term and vote were lost, and with them what the server may have promised to others.
+    /// Whether the term and the vote were lost, so that the server does not know for whom it has voted.
     pub has_lost_vote: bool,
-    /// Whether the log has lost its end, in the files that are set aside or in one that is missing.
+    /// Whether the log has lost its end, either in the files of `set_aside` or in a file that is missing.
     pub has_lost_entries: bool,
-    /// Whether the server has amnesia, or gets it at its start.
+    /// Whether the server has amnesia, or would get amnesia at its start, and so would not vote.
     pub has_amnesia: bool,
-    /// Index of the newest staged commit, which C dqlite cannot apply.
+    /// Index of the newest entry that commits a staged transaction (a large transaction that was replicated
+    /// as several entries). C dqlite cannot apply such an entry.
     pub staged_commit: Option<Index>,
 }
 
 impl Contents {
-    /// Whether the start would drop entries that may have been acknowledged.
+    /// Returns whether the server may have lost something that it had acknowledged: entries or a vote.
     pub fn is_lossy(&self) -> bool {
         self.has_lost_entries || !self.torn.is_empty() || self.has_lost_vote
     }
 }
 
 impl Inspection {
-    /// Inspects a directory. Fails if it cannot be read or a node is using it.
+    /// Inspects the directory `path`, and verifies the content of the newest snapshot with `check_content`.
+    /// Fails if the directory cannot be read or a node is using it.
     pub fn with(path: &Path, check_content: CheckContent) -> Result<Inspection, Error> {
         Inspection::of_on(&Disk, path, check_content)
     }
 
-    /// Does the same, whatever the content of the snapshot is. For tests.
+    /// Like [`with`](Inspection::with), but accepts a snapshot with any content. For tests.
     #[cfg(feature = "internals")]
     pub fn of(path: &Path) -> Result<Inspection, Error> {
         Inspection::with(path, super::snapshot::any_content)
     }
 
+    /// Like [`with`](Inspection::with), but performs the file operations through `fs`.
     pub(super) fn of_on(fs: &dyn Fs, path: &Path, check_content: CheckContent) -> Result<Inspection, Error> {
         exists(path)?;
         let lock = lock_if_present(path)?;
@@ -147,19 +158,20 @@ impl Inspection {
         Ok(Inspection { has_lock_file: lock.is_some(), metadata, files, contents })
     }
 
-    /// Returns the configuration with which a node would start.
+    /// Returns the configuration with which a node would start, or `None` if there is none or the start would
+    /// fail.
     pub fn configuration(&self) -> Option<&Configuration> {
         self.contents.as_ref().ok()?.configuration.as_ref().map(|(_, configuration)| configuration)
     }
 
-    /// Whether no node has ever used the directory.
+    /// Returns whether the directory has no term, no log and no snapshot, as if no node had ever used it.
     pub fn is_new(&self) -> bool {
         self.metadata.as_ref().is_ok_and(|metadata| metadata.is_absent())
             && self.contents.as_ref().is_ok_and(|contents| contents.last_index == Index(0))
     }
 }
 
-/// Locks a directory if its lock file exists.
+/// Locks the directory `path` if its lock file exists. Returns `None` otherwise, and creates no file.
 pub(super) fn lock_if_present(path: &Path) -> Result<Option<Lock>, Error> {
     let path = path.join(LOCK_NAME);
     match open_existing(fs::OpenOptions::new().read(true), &path) {
@@ -207,7 +219,7 @@ fn open_segment(fs: &dyn Fs, file: &Path) -> FileKind {
         return FileKind::OpenSegment { entries: Some(0), is_torn: false };
     }
     match Reader::new(bytes.clone()).u64() {
-        // The file is too short for a batch: a crash interrupted its creation.
+        // The file is shorter than the format number, because a crash interrupted its creation.
         Err(_) => FileKind::OpenSegment { entries: Some(0), is_torn: false },
         Ok(format) if format != FORMAT => FileKind::OpenSegment { entries: None, is_torn: false },
         Ok(_) => {
@@ -228,7 +240,8 @@ fn contents(attempt: Attempt, files: &[FoundFile]) -> Result<Contents, Error> {
     let is_aside = |file: &FoundFile| aside.contains(&&file.name);
     let set_aside =
         files.iter().filter(|file| is_aside(file)).map(|file| (file.name.clone(), entries_of(file)));
-    // If a snapshot has replaced the log, all of it is dropped, and a torn write at its end is no loss.
+    // If a snapshot has superseded the log, the start drops the whole log. A torn write at the end of such a
+    // log is not a loss.
     let is_dropped = |file: &FoundFile| {
         let names =
             |repair: &StartupRepair| matches!(repair, StartupRepair::Remove(name) if *name == file.name);
@@ -259,7 +272,8 @@ fn contents(attempt: Attempt, files: &[FoundFile]) -> Result<Contents, Error> {
     })
 }
 
-/// Returns the newest staged commit that other programs see.
+/// Returns the index of the newest entry that commits a staged transaction. Entries in segments named
+/// `hidden-*` are skipped, because C dqlite does not see those files.
 fn staged_commit(attempt: &Attempt) -> Option<Index> {
     let is_hidden = |index: Index| {
         attempt.repairs.iter().any(|repair| {
@@ -270,8 +284,8 @@ fn staged_commit(attempt: &Attempt) -> Option<Index> {
     staged.filter(|index| !is_hidden(*index)).last()
 }
 
-/// Returns the newest configuration, as the core does when it starts. The core refuses one that cannot be
-/// decoded, too.
+/// Returns the newest configuration and its index, chosen as the Raft core would choose it at startup. Like
+/// the Raft core, this function fails if a configuration cannot be decoded.
 fn configuration(attempt: &Attempt) -> Result<Option<(Index, Configuration)>, Error> {
     let mut newest = attempt.snapshot.as_ref().map(|(name, snapshot)| {
         let point = &snapshot.point;

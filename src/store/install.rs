@@ -1,20 +1,33 @@
-//! Installation of a snapshot from a leader, which replaces the whole log. Part of the snapshot thread.
+//! Installs a snapshot that a follower has received from its leader, in place of the follower's whole log on
+//! disk.
 //!
-//! The disk thread completes all earlier requests, closes all segments and gives the log to the snapshot
-//! thread. Until the log is returned, later requests wait in the queue. The steps are the following, each
-//! durable before the next:
+//! The installation changes many files, so it cannot be atomic. A crash at any point must still leave either
+//! the old log or the new snapshot in effect, and never a mixture of both.
 //!
-//! 1. The `.meta` file is written. Then the content, which is durable already, gets its final name. This is
-//!    the moment of installation: from then on, start-up recognises that the snapshot has replaced the log,
-//!    and drops the rest of it ([`super::load`]).
-//! 2. The closed segments are removed from the last one backwards. So after a crash, the rest of the log
-//!    either contains the entry at the snapshot's index, which has a different term, or ends before it. In
-//!    the opposite order, the rest could look like entries after the snapshot.
-//! 3. Older snapshots are removed.
+//! Two threads are involved. The disk thread, which normally writes the log, completes all earlier requests,
+//! closes all segments (the files of the log) and then pauses. Later requests wait in its queue. Meanwhile
+//! the thread that writes snapshots takes the following steps, and makes each step durable before the next:
 //!
-//! If a step fails before the content has its final name, the old state is unchanged and the node continues.
-//! After that, the log on disk differs from the one in memory, so the store fails as after any failed write.
-//! A restart finds the new state.
+//! 1. Write the snapshot's `.meta` file, which holds the cluster configuration, and then rename the received
+//!    content, which is already durable, to its final name. This rename is the commit point. From then on, a
+//!    restart recognises that the snapshot has superseded the log, and drops whatever remains of the log (see
+//!    [`super::load`]).
+//! 2. Remove the segments, from the last to the first.
+//! 3. Remove older snapshots, except for the newest of them.
+//!
+//! # Why the last segment is removed first
+//!
+//! Suppose that the snapshot ends with entry 100 of term 5. The old log has two segments with the entries 1
+//! to 100 and 101 to 120, and its entry 100 has the conflicting term 4. If a crash interrupts step 2, the
+//! remaining log either still contains entry 100 with the wrong term, or ends before entry 100. Both cases
+//! tell the restart that the log is obsolete. In the opposite order, the crash could leave only the entries
+//! 101 to 120, which could look like a valid continuation of the snapshot.
+//!
+//! # Failures
+//!
+//! If a step fails before the commit point, the old state is unchanged and the node continues. After the
+//! commit point, the log on disk no longer matches the log in memory, so a failure to remove the segments
+//! halts the node, like any failed write. A restart then finds the new snapshot.
 
 use super::Event;
 use super::error::Error;
@@ -30,33 +43,34 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender};
 
-/// Request to install a snapshot.
+/// The argument of [`Store::install_snapshot`](super::Store::install_snapshot).
 pub struct InstallRequest {
     /// Position and configuration of the snapshot.
     pub point: SnapshotPoint,
-    /// Content that was received.
+    /// The content that was received from the leader, in a durable temporary file.
     pub content: Arc<Spooled>,
 }
 
-/// Request to install a snapshot, with the channels for taking over the log.
+/// An installation job for the snapshot thread, with the channels through which that thread borrows the log
+/// from the disk thread.
 pub(super) struct Install {
     pub(super) request: InstallRequest,
-    /// Receives a message when the disk thread gives up the log; disconnected if it has failed.
+    /// Receives a message when the disk thread has paused. Disconnected if the disk thread has failed.
     pub(super) granted: Receiver<()>,
-    /// Returns the log to the disk thread.
+    /// Tells the disk thread the new state of the log, and lets that thread continue.
     pub(super) returned: Sender<Result<Returned, Error>>,
 }
 
-/// Failure of an installation.
+/// The two ways in which an installation can fail.
 enum InstallFailure {
-    /// The old state is unchanged.
+    /// The old log and snapshots are unchanged, so the node can continue.
     Untouched(Error),
-    /// The state on disk is unknown until a restart.
+    /// The state on disk is unknown until a restart, so the node must halt.
     Broken(Error),
 }
 
 impl SnapshotWriter {
-    /// Installs a snapshot, reports the result and returns the log.
+    /// Installs a snapshot, reports the result as an event, and hands the log back to the disk thread.
     pub(super) fn install(&mut self, install: Install) {
         let Install { request, granted, returned } = install;
         let index = request.point.index;
@@ -72,18 +86,19 @@ impl SnapshotWriter {
                 tracing::warn!(%index, %error, "installing a snapshot failed");
                 (Ok(Returned::Unchanged), Some(Event::SnapshotInstallFailed { index, error }))
             }
-            // The disk thread reports this as a failure of the log.
+            // Send no event here. The disk thread receives the error and reports `Event::Failed`.
             Err(InstallFailure::Broken(error)) => {
-                // A full disk must not remove the beginning of the old log: see step 2.
+                // Keep this thread from removing the first segments of the old log later, as it would do on a
+                // full disk. The module's header explains why those segments must be the last to go.
                 self.cancelled.store(true, Ordering::Relaxed);
                 (Err(error), None)
             }
         };
-        // The event must be sent before the disk thread reports any later request.
+        // Send the event first, so that it precedes the disk thread's reports about later requests.
         if let Some(event) = event {
             (self.on_event)(event);
         }
-        // The disk thread has ended if it failed before it could give up the log.
+        // Sending fails only if the disk thread has failed and exited before it could lend the log.
         let _ = returned.send(log);
     }
 
@@ -113,8 +128,9 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Decides how a failed write is handled. The old log may continue only if the snapshot will certainly
-    /// not exist at the next start.
+    /// Classifies a failure to store the snapshot `name`. The node may continue with the old log only if the
+    /// next start will certainly not find that snapshot, so the snapshot's absence is checked and made
+    /// durable.
     fn after_failed_write(&self, name: SnapshotName, error: Error) -> InstallFailure {
         let is_there = self.scan_with_retry().map(|found| found.snapshots.contains(&name));
         let is_gone = is_there.and_then(|is_there| match is_there {

@@ -1,6 +1,15 @@
-//! File that marks a server whose clients may hold [read leases](crate::raft::read_leases). It is durable
-//! before the first one is granted, and removed by a stop that has waited for the last one. So only a start
-//! after a crash finds it. The C library and early 0.1.0 ignore it.
+//! Maintains the empty file `read-leases`, which tells a restarted server that its clients may still hold
+//! read leases.
+//!
+//! A [read lease](crate::raft::read_leases) is the leader's promise to a client that a database will not
+//! change for a short time, so that the client can read from its own cache. The leader tracks these promises
+//! only in memory. If the leader crashed, restarted quickly and accepted a write or voted for another leader,
+//! the client would read stale data.
+//!
+//! So the file is made durable before the first lease is granted, and a clean stop removes the file after the
+//! last lease has ended. A start that finds the file therefore follows a crash, and neither writes nor votes
+//! until every lease must have expired. C dqlite (Canonical's original C implementation) and early builds of
+//! 0.1.0 ignore the file.
 
 use super::directory::LockedDirectory;
 use super::error::Error;
@@ -9,10 +18,10 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Name of the file, which is empty.
+/// Name of the marker file, which is always empty.
 pub(super) const LEASE_MARK: &str = "read-leases";
 
-/// Access to the mark of one directory.
+/// A handle to the file `read-leases` of one data directory.
 #[derive(Clone)]
 pub struct LeaseMark {
     fs: Arc<dyn Fs>,
@@ -20,27 +29,28 @@ pub struct LeaseMark {
 }
 
 impl LockedDirectory {
-    /// Returns access to the mark of this directory.
+    /// Returns a handle to the file `read-leases` of this directory.
     pub fn lease_mark(&self) -> LeaseMark {
         LeaseMark { fs: self.fs.clone(), directory: self.path.clone() }
     }
 }
 
 impl LeaseMark {
-    /// Whether the file may exist. A doubt costs only a short wait.
+    /// Returns true unless the file is certainly absent. If `stat` fails for another reason, assuming that
+    /// the file exists is safe, and costs only a short wait at startup.
     pub fn may_exist(&self) -> bool {
         !self.fs.size(&self.path()).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
-    /// Creates the file, durably.
+    /// Creates the file durably. This must succeed before a read lease is granted.
     pub fn set(&self) -> Result<(), Error> {
         let created = self.fs.create(&self.path(), Existing::Replace).map(drop);
         let synced = created.and_then(|()| self.fs.sync_dir(&self.directory));
         synced.map_err(|error| Error::disk("create", &self.path(), &error))
     }
 
-    /// Removes the file if it exists. If it stays, or returns after a power failure, the next start waits
-    /// without need, so errors are ignored.
+    /// Removes the file if it exists. Errors are ignored and nothing is synced: if the file stays, or
+    /// reappears after a power failure, the next start merely waits without need.
     pub fn remove(&self) {
         if self.may_exist() {
             let _ = self.fs.remove(&self.path());

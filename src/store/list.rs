@@ -1,18 +1,27 @@
-//! Names of the files in a data directory.
+//! Parses and formats the names of the files in a data directory, and sorts a directory's files by kind.
+//!
+//! A data directory has no index file. The names alone tell which files make up the Raft log and the
+//! snapshots, and in which order. The log is split into files called *segments*: an open segment may still be
+//! appended to, and a closed segment is complete.
 //!
 //! ```text
 //! open-N                              open segment, N = 1, 2, ...
 //! FFFFFFFFFFFFFFFF-EEEEEEEEEEEEEEEE   closed segment: first and last index, decimal, at least 16 digits
-//! snapshot-T-I-S[.meta]               snapshot: term, index, monotonic milliseconds
-//! hidden-SEGMENT-before-SNAPSHOT      closed segment that 0.1.2 has hidden from C when it stopped
-//! tmp-*, .probe, .probe_fallocate     unfinished file
+//! snapshot-T-I-S                      content of a snapshot: term, index, monotonic clock in milliseconds
+//! snapshot-T-I-S.meta                 cluster configuration of that snapshot
+//! hidden-SEGMENT-before-SNAPSHOT      closed segment that release 0.1.2 has renamed (see below)
+//! tmp-*, .probe, .probe_fallocate     unfinished file, which a start removes
 //! ```
 //!
-//! Other files are `metadata1`, `metadata2`, `dqlite-lock`, those of [`committed`](super::committed), and
-//! `past-unknown`, which marks a server with [`amnesia`](crate::raft::amnesia).
+//! A name is recognised only if it is spelt exactly as this module would format it. For example, `open-1` is
+//! a segment, but `open-01` and `open-1.bak` are not. A start neither reads nor removes an unrecognised file,
+//! so an operator's own files are safe. Files with fixed names, such as `metadata1`, `metadata2`,
+//! `dqlite-lock` and those of [`committed`](super::committed), also count as unrecognised here; the modules
+//! that own them open them by name.
 //!
-//! A name is recognised only if it is spelt exactly as the writer spells it. All other files are foreign, and
-//! are neither read nor removed.
+//! When it stopped, our release 0.1.2 gave some old segments the prefix `hidden-`, so that C dqlite
+//! (Canonical's original C implementation) would not read them after a downgrade. Such a segment is still
+//! part of the log, and a start restores its usual name.
 
 use super::fs::Fs;
 use crate::raft::{Index, Term};
@@ -21,22 +30,24 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
-/// Length in bytes above which names are foreign. No writer creates them, and the C library cannot store
-/// them.
+/// Names that are longer than this many bytes are not recognised. Neither implementation creates such names,
+/// and C dqlite has no room to store them.
 const NAME_LEN_MAX: usize = 127;
 
-/// Prefix of files that are renamed when they are complete.
+/// Prefix of a file that is still being written. The file gets its final name when it is complete.
 pub(super) const TEMPORARY_PREFIX: &str = "tmp-";
 
-/// Files that the C library creates to test the features of the file system.
+/// Temporary files that C dqlite creates to test the features of the file system.
 const PROBES: [&str; 2] = [".probe", ".probe_fallocate"];
 
-/// Name of a closed segment: its first and last index. The order is that of the first indexes.
+/// The name of a closed segment, which gives its first and last index. Names sort by first index, and then by
+/// last index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ClosedName {
     pub(super) first: Index,
     pub(super) last: Index,
-    /// Snapshot in the name of a hidden segment. A start gives such a file its usual name.
+    /// If the name is `hidden-SEGMENT-before-SNAPSHOT`, the snapshot in that name. A start renames such a
+    /// file to `SEGMENT`.
     pub(super) hidden_before: Option<SnapshotName>,
 }
 
@@ -45,23 +56,26 @@ impl ClosedName {
         ClosedName { first, last, hidden_before: None }
     }
 
-    /// Returns the usual name of the segment.
+    /// Returns the name of this segment without the `hidden-` prefix and the snapshot.
     pub(super) fn revealed(&self) -> ClosedName {
         ClosedName::new(self.first, self.last)
     }
 
-    /// Returns the number of entries; `None` if the name makes no sense.
+    /// Returns the number of entries that the name implies, or `None` if the indexes are out of order or
+    /// overflow.
     pub(super) fn count(&self) -> Option<u64> {
         self.last.0.checked_add(1)?.checked_sub(self.first.0)
     }
 }
 
-/// Name of an open segment: a counter that begins at 1 whenever a node starts.
+/// The name `open-N` of an open segment. The counter N restarts at 1 whenever the node starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct OpenName(pub(super) u64);
 
-/// Name of the data file of a snapshot. The order is that of age. The clock of the timestamp restarts with
-/// the machine, so it matters only for snapshots with the same index.
+/// The name of the file with a snapshot's content. Names sort from the oldest snapshot to the newest.
+///
+/// The timestamp comes from a clock that restarts at each boot of the machine, so it only orders snapshots
+/// with the same term and index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SnapshotName {
     pub(super) term: Term,
@@ -70,7 +84,7 @@ pub(super) struct SnapshotName {
 }
 
 impl SnapshotName {
-    /// Returns the name of the metadata file with the configuration.
+    /// Returns the name of the snapshot's `.meta` file, which holds the configuration.
     pub(super) fn meta(&self) -> String {
         format!("{self}.meta")
     }
@@ -97,7 +111,7 @@ impl fmt::Display for SnapshotName {
     }
 }
 
-/// Kind of a file, according to its name.
+/// A parsed file name. `Foreign` stands for every name that this module does not recognise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Name {
     Closed(ClosedName),
@@ -157,26 +171,28 @@ impl Name {
     }
 }
 
-/// Files of a data directory. Each list is sorted by age, oldest first.
+/// The files of a data directory, grouped by kind. Segments and snapshots are sorted from oldest to newest.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Listing {
-    /// Snapshots with both files and data that is not empty.
+    /// The usable snapshots: both files exist, and the content file is not empty.
     pub(super) snapshots: Vec<SnapshotName>,
-    /// Snapshots whose data is empty or has no `.meta` file. Their data was complete once.
+    /// Snapshots whose content file is empty or has no `.meta` file. A content file gets its name only when
+    /// it is complete, so each of these snapshots was usable once.
     pub(super) broken_snapshots: Vec<SnapshotName>,
-    /// Files `.meta` whose snapshot has lost its data.
+    /// `.meta` files whose content file is lost.
     pub(super) lone_meta: Vec<String>,
-    /// Closed segments, also hidden ones.
+    /// The closed segments, including those named `hidden-*`.
     pub(super) closed: Vec<ClosedName>,
     pub(super) open: Vec<OpenName>,
-    /// Files that an interrupted operation left.
+    /// Temporary files that an interrupted operation has left behind.
     pub(super) leftovers: Vec<String>,
-    /// Files that belong to no snapshot and not to the log. They are removed only after a successful load.
+    /// Files that belong neither to a usable snapshot nor to the log. They are removed or moved away only
+    /// after the directory has loaded successfully.
     pub(super) orphans: Vec<String>,
 }
 
 impl Listing {
-    /// Lists a directory.
+    /// Lists and classifies the files in `dir`.
     pub(super) fn scan(fs: &dyn Fs, dir: &Path) -> io::Result<Listing> {
         let mut listing = Listing::default();
         let mut data = BTreeSet::new();
@@ -194,8 +210,9 @@ impl Listing {
         }
         listing.closed.sort_unstable();
         listing.open.sort_unstable();
-        // The `.meta` file of a snapshot that is being written is there before its temporary content is
-        // renamed.
+        // A new snapshot's `.meta` file is written while the content still has a temporary name. So if there
+        // are temporary files, a `.meta` file without content is a leftover of a crash rather than a sign of
+        // damage.
         let lone_meta = meta.difference(&data).map(SnapshotName::meta);
         if listing.leftovers.is_empty() {
             listing.lone_meta.extend(lone_meta);
@@ -217,18 +234,20 @@ impl Listing {
         Ok(listing)
     }
 
-    /// Whether the directory has any file of a log or a snapshot.
+    /// Returns whether the directory has any segment or snapshot content, even an unusable snapshot.
     pub(super) fn has_history(&self) -> bool {
         let has_snapshot = !self.snapshots.is_empty() || !self.broken_snapshots.is_empty();
         has_snapshot || !self.closed.is_empty() || !self.open.is_empty()
     }
 
-    /// Omits the hidden segments of a log that another program has replaced, which did not see them.
+    /// Drops from `closed` the `hidden-*` segments that are obsolete. Another implementation or release does
+    /// not see such segments, and may have replaced the log to which they belonged.
     fn omit_replaced_hidden(&mut self) {
         let snapshot_index = self.snapshots.last().map_or(Index(0), |snapshot| snapshot.index);
         let first_visible =
             self.closed.iter().find(|name| name.hidden_before.is_none()).map(|name| name.first);
-        // An open segment would be taken for their continuation.
+        // If only hidden segments exist and they end before the snapshot, they must be dropped too. Otherwise
+        // an open segment would be mistaken for their continuation.
         let ends_early = self.closed.last().is_some_and(|name| name.last < snapshot_index);
         let is_replaced = |name: &ClosedName| {
             name.hidden_before.is_some() && first_visible.map_or(ends_early, |first| name.last >= first)

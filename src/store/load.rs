@@ -1,52 +1,82 @@
-//! Start-up: reading snapshot and log from a data directory. Runs on the caller's thread, under the lock.
+//! Loads the snapshot and the Raft log from a data directory at startup, and decides what to do about damaged
+//! or missing files.
 //!
-//! 0. The metadata and the names of all files are made durable.
-//! 1. The newest snapshot that has both files is read. If it is corrupt, older ones are not used instead.
-//! 2. The closed segments must be contiguous and reach the snapshot. If there is a gap before the snapshot,
-//!    the segments before the gap are moved away, because the C library refuses some of these logs.
-//!    [`load_closed`](super::load_closed) reads them.
-//! 3. The open segments follow, in the order of their counters, since their names contain no index. Our own
-//!    segments tell their first index, which must match: in an attribute, and for copies without it in their
-//!    [batches](super::segment). A torn write at the end of the last one is dropped.
-//! 4. If the snapshot has replaced the log, the log is dropped: see `supersession`.
-//! 5. [`load_losses`](super::load_losses) compares the result with what other files say about the past.
-//! 6. Files are changed only when all of this has succeeded in memory: open segments are closed, empty ones
-//!    removed, and damaged ones set aside.
+//! A crash leaves half-finished writes, which are harmless because they were never acknowledged. A failing
+//! disk or a deleted file can destroy entries that were acknowledged, and a server that ignored such a loss
+//! could help to elect a leader that lacks committed entries. The loader must tell these cases apart. It runs
+//! on the caller's thread, under the lock of the directory. The commands `dqlite check`, `dqlite repair` and
+//! `dqlite recover` read a directory with the same code.
 //!
-//! A start, `check`, `repair` and `recover` all read a directory this way.
+//! The log is split into files called *segments*. The name of a *closed* segment gives its first and last
+//! index. An *open* segment, named `open-N`, was still being appended to, and its indexes follow from the
+//! files before it. A segment consists of *batches*: groups of entries that were written together and share
+//! checksums.
 //!
-//! **A successful sync does not prove that the content that was read is durable.** After a failed sync, the
-//! kernel may treat pages as clean that are not on the disk. A restarted process reads these pages, and its
-//! own sync does not write them. So everything that the last sync of the previous process may have concerned
-//! is written again in place: the open segments, and metadata that the C library writes in place. All other
-//! files were renamed after a successful sync.
+//! # Steps
 //!
-//! Differences from the C library. It loses entries silently where this library refuses to start:
+//! 0. Make the term, the vote and the names of all files durable (see the last section).
+//! 1. Read the newest snapshot that has both its content file and its `.meta` file (with the cluster
+//!    configuration). If that snapshot is corrupt, fail instead of falling back to an older snapshot.
+//! 2. Read the closed segments ([`load_closed`](super::load_closed)), which must be contiguous and reach the
+//!    snapshot. A gap among entries that the snapshot covers is tolerated. The segments before such a gap are
+//!    moved away, because C dqlite (Canonical's original C implementation) refuses some of these logs.
+//! 3. Read the open segments in the order of N, and drop a torn write at the end of the last one. If an open
+//!    segment records its own first index, that index must continue the log. Our writer records the index in
+//!    an extended attribute, and also in [each batch](super::segment) in case a copy loses the attribute.
+//! 4. Drop the whole log if a snapshot from the leader was about to replace the log (see `supersession`).
+//! 5. Compare the result with the other files, to find losses that the log does not reveal by itself
+//!    ([`load_losses`](super::load_losses)).
+//! 6. Only if all of this has succeeded, change the files: close the open segments, remove empty segments,
+//!    and rename damaged segments to `corrupt-*`. So a start that is refused renames and deletes no segment
+//!    or snapshot.
 //!
-//! | found | C library | here |
+//! # Example: four kinds of damage
+//!
+//! Server S1 is one of three voters. Its directory has a snapshot at index 100, the closed segments 1-100,
+//! 101-200 and 201-300, and `open-1` with two batches that hold the entries 301 to 305 and 306 to 310.
+//!
+//! * **The second batch of `open-1` has a wrong checksum.** A power failure during the last write looks like
+//!   this. The loader drops the entries 306 to 310, and closes the segment as 301-305. (If the file
+//!   `committed`, which records a recent commit index, names one of the dropped entries, step 5 treats this
+//!   as a loss, as in the third case.)
+//! * **The first batch of `open-1` has a wrong checksum, and the second batch is valid.** Our writer starts a
+//!   batch only when the previous batch is durable. So the entries 301 to 305 were durable and may have been
+//!   acknowledged. The load fails.
+//! * **The last closed segment, 201-300, has a wrong checksum.** With [`AutoRecovery::On`], the loader
+//!   renames that segment and `open-1` to `corrupt-*`, and S1 starts with a log that ends at 200. Before the
+//!   renaming, S1 is durably marked as having *amnesia*: it may have forgotten acknowledged entries, and so
+//!   does not vote until a leader has brought it up to date.
+//! * **The segment 101-200 is damaged or missing.** The load fails, because only the end of the log may be
+//!   dropped here.
+//!
+//! After a failed load, the node may still repair the directory and load it again, but only while the other
+//! servers have a leader that can resend the entries (see `src/node/healing.rs`).
+//!
+//! # Differences from C dqlite
+//!
+//! In several cases C dqlite loses entries silently, where this loader refuses to start:
+//!
+//! | found | C dqlite | this loader |
 //! |---|---|---|
-//! | a valid batch after a damaged one in an open segment | drops it | refuses |
-//! | an open segment that ends inside a batch, or before the first one | crashes or refuses | a torn write |
-//! | an open segment with a batch of an unknown type | crashes | refuses |
-//! | two closed segments with one first index (interrupted truncation) | loses writes later | the shorter |
-//! | a log that a snapshot has replaced (interrupted installation) | may mix them | drops the log |
-//! | a missing closed segment before an open one | gives the entries wrong indexes | refuses |
-//! | a log of a higher term than the metadata | starts, may vote twice | starts with amnesia |
+//! | a valid batch after a damaged batch in an open segment | drops the valid batch | refuses |
+//! | a last write cut short by the end of an open segment's file | crashes or refuses | drops it |
+//! | an open segment with an entry of an unknown type | crashes | refuses |
+//! | two closed segments with one first index (crash in truncation) | loses writes later | uses the shorter |
+//! | a log that a snapshot has replaced (interrupted installation) | may mix the two | drops the log |
+//! | a missing closed segment before an open segment | gives the entries wrong indexes | refuses |
+//! | a log with a higher term than the stored term | starts, may vote twice | starts with amnesia |
 //!
-//! The first rule has a drawback. C may write several batches at once, so a power failure during such a write
-//! can look like damage. The start is refused then, and the error text explains what to do. Our own writer
-//! never leaves this state.
+//! The first rule has a drawback. C dqlite may write several batches at once, so a power failure during such
+//! a write can look like damage. The start is then refused, and the error message explains what to do. Our
+//! own writer never leaves this state.
 //!
-//! **A damaged segment may have contained other voters.** If the rest of the log says that this server is the
-//! only voter, it would lead at once, beside the leader of a cluster that it has forgotten, and acknowledge
-//! writes that contradict theirs. So the last configuration in the segments that are set aside decides. Often
-//! it can still be read, because headers have checksums of their own:
+//! # Why a start rewrites data that it has just read
 //!
-//! * There is none, or it has the same voter: the server is alone and leads.
-//! * It has other voters: the server has amnesia, and waits for the leader of these voters. That one sends it
-//!   the missing entries.
-//! * It may be in a part that cannot be read: the start is refused. The operator knows whether there are
-//!   other servers, and the text says what to do in either case.
+//! A successful sync does not prove that the content that was read is durable. After a failed sync, the
+//! kernel may mark cached pages as clean although they never reached the disk. The restarted process reads
+//! those pages from the cache, and its own sync does not write them. So the loader rewrites in place all data
+//! that the previous process's last sync may have covered: the open segments, and the term and vote, which C
+//! dqlite writes in place. Every other file got its name only after a successful sync.
 
 use super::committed;
 use super::directory::{LockedDirectory, create_removed_folder, has_amnesia_mark, set_amnesia_mark};
@@ -71,47 +101,49 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Remedy for damage that a start must not repair. This directory may be the last copy of the data.
+/// The advice in error messages about damage that the loader must not repair by itself, because this
+/// directory may be the last copy of the data.
 pub(super) const REJOIN: &str = "if other servers have a leader, start this one with auto-recovery, and it \
     catches up; if not, keep the directory and see 'dqlite check DIR'";
 
-/// Behaviour when segments are damaged.
+/// Tells the loader what to do if the end of the log is damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AutoRecovery {
-    /// Renames damaged segments to `corrupt-*` and starts without them, as the C library does by default.
+    /// Rename the damaged segments to `corrupt-*` and start without them, as C dqlite does by default.
     On,
-    /// Refuses to start.
+    /// Refuse to start.
     Off,
 }
 
-/// Persistent state of a node.
+/// The persistent state of a node, as loaded from its directory. `T` is the result of reading the snapshot's
+/// content.
 #[derive(Debug, Clone)]
 pub struct Loaded<T = Bytes> {
-    /// Persisted term.
+    /// The current term.
     pub term: Term,
-    /// Vote in that term.
+    /// The server for which this server has voted in `term`.
     pub voted_for: Option<ServerId>,
-    /// Newest snapshot.
+    /// The newest snapshot, if there is any.
     pub snapshot: Option<LoadedSnapshot<T>>,
-    /// Log. It may begin before the index of the snapshot.
+    /// The log, whose first entries may also be contained in the snapshot.
     pub log: StoredLog,
-    /// Whether the server may have forgotten votes and acknowledgements; see
+    /// Whether the server may have forgotten votes or acknowledged entries, and so must not vote; see
     /// [`amnesia`](crate::raft::amnesia).
     pub has_amnesia: bool,
-    /// Whether this start has found that votes or entries are missing. Unless the server is the only voter,
+    /// Whether this load has found that a vote or entries are missing. Unless the server is the only voter,
     /// it must then behave as if it had amnesia.
     pub has_losses: bool,
-    /// Descriptions of everything that was repaired or dropped, one sentence each, for the operator.
+    /// One sentence for the operator about each thing that was repaired or dropped.
     pub notes: Vec<String>,
-    /// Whether the log has lost its end. Acknowledged entries are lost unless other servers have them.
+    /// Whether the log has lost its end. If so, acknowledged entries are lost unless other servers have them.
     pub is_lossy: bool,
-    /// Descriptions of the damage that was found, which are also among the `notes`.
+    /// The subset of `notes` that describes damage, as opposed to the normal traces of a crash.
     pub damage: Vec<String>,
-    /// All snapshots, with the sizes of their files in bytes.
+    /// All usable snapshots, each with the size of its content file in bytes.
     pub(super) snapshot_sizes: BTreeMap<SnapshotName, u64>,
 }
 
-/// The log can be used without naming the field.
+/// Lets callers use the methods of the log directly on a `Loaded`.
 impl<T> Deref for Loaded<T> {
     type Target = StoredLog;
 
@@ -121,31 +153,31 @@ impl<T> Deref for Loaded<T> {
 }
 
 impl<T> Loaded<T> {
-    /// Returns the highest term in log and snapshot.
+    /// Returns the highest term in the log and the snapshot.
     pub(super) fn highest_term(&self) -> Term {
         let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.point.term);
         self.log.headers().map(|(_, entry)| entry.term).chain(snapshot).max().unwrap_or_default()
     }
 }
 
-/// Snapshot that was read.
+/// A snapshot whose content was read during the load.
 #[derive(Debug, Clone)]
 pub struct LoadedSnapshot<T = Bytes> {
     /// Position and configuration of the snapshot.
     pub point: SnapshotPoint,
-    /// Size of the file in bytes.
+    /// Size of the content file on disk, in bytes.
     pub stored_bytes: u64,
-    /// Result of reading the content; by default its bytes.
+    /// The result of the `restore` function that read the content. By default, the uncompressed bytes.
     pub content: T,
 }
 
-/// Reason why a directory cannot be loaded.
+/// The reason why an attempt to load the log has failed.
 #[derive(Debug)]
 struct Damage {
     text: String,
-    /// Remedy, with the punctuation before it.
+    /// Advice for the operator, including the punctuation that joins it to `text`.
     advice: String,
-    /// Damaged segment, if the start may succeed without it.
+    /// The damaged segment, if a second attempt without that segment may succeed.
     segment: Option<SegmentName>,
 }
 
@@ -153,7 +185,8 @@ struct Damage {
 enum SegmentName {
     Closed(ClosedName),
     Open(OpenName),
-    /// Missing segment that has ended with the snapshot.
+    /// A closed segment is missing, but the snapshot contains all its entries, and an open segment continues
+    /// the snapshot.
     Missing,
 }
 
@@ -166,22 +199,25 @@ impl Damage {
         Damage { segment: Some(segment), ..Damage::fatal(text) }
     }
 
-    /// Adds a remedy, and the one for the case that it is not possible.
+    /// Adds `remedy` as advice, followed by [`REJOIN`] in case the operator cannot apply `remedy`.
     fn advise(self, remedy: &str) -> Damage {
         Damage { advice: format!("{remedy}. Otherwise: {REJOIN}"), ..self }
     }
 }
 
-/// Change of the directory at start-up, made after everything was read.
+/// A change to the directory that is planned while the files are read, and made only after the load has
+/// succeeded.
 #[derive(Debug)]
 pub(super) enum StartupRepair {
-    /// Renames a segment with entries that the log loses.
+    /// Renames a segment to `corrupt-*`. The log loses the entries of that segment.
     SetAside(String),
-    /// Keeps a copy of such a segment, whose beginning stays in the log.
+    /// Saves a `corrupt-*` copy of a damaged segment whose intact beginning stays in the log.
     SetAsideCopy(String),
-    /// Moves a damaged file that is not needed into a folder `removed-N`.
+    /// Moves a damaged or useless file, which the log does not need, into a subdirectory `removed-N`.
     MoveAway(String),
+    /// Deletes a file.
     Remove(String),
+    /// Gives a `hidden-*` segment its usual name.
     Reveal(ClosedName),
     Close {
         open: OpenName,
@@ -200,7 +236,7 @@ impl StartupRepair {
         }
     }
 
-    /// Returns the name of the file if it is to be set aside.
+    /// Returns the name of the file if this change renames the file to `corrupt-*`.
     pub(super) fn set_aside(&self) -> Option<&String> {
         match self {
             StartupRepair::SetAside(name) => Some(name),
@@ -209,36 +245,40 @@ impl StartupRepair {
     }
 }
 
-/// Result of reading a directory, and the changes that are needed.
+/// The result of reading a directory in memory, together with the changes that the files still need.
 pub(super) struct Attempt {
     pub(super) snapshot: Option<(SnapshotName, StoredSnapshot)>,
     pub(super) log: StoredLog,
     pub(super) repairs: Vec<StartupRepair>,
     pub(super) notes: Vec<String>,
-    /// Those of the notes that describe damage.
+    /// The subset of `notes` that describes damage.
     damage: Vec<String>,
-    /// Open segment that ends with a torn write.
+    /// The open segment that ends with a torn write, if any.
     pub(super) torn: Option<OpenName>,
-    /// Open segment at the end of the log that does not tell its first index.
+    /// The last open segment with entries, if that segment does not record its first index. A missing file
+    /// before such a segment cannot be detected from the segment itself.
     pub(super) unplaced: Option<OpenName>,
     pub(super) losses: Losses,
 }
 
 impl Attempt {
-    /// Returns the term of the last entry, or of the snapshot if the log is empty; 0 without both.
+    /// Returns the term of the last entry, or of the snapshot if the log is empty. Returns 0 if there is
+    /// neither.
     pub(super) fn last_term(&self) -> Term {
         let snapshot = self.snapshot.as_ref().map(|(name, _)| name.term);
         self.log.last().map(|entry| entry.term).or(snapshot).unwrap_or_default()
     }
 
-    /// Returns the highest term in log and snapshot. This is the term of the last entry, unless the C library
-    /// has forced a configuration upon the log, which it does with term 1.
+    /// Returns the highest term in the log and the snapshot. This is normally the term of the last entry. The
+    /// exception is a log onto which C dqlite has forced a configuration, because C dqlite gives that entry
+    /// the term 1.
     pub(super) fn highest_term(&self) -> Term {
         let snapshot = self.snapshot.as_ref().map(|(name, _)| name.term);
         self.log.headers().map(|(_, entry)| entry.term).chain(snapshot).max().unwrap_or_default()
     }
 
-    /// Returns the ids of the voters in the newest configuration; none if there is no configuration.
+    /// Returns the ids of the voters in the newest configuration, or an empty list if there is no valid
+    /// configuration.
     pub(super) fn voters(&self) -> Vec<ServerId> {
         let newest = match self.log.changes().last() {
             Some((_, payload)) => Configuration::decode(payload.clone()).ok(),
@@ -247,19 +287,23 @@ impl Attempt {
         newest.map_or(Vec::new(), |newest| newest.voters().map(|voter| voter.id).collect())
     }
 
-    /// Whether other servers may vote, too. Otherwise nobody could end the amnesia of this server.
+    /// Returns whether the cluster may have voters besides this server. A sole voter must not get amnesia,
+    /// because no other leader could ever end that state.
     pub(super) fn has_several_voters(&self) -> bool {
         self.losses.has_lost_voters || self.voters().len() > 1
     }
 
+    /// Adds a message for the operator that describes damage, to both `notes` and `damage`.
     pub(super) fn note_damage(&mut self, text: String) {
         self.notes.push(text.clone());
         self.damage.push(text);
     }
 
-    /// Plans what becomes of the files that are not part of the result.
+    /// Plans the removal of the files that belong neither to the log nor to a usable snapshot, and the
+    /// renaming of `hidden-*` segments.
     fn tidy(&mut self, listing: &Listing) {
-        // The first name that is removed of an old snapshot is that of its `.meta` file.
+        // An incomplete snapshot is a sign of damage only if it is newer than the newest usable snapshot. An
+        // older one is a normal trace of a crash, because old snapshots are removed `.meta` file first.
         let newer = listing.broken_snapshots.iter().filter(|name| Some(*name) > listing.snapshots.last());
         let mut damaged = Vec::new();
         for name in newer {
@@ -280,14 +324,16 @@ impl Attempt {
             let file = name.to_string();
             self.repairs.iter().all(|repair| repair.file() != file)
         };
-        // The newest one comes first, so that the log of other programs never has a gap.
+        // Rename the newest hidden segment first. Then a crash leaves no gap in the log as seen by C dqlite,
+        // which ignores hidden segments.
         let hidden = listing.closed.iter().rev().filter(|name| name.hidden_before.is_some()).filter(stays);
         let reveals: Vec<_> = hidden.copied().map(StartupRepair::Reveal).collect();
         self.repairs.extend(reveals);
     }
 
-    /// Drops the log, so that a new one begins after the snapshot. Its files are removed from the last one
-    /// backwards, so that after a crash the rest is recognised and dropped as well.
+    /// Discards the whole log, so that an empty log starts after the snapshot. The segments are removed from
+    /// the last to the first, so that after a crash the next start recognises the remaining segments as
+    /// obsolete too.
     fn drop_log(&mut self, listing: &Listing, reason: &str) {
         let Some((name, _)) = &self.snapshot else { return };
         self.log = StoredLog::new(name.index.next(), Vec::new());
@@ -298,7 +344,7 @@ impl Attempt {
     }
 }
 
-/// Loads a directory as described in the module's documentation.
+/// Loads the directory and carries out the planned repairs, as described in the module's header.
 pub(super) fn load<T>(
     dir: &mut LockedDirectory,
     recovery: AutoRecovery,
@@ -307,7 +353,8 @@ pub(super) fn load<T>(
     let fs = &*dir.fs;
     let path = dir.path.as_path();
     let listing = Listing::scan(fs, path).map_err(|e| Error::Load(describe("list", path, &e)))?;
-    // The core may have to compare all entries of a server with amnesia.
+    // Keep the whole log in memory if the server has amnesia, because the Raft core may then have to compare
+    // every entry with the leader's log.
     let log_memory_bytes = if has_amnesia_mark(fs, path)? { usize::MAX } else { LOG_MEMORY_BYTES };
     let mut source = Source { fs, path, log_memory_bytes, snapshot: None };
     source.make_durable(dir.metadata).map_err(|e| Error::Load(describe("sync", path, &e)))?;
@@ -316,7 +363,8 @@ pub(super) fn load<T>(
         attempt.losses;
     let has_losses = has_lost_entries || has_lost_vote;
     if has_losses && attempt.has_several_voters() {
-        // The repairs remove all signs of the loss, and this start may still fail.
+        // Record the amnesia first. The repairs remove all evidence of the loss, and this start may still
+        // fail or crash afterwards.
         set_amnesia_mark(fs, path, true)?;
         committed::note_lost_commit(fs, path, attempt.log.next_index());
     } else if is_recovered_copy {
@@ -351,7 +399,7 @@ pub(super) fn load<T>(
     })
 }
 
-/// Reads a directory like [`load`], but changes nothing.
+/// Performs a dry run of [`load`]: reads the directory and plans the repairs, but changes nothing.
 pub(super) fn preview(
     fs: &dyn Fs,
     path: &Path,
@@ -364,16 +412,17 @@ pub(super) fn preview(
     Ok(source.read(&listing, metadata, recovery, check_content)?.1)
 }
 
+/// The directory that is being loaded.
 struct Source<'a> {
     fs: &'a dyn Fs,
     path: &'a Path,
-    /// Memory for entries of the log in bytes.
+    /// Limit for the log entries that are kept in memory, in bytes.
     log_memory_bytes: usize,
-    /// Newest snapshot.
+    /// The newest snapshot, once `read` has opened it.
     snapshot: Option<(SnapshotName, StoredSnapshot)>,
 }
 
-/// Open segment that was read; without a `segment` if it was never written to.
+/// An open segment that was read. `segment` is `None` if nothing was ever written to the file.
 struct Open {
     name: OpenName,
     segment: Option<Segment>,
@@ -398,8 +447,8 @@ impl Source<'_> {
         let mut notes = Vec::new();
         let mut damage = Vec::new();
         let mut closed = drop_overlaps(&listing.closed, &mut repairs, &mut notes)?;
-        // All open segments are read first, because empty ones do not count. Errors are handled in order
-        // later.
+        // Read all open segments first, because the choice of closed segments depends on whether any open
+        // segment has entries. `load_open` handles their errors later, in log order.
         let open: Vec<_> = listing.open.iter().map(|name| self.read_open(*name, &mut notes)).collect();
         if let Some((name, _)) = &snapshot {
             let has_open = open.iter().any(holds_entries);
@@ -438,8 +487,12 @@ impl Source<'_> {
         Ok(attempt)
     }
 
-    /// Tries again without damaged segments: without a damaged open segment and all later ones, or without
-    /// the last closed segment and all open ones.
+    /// Makes a second attempt without the damaged end of the log. If an open segment is damaged, that segment
+    /// and all later segments are left out. If the last closed segment is damaged, that segment and all open
+    /// segments are left out. Returns the original `damage` if the second attempt fails too.
+    ///
+    /// If the snapshot covers the damaged or missing closed segment, no entry is lost, and
+    /// `attempt_without_closed` is used instead.
     fn attempt_without(&self, listing: &Listing, damage: Damage) -> Result<Attempt, Damage> {
         let mut rest = listing.clone();
         let mut aside: Vec<String> = Vec::new();
@@ -469,13 +522,14 @@ impl Source<'_> {
                 .notes
                 .push("the damaged part names other voters: this server waits for their leader".into());
         }
-        // The position of an open segment follows from the files before it. So the last one is renamed first,
-        // and none is ever taken for the continuation of another log.
+        // An open segment gets its indexes from the files before it. So rename the last segment first;
+        // otherwise a crash could leave an open segment that seems to continue an earlier part of the log.
         attempt.repairs.splice(0..0, aside.into_iter().rev().map(StartupRepair::SetAside));
         Ok(attempt)
     }
 
-    /// Whether the snapshot contains the last closed segment, and the open ones are known to follow it.
+    /// Returns whether the snapshot makes the last closed segment unnecessary: the snapshot contains all
+    /// entries of `closed`, and the open segments are known to start right after the snapshot.
     fn snapshot_replaces(&self, closed: ClosedName, listing: &Listing) -> bool {
         let Some((snapshot, _)) = &self.snapshot else { return false };
         if closed.last >= snapshot.index {
@@ -487,19 +541,36 @@ impl Source<'_> {
         segment.begins_at(snapshot.index.next(), self.fs.first_index(&self.file(name))) == Some(true)
     }
 
-    /// Tries again without the closed segments, which the snapshot contains. The open ones follow that.
+    /// Makes a second attempt without any closed segment. The snapshot contains their entries, and the open
+    /// segments continue the snapshot.
     fn attempt_without_closed(&self, listing: &Listing, damage: Damage) -> Result<Attempt, Damage> {
         let rest = Listing { closed: Vec::new(), ..listing.clone() };
         let Ok(mut attempt) = self.attempt(&rest) else { return Err(damage) };
         attempt.note_damage(format!("moved the log before the snapshot away: {}", damage.text));
-        // The last one goes last, because it places the open segments.
+        // Move the last closed segment last, because as long as any closed segment remains, the last one
+        // determines the indexes of the open segments.
         let moves = listing.closed.iter().map(|name| StartupRepair::MoveAway(name.to_string()));
         attempt.repairs.splice(0..0, moves);
         Ok(attempt)
     }
 
-    /// Returns the voters in the last configuration in the segments that `rest` lacks; `None` if these have
+    /// Returns the voters of the last configuration in the segments that are about to be renamed to
+    /// `corrupt-*`, which are those in `listing` but not in `rest`. Returns `None` if those segments contain
     /// no configuration.
+    ///
+    /// This matters if the remaining log names this server as the only voter. Suppose that S1 bootstrapped a
+    /// cluster alone, and that the entries that made S2 and S3 voters are in the damaged segment. Without
+    /// those entries, S1 would elect itself at once, beside the real leader, and would acknowledge writes
+    /// that contradict the real log. The configuration can often still be read, because the entry headers of
+    /// a batch have their own checksum. There are three outcomes:
+    ///
+    /// * The damaged part has no configuration, or its last configuration has the same sole voter. The server
+    ///   is really alone, and may lead.
+    /// * The last configuration has other voters. The server gets amnesia and waits for their leader, which
+    ///   sends the missing entries.
+    /// * A configuration may be hidden in an unreadable part. This function then fails, and the start is
+    ///   refused. Only the operator knows whether there are other servers, and the message says what to do in
+    ///   either case.
     fn voters_set_aside(
         &self,
         listing: &Listing,
@@ -532,15 +603,16 @@ impl Source<'_> {
         Ok(Some(configuration.voters().map(|voter| voter.id).collect()))
     }
 
-    /// Makes durable what a killed process may have left unfinished: new names in a directory that was not
-    /// synced, or a vote that the C library wrote in place. Otherwise loaded state could disappear in a
-    /// crash, or files could be removed before those that replace them are durable.
+    /// Syncs the changes that a killed process may have left in the page cache: new file names, and a vote
+    /// that C dqlite wrote in place. Otherwise a power failure could take away state that this start has
+    /// loaded, or this start could remove files before their replacements are durable.
     fn make_durable(&self, metadata: Metadata) -> io::Result<()> {
         let current = metadata.encode();
         for path in metadata::NAMES.map(|name| self.file(name)) {
             match self.fs.open(&path) {
                 Ok(file) => {
-                    // The content tells which file is the current one. A damaged version may name the other.
+                    // Identify the current file by its content. The version number cannot be used, because a
+                    // damaged version may point to the other file.
                     if self.fs.read(&path)? == current {
                         write_again(&*file, &current, &path)?;
                     }
@@ -553,7 +625,7 @@ impl Source<'_> {
         self.fs.sync_dir(self.path)
     }
 
-    /// Reads the newest snapshot, and then the log.
+    /// Reads the newest snapshot through `restore`, then reads the log and looks for losses. Changes no file.
     fn read<T>(
         &mut self,
         listing: &Listing,
@@ -584,7 +656,8 @@ impl Source<'_> {
         self.fs.read(&self.file(&name)).map(Bytes::from).map_err(|e| e.to_string())
     }
 
-    /// Reads an open segment. The result has no `segment` if it was never written to.
+    /// Reads and parses an open segment. A torn write at its end is tolerated and recorded in `notes`, but
+    /// damage before a valid batch is an error.
     fn read_open(&self, name: OpenName, notes: &mut Vec<String>) -> Result<Open, Damage> {
         let context = |reason: &dyn std::fmt::Display| format!("load open segment {name}: {reason}");
         let bytes = self.read_segment(name).map_err(|e| Damage::fatal(context(&e)))?;
@@ -592,7 +665,7 @@ impl Source<'_> {
             return Ok(Open { name, segment: None });
         }
         let Ok(format) = Reader::new(bytes.clone()).u64() else {
-            // The file is too short for a batch: a crash interrupted its creation.
+            // The file is shorter than the format number, because a crash interrupted its creation.
             notes.push(format!("removed open segment {name}: file has only {} bytes", bytes.len()));
             return Ok(Open { name, segment: None });
         };
@@ -616,6 +689,7 @@ impl Source<'_> {
         Ok(Open { name, segment: Some(segment) })
     }
 
+    /// Appends the entries of the open segments to the log, and plans to close or remove each segment.
     fn load_open(&self, open: Vec<Result<Open, Damage>>, attempt: &mut Attempt) -> Result<(), Damage> {
         for open in open {
             let Open { name, segment } = open?;
@@ -646,8 +720,12 @@ impl Source<'_> {
         Ok(())
     }
 
-    /// Refuses an open segment if its first index is known and is not `next`. A file before it was deleted,
-    /// and its entries would get wrong indexes. Returns whether it is known.
+    /// Checks that an open segment starts at `next`, the index after the log that has been loaded so far.
+    /// Returns `true` if the segment confirms this, and `false` if the segment does not record its first
+    /// index.
+    ///
+    /// Fails if the segment is known to start at another index. A file before the segment was then deleted,
+    /// and loading the segment would give its entries wrong indexes.
     fn check_place(&self, name: OpenName, segment: &Segment, next: Index) -> Result<bool, Damage> {
         let noted = self.fs.first_index(&self.file(name));
         let place = segment.begins_at(next, noted);
@@ -666,8 +744,8 @@ impl Source<'_> {
             .advise(". Restore it"))
     }
 
-    /// Changes the files. Each change is durable before the next, because the position of an open segment
-    /// follows from the files before it.
+    /// Carries out the planned changes. Each change is made durable before the next, because an open segment
+    /// gets its indexes from the files before it, so a reordering in a crash could shift those indexes.
     fn repair(&self, repairs: &[StartupRepair]) -> Result<(), String> {
         let now_ns = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos());
         let aside = |name: &str| format!("corrupt-{now_ns}-{name}");
@@ -691,7 +769,8 @@ impl Source<'_> {
         Ok(())
     }
 
-    /// Moves a file into `folder`, which is created for the first one.
+    /// Moves the file `name` into `folder`. If `folder` is `None`, a new subdirectory `removed-N` is created
+    /// first.
     fn move_away(&self, name: &str, folder: &mut Option<PathBuf>) -> io::Result<()> {
         let folder = match folder {
             Some(folder) => folder,
@@ -711,9 +790,11 @@ impl Source<'_> {
     }
 }
 
-/// Writes the beginning of a file again with the content that was read, so that the next sync writes it to
-/// the disk. This needs space if the file system copies overwritten blocks. Without space, the sync alone
-/// must be sufficient.
+/// Overwrites the start of a file with the same `content` that was just read from it. This marks the cached
+/// pages as dirty, so that the next sync really writes them to the disk.
+///
+/// On a copy-on-write file system, this needs free space. If there is none, the function only logs a warning,
+/// and the sync alone has to suffice.
 fn write_again(file: &dyn File, content: &[u8], path: &Path) -> io::Result<()> {
     match file.write_at(content, 0) {
         Err(e) if is_no_space(&e) => {
@@ -725,7 +806,7 @@ fn write_again(file: &dyn File, content: &[u8], path: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether an open segment belongs to the log. A segment that cannot be read might.
+/// Returns whether an open segment may hold entries. A segment that failed to load might hold some.
 fn holds_entries(open: &Result<Open, Damage>) -> bool {
     match open {
         Ok(open) => open.segment.as_ref().is_some_and(|segment| segment.count() > 0),
@@ -733,9 +814,12 @@ fn holds_entries(open: &Result<Open, Damage>) -> bool {
     }
 }
 
-/// Selects the valid one of two closed segments with the same first index. The shorter one is the result of a
-/// truncation that was interrupted before the longer one was removed. If later segments exist, they may
-/// follow either of them, so the log is refused.
+/// Returns the closed segments without the leftovers of an interrupted truncation, and plans the removal of
+/// those leftovers.
+///
+/// Truncating the segment 4-9 after entry 6 may create 4-6 before 4-9 is removed. So of two segments with the
+/// same first index, the shorter segment is the valid one. If a later segment exists as well, it is unclear
+/// which of the two the later segment continues, and the function fails.
 fn drop_overlaps(
     closed: &[ClosedName],
     repairs: &mut Vec<StartupRepair>,
@@ -743,7 +827,7 @@ fn drop_overlaps(
 ) -> Result<Vec<ClosedName>, Damage> {
     let mut kept: Vec<ClosedName> = Vec::with_capacity(closed.len());
     for (position, name) in closed.iter().enumerate() {
-        // The names are sorted by first and then last index, so the shorter one comes first.
+        // The names are sorted by first and then by last index, so the shorter segment comes first.
         let Some(shorter) = kept.last().filter(|last| last.first == name.first) else {
             kept.push(*name);
             continue;
@@ -761,8 +845,11 @@ fn drop_overlaps(
     Ok(kept)
 }
 
-/// Removes segments from `closed` that do not belong to the log after the snapshot. Returns those before a
-/// gap, which must leave the directory.
+/// Reduces `closed` to the contiguous run of segments at its end, and returns the segments before the last
+/// gap, which must be moved away. Fails if entries are missing between the snapshot and that run.
+///
+/// If the closed segments end before the snapshot and no open segment has entries (`has_open`), `closed` is
+/// emptied instead. `supersession` then drops that log.
 fn select_closed(
     closed: &mut Vec<ClosedName>,
     snapshot: SnapshotName,
@@ -784,12 +871,16 @@ fn select_closed(
     Ok(useless)
 }
 
-/// Returns a reason if the snapshot has replaced the whole log, which happens when its installation was
-/// interrupted. A snapshot contains only committed entries. So a log without its last entry, or with a
-/// different one, has no committed entries after it. Such a log must be dropped before entries are appended,
-/// because the next open segment would continue it.
+/// Detects a log that a snapshot from the leader should have replaced, which remains if a crash interrupted
+/// the installation of that snapshot. Returns the evidence as text, or `None` if the log is valid. `found`
+/// lists all closed segments, and `selected` lists the segments that were loaded.
 ///
-/// Only closed segments can prove this, as the position of an open one is not certain.
+/// A snapshot contains only committed entries. So if the log lacks the snapshot's last entry, or has an entry
+/// of another term at that index, the log has no committed entries after the snapshot either. Such a log must
+/// be dropped before anything is appended, because the next open segment would be taken for its continuation.
+///
+/// Only closed segments can prove that the log lacks or contradicts the snapshot's last entry, because the
+/// indexes of an open segment are not certain.
 fn supersession(attempt: &Attempt, found: &[ClosedName], selected: &[ClosedName]) -> Option<String> {
     let (name, _) = attempt.snapshot.as_ref()?;
     if let (Some(last), true) = (found.last(), selected.is_empty()) {
@@ -801,8 +892,10 @@ fn supersession(attempt: &Attempt, found: &[ClosedName], selected: &[ClosedName]
             return Some(format!("its entry {} has term {}", name.index, entry.term));
         }
     }
-    // The log begins right after the snapshot: C removed the entries before it, or they are in an open
-    // segment. Terms never decrease, except at a forced configuration.
+    // The remaining case is a log that starts right after the snapshot, because C dqlite has removed the
+    // earlier entries or because the log has only open segments. Terms never decrease along a log, except at
+    // a forced configuration. So a first entry with a lower term than the snapshot's shows that the log is
+    // obsolete.
     let first_index = attempt.log.first_index;
     let first = attempt.log.header(first_index)?;
     if first_index != name.index.next() {
@@ -812,7 +905,8 @@ fn supersession(attempt: &Attempt, found: &[ClosedName], selected: &[ClosedName]
     older.then(|| format!("its entry {first_index} has term {}", first.term))
 }
 
-/// Checks that the log belongs to the snapshot.
+/// Checks that the log fits the snapshot: the log must reach the snapshot's last entry, and must not
+/// contradict that entry. Without a snapshot, the log must start with a configuration.
 fn check_log(attempt: &Attempt) -> Result<(), Damage> {
     let Some((name, _)) = &attempt.snapshot else {
         return match attempt.log.header(attempt.log.first_index) {

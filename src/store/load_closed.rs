@@ -1,8 +1,13 @@
-//! Reading and checking of the closed segments at a start.
+//! Reads and verifies the closed segments, which are the completed files of the Raft log, when a node starts.
 //!
-//! Every segment is checked, but only the newest entries stay in memory, as many as the core would keep (see
-//! [`StoredLog`]). So a long log needs no more memory than a short one. The thread `dqlite/load` reads the
-//! first half of a long log, while the caller reads the second.
+//! The log on disk can be far larger than the part that a node keeps in memory. Every segment must be
+//! checksummed, so that damage is found before the node runs. But the payloads of old entries are dropped
+//! right after the check, and only the newest entries stay in memory, up to the same limit as in a running
+//! node (see [`StoredLog`]). So loading a long log needs about as much memory for payloads as loading a short
+//! log.
+//!
+//! To speed up the start, a long log is split in two: the temporary thread `dqlite/load` reads the older half
+//! while the calling thread reads the newer half.
 
 use super::fs::Fs;
 use super::list::ClosedName;
@@ -15,27 +20,29 @@ use std::fmt::Display;
 use std::path::Path;
 use std::thread;
 
-/// Size of the segments whose entries do not stay in memory from which a second thread pays, in bytes.
+/// A second thread is used if the segments whose entries are only checked, and not kept in memory, have at
+/// least this many bytes.
 const TWO_THREADS_BYTES_MIN: u64 = 4 << 20;
 
-/// Reason why the closed segments cannot be loaded.
+/// The reason why the closed segments cannot be loaded.
 pub(super) struct Unloadable {
     pub(super) text: String,
-    /// Segment with damage for which the C library would set it aside.
+    /// The damaged segment, if its damage is of a kind for which C dqlite would rename the segment to
+    /// `corrupt-*` and continue.
     pub(super) corrupt: Option<ClosedName>,
 }
 
-/// Closed segments of a directory.
+/// Loads the closed segments of the directory `dir`.
 pub(super) struct ClosedSegments<'a> {
     pub(super) fs: &'a dyn Fs,
     pub(super) dir: &'a Path,
-    /// Memory for entries in bytes.
+    /// Limit for the entries that are kept in memory, in bytes.
     pub(super) memory_bytes: usize,
 }
 
 impl ClosedSegments<'_> {
-    /// Returns the log in these segments, which must begin at `first_index` and have no gap. An error is
-    /// about the first segment that has one.
+    /// Returns the log that the segments `names` contain. The segments must start at `first_index` and be
+    /// contiguous. If several segments are faulty, the error describes the earliest one.
     pub(super) fn load(&self, first_index: Index, names: &[ClosedName]) -> Result<StoredLog, Unloadable> {
         let (old, old_bytes) = self.find_old(names);
         if old_bytes < TWO_THREADS_BYTES_MIN {
@@ -56,8 +63,9 @@ impl ClosedSegments<'_> {
         })
     }
 
-    /// Returns the number and the size in bytes of the old segments: those after which the others fill the
-    /// memory. A file without a size counts as empty here, and fails when it is read.
+    /// Returns the number and the total size in bytes of the *old* segments. A segment is old if the segments
+    /// after it already fill `memory_bytes`. A file whose size cannot be determined counts as empty here; the
+    /// error surfaces when the file is read.
     fn find_old(&self, names: &[ClosedName]) -> (usize, u64) {
         let mut old = 0;
         let mut old_bytes = 0_u64;
@@ -74,8 +82,9 @@ impl ClosedSegments<'_> {
         (old, old_bytes)
     }
 
-    /// Loads segments one after the other. The entries of the first `old` ones leave the memory at once, so
-    /// that one buffer serves all of them and stays in the cache of the processor.
+    /// Loads the segments `names` in order. The entries of the first `old` segments are evicted from memory
+    /// at once, so that a single buffer can be reused for all those segments and stays in the processor's
+    /// cache.
     fn load_part(&self, first: Index, names: &[ClosedName], old: usize) -> Result<StoredLog, Unloadable> {
         let mut log = StoredLog::new(first, Vec::new());
         let buffers = SegmentBuffers::default();
@@ -103,7 +112,8 @@ impl Unloadable {
     }
 }
 
-/// Checks the content of a closed segment.
+/// Parses a closed segment and verifies it completely: the format number, all checksums, the absence of
+/// trailing bytes, and the number of entries that `name` implies.
 pub(super) fn parse_closed(name: ClosedName, bytes: Bytes) -> Result<Segment, Unloadable> {
     let fatal = |reason: &dyn Display| Unloadable::fatal(name, reason);
     let corrupt = |reason: &dyn Display| Unloadable { corrupt: Some(name), ..fatal(reason) };

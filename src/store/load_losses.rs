@@ -1,20 +1,39 @@
-//! Losses that snapshot and log do not show by themselves. A start finds them by comparing what it has read
-//! with the other files.
+//! Detects at startup that a data directory has lost data, even though its remaining log and snapshot look
+//! consistent.
 //!
-//! * **A snapshot** that is empty or lacks its `.meta` file was complete once. If the log does not reach its
-//!   index, the start is refused, because the databases would be those of an earlier time.
-//! * **The end of the log** is lost if the file `committed` names a later entry. That is treated like a
-//!   corrupt last segment. The file may be a second old, so the loss of the last commits can go unnoticed.
-//!   If an intact open segment does not tell its first index, the missing entries may lie before it, and the
-//!   start is refused.
-//! * **Term and vote** are lost if the metadata is older than the log, or if its two files show it. The
-//!   server then has [`amnesia`](crate::raft::amnesia).
+//! If the last file of a Raft log is deleted, the rest is still a valid log, only shorter. A server that
+//! started with that log as if nothing had happened could vote twice, or help to elect a leader that lacks
+//! committed entries. So after a start has read the snapshot and the log, this module compares them with the
+//! other files in the directory. There are three kinds of loss:
 //!
-//! Two directories are sound without any metadata. One has a single configuration of term 1, as after an
-//! interrupted bootstrap or the recovery of an empty directory. The other has a log that ends with a forced
-//! configuration, and has never started with it: go-dqlite's recovery copies such a log to the survivors. No
-//! vote can count in the new cluster that was given before. The first start leaves the file
-//! `recovery-started`, so that a later loss of the metadata is one again.
+//! * **A snapshot is lost** if its content file is empty or lacks the accompanying `.meta` file. A crash
+//!   cannot cause this, because a content file gets its name only when the snapshot is complete. If the log
+//!   does not reach that snapshot's index, the start is refused, because the databases would revert to an
+//!   earlier state.
+//! * **The end of the log is lost** if the file `committed`, in which a running node records a recent commit
+//!   index, names an entry after the end of the log. With the setting `AutoRecovery::On`, the server starts
+//!   without the missing entries; otherwise the start is refused. The file may be up to a second out of date,
+//!   so the loss of the very last commits can go unnoticed.
+//! * **The term and the vote are lost** if the stored term is lower than a term in the log, or if the two
+//!   files that hold them (`metadata1` and `metadata2`) contradict each other, or if one of the two is
+//!   missing or cut short.
+//!
+//! A server that starts despite a loss gets [`amnesia`](crate::raft::amnesia), unless it is the only voter:
+//! it does not vote until a leader has brought it up to date. For example, `committed` on the voter S1 names
+//! entry 250, but the log file with the entries 201 to 300 is gone. S1 starts with the entries up to 200, and
+//! votes again only after it has caught up.
+//!
+//! # Directories that legitimately have no term file
+//!
+//! Two kinds of directory lack `metadata1` and `metadata2` without having lost a vote:
+//!
+//! * The log has only one entry, a configuration of term 1. An interrupted bootstrap leaves this state, and
+//!   so does the recovery of an empty directory.
+//! * The log ends with a configuration that an operator forced onto it after a loss of the quorum, and the
+//!   server has never started with that configuration. The recovery procedure of go-dqlite (the Go bindings)
+//!   copies such a log to the other surviving servers without the term files. No vote that was cast before
+//!   the recovery can count in the recovered cluster. The first start creates the file `recovery-started`, so
+//!   that missing term files count as a loss from then on.
 
 use super::committed::{COMMITTED, Committed, has_started_after};
 use super::error::Error;
@@ -26,24 +45,27 @@ use crate::config::FORCED_TERM_STEP;
 use crate::raft::{EntryHeader, EntryKind, Index, ServerId, Term};
 use std::path::Path;
 
-/// Losses of a directory, and what follows from them.
+/// The losses that were found in a directory, and the actions that the loader must take because of them.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Losses {
     /// Whether the log has lost its end.
     pub(super) has_lost_entries: bool,
-    /// Whether the log that is left names this server as the only voter, and the lost part names others.
+    /// Whether the remaining log names no other voter than this server, although the lost part of the log
+    /// did.
     pub(super) has_lost_voters: bool,
-    /// Whether term and vote were lost.
+    /// Whether the term and the vote were lost.
     pub(super) has_lost_vote: bool,
-    /// Term and vote that must be written.
+    /// The term and the vote that the loader must write, if the stored values are missing, outdated or in
+    /// doubt.
     pub(super) new_metadata: Option<(Term, Option<ServerId>)>,
-    /// Position of the last entry, if it is a forced configuration.
+    /// The position of the last entry, if that entry is a configuration that a recovery has forced onto the
+    /// log.
     pub(super) forced: Option<(Index, Term)>,
-    /// Whether the log is a new copy of a recovered one.
+    /// Whether the log was copied here from a recovered server, and this server has never started with it.
     pub(super) is_recovered_copy: bool,
 }
 
-/// Files that tell about the past of a directory.
+/// The evidence, besides the log and the snapshot, about what a directory has contained in the past.
 pub(super) struct Past<'a> {
     pub(super) fs: &'a dyn Fs,
     pub(super) path: &'a Path,
@@ -53,7 +75,8 @@ pub(super) struct Past<'a> {
 }
 
 impl Past<'_> {
-    /// Adds the losses to an attempt, or fails if a start must not go on with them.
+    /// Records the losses in `attempt.losses`, and plans the repairs for them. Fails if a loss forbids the
+    /// start.
     pub(super) fn find_losses(&self, attempt: &mut Attempt) -> Result<(), Error> {
         let next = attempt.log.next_index();
         if let Some(name) = self.listing.broken_snapshots.iter().find(|name| name.index >= next) {
@@ -79,7 +102,15 @@ impl Past<'_> {
         Ok(())
     }
 
-    /// Handles a committed entry after the end of the log.
+    /// Handles a `committed` file that names an entry after the end of the log.
+    ///
+    /// This is not a loss if the file is a leftover of another log: the directory was emptied, the log has
+    /// moved on to a later term, or the log was replaced by a recovered log.
+    ///
+    /// Otherwise the missing entries are treated like a corrupt last segment, with one exception. If the log
+    /// ends with an intact open segment that does not record its first index, the missing entries may lie
+    /// before that segment. The entries of that segment would then get wrong indexes, so the start is
+    /// refused.
     fn find_lost_end(&self, attempt: &mut Attempt, committed: Committed) -> Result<(), Error> {
         let is_emptied = self.metadata.is_absent() && !self.listing.has_history();
         let is_other_history = committed.term < attempt.last_term() || attempt.losses.is_recovered_copy;
@@ -114,6 +145,7 @@ impl Past<'_> {
         Ok(())
     }
 
+    /// Checks whether the term and the vote on disk are the latest that the server has written.
     fn find_lost_vote(&self, attempt: &mut Attempt) {
         let Metadata { term, voted_for, .. } = self.metadata;
         let highest = attempt.highest_term();
@@ -143,8 +175,9 @@ fn is_only_a_configuration(attempt: &Attempt) -> bool {
         && attempt.log.header(Index(1)).is_some_and(is_bootstrap)
 }
 
-/// Returns the position of the last entry if a recovery has written it: a configuration in a closed segment
-/// of its own, with a term that has jumped, or with the term 1 of the C library.
+/// Returns the position of the last entry if a recovery has forced that entry onto the log. Such an entry is
+/// a configuration in a closed segment of its own. Its term is either at least `FORCED_TERM_STEP` above the
+/// term of the previous entry, or 1 if C dqlite wrote the entry.
 fn forced_end(attempt: &Attempt, last_closed: Option<&ClosedName>) -> Option<(Index, Term)> {
     let index = last_closed.filter(|name| name.first == name.last && name.first > Index(1))?.last;
     let entry = attempt.log.last().filter(|_| attempt.log.next_index() == index.next())?;

@@ -1,5 +1,13 @@
-//! The files `metadata1` and `metadata2` with the current term and vote. The disk thread writes them. They
-//! are read when a node is created, and again under the lock when it starts.
+//! Stores Raft's current term and vote in the files `metadata1` and `metadata2`, which together are called
+//! the *metadata*.
+//!
+//! A server that forgets its vote could vote twice in one term, so a crash during a write must never destroy
+//! the previous value. Two files are therefore used in turn. Each write increases a version number; odd
+//! versions go to `metadata1` and even versions to `metadata2`. The file with the higher version is current,
+//! and is never the file that is being replaced. For example, if `metadata1` has version 7 and `metadata2`
+//! has version 6, the next vote is written to `metadata2` as version 8.
+//!
+//! The format is that of C dqlite (Canonical's original C implementation):
 //!
 //! ```text
 //!  0          8           16         24            32
@@ -8,16 +16,21 @@
 //! +----------+-----------+----------+-------------+
 //! ```
 //!
-//! The version increases by one with each write. Odd versions are written to `metadata1` and even ones to
-//! `metadata2`, so that the current file is never overwritten. The file with the higher version is the
-//! current one. If damage has left its version in the wrong file, the next write skips a version.
+//! This format has no checksum, so a partly written file could be mistaken for a valid file. We therefore
+//! write each version under a temporary name, and rename the file once it is durable. That costs two syncs
+//! instead of one during an election, which we accept because safety ranks above latency.
 //!
-//! There is no checksum, so a file that is partly written could be mistaken for a valid one. A new file is
-//! therefore written under a temporary name and renamed when it is durable. This takes two syncs instead of
-//! one in an election, for the sake of safety.
+//! The metadata is read when a node is created, and again under the directory's lock when the node starts.
+//! While the node runs, only the thread that writes the log writes the metadata.
 //!
-//! The C library writes in place. After a crash during the first write of a file, the file may be too short
-//! and is ignored. A later file that is too short may have been the current one, so the vote counts as lost.
+//! # Damaged files
+//!
+//! C dqlite writes the files in place, so a crash during the very first write of a file can leave that file
+//! too short. Such a file is ignored. If the other file's version shows that the short file had been written
+//! completely before, the short file may have been the current one, and the vote counts as lost.
+//!
+//! If damage has left the current version in the wrong file, such as version 8 in `metadata1`, the next write
+//! skips a version, so that it still goes to the other file.
 
 use super::error::{Error, is_no_space, is_shortage};
 use super::fs::{Fs, overwrite_file, write_file};
@@ -30,23 +43,27 @@ use std::path::Path;
 const FORMAT: u64 = 1;
 const SIZE: usize = 32;
 pub(super) const NAMES: [&str; 2] = ["metadata1", "metadata2"];
-/// Highest version that is accepted. A server would need a thousand votes a second for 30 million years.
+/// The highest version that is accepted. To reach it, a server would have to vote a thousand times a second
+/// for 30 million years.
 const VERSION_MAX: u64 = 1_000_000_000_000_000_000;
 const TOO_HIGH: &str = "is too high to count on";
 
-/// Term and vote on disk. All fields are 0 in a new directory.
+/// The term and the vote on disk, together with any signs of damage that reading them revealed. The default
+/// value describes a new directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Metadata {
     version: u64,
-    /// Whether the version was read from the file in which it does not belong.
+    /// Whether the current version was found in the wrong file: an odd version in `metadata2`, or an even
+    /// version in `metadata1`.
     is_misplaced: bool,
-    /// Name and size of a file that is too short, and may have been the current one.
+    /// The name and the size of a file that is too short and may have held a later version.
     cut: Option<(&'static str, usize)>,
-    /// Whether the other file has a later term or vote, so that one of the two is damaged.
+    /// Whether the other file has a later term, a conflicting vote or an impossibly high number. One of the
+    /// two files is then damaged.
     is_contradicted: bool,
-    /// Current term; 0 if none was written.
+    /// The current term, or 0 if no term was ever written.
     pub term: Term,
-    /// Vote in that term.
+    /// The server for which this server has voted in `term`.
     pub voted_for: Option<ServerId>,
 }
 
@@ -59,17 +76,18 @@ fn wrong_size(name: &str, size: usize) -> String {
 }
 
 impl Metadata {
-    /// Returns the first version, which is stored as `metadata1`, with this term and no vote.
+    /// Returns version 1, which belongs in `metadata1`, with the given term and no vote.
     pub(super) fn first(term: Term) -> Metadata {
         Metadata { version: 1, term, ..Metadata::default() }
     }
 
-    /// Whether the directory contains no metadata.
+    /// Returns whether no term and vote were found in the directory.
     pub fn is_absent(&self) -> bool {
         self.version == 0
     }
 
-    /// Returns why a later term or vote than this one may have been lost, if the files show that.
+    /// Returns a description of the evidence that a later term or vote may have been lost, or `None` if the
+    /// files show no such evidence.
     pub(super) fn doubt(&self, fs: &dyn Fs, dir: &Path) -> Option<String> {
         if let Some((name, size)) = self.cut {
             return Some(wrong_size(name, size));
@@ -77,18 +95,20 @@ impl Metadata {
         if self.is_contradicted {
             return Some("metadata1 and metadata2 contradict each other".into());
         }
-        // Both files exist from the second write on.
+        // Both files exist from the second write on, so with a version above 1 a missing file has been lost.
         let is_missing = |name: &&'static str| fs.size(&dir.join(name)).is_err_and(|e| is_missing(&e));
         let missing = NAMES.into_iter().find(is_missing).filter(|_| self.version > 1);
         missing.map(|name| format!("{name} is missing"))
     }
 
-    /// Fails if a file is too short that may have been the current one.
+    /// Fails if one of the files is too short and may have held a later version.
     pub(super) fn check_size(&self) -> Result<(), Error> {
         self.cut.map_or(Ok(()), |(name, size)| Err(Error::Metadata(wrong_size(name, size))))
     }
 
-    /// Returns how the files differ from this metadata, which was written last.
+    /// Rereads the files of a running node and compares them with `self`, which must be the value that was
+    /// last written. Returns a description of any difference. Returns `None` if the files are intact, or if a
+    /// shortage of memory or file descriptors prevents the check.
     pub(super) fn find_damage(&self, fs: &dyn Fs, dir: &Path) -> Option<String> {
         let cannot_tell = |name: &&str| fs.read(&dir.join(name)).is_err_and(|e| is_shortage(&e));
         let damage = match Metadata::read(fs, dir) {
@@ -100,7 +120,7 @@ impl Metadata {
         damage.filter(|_| !self.is_absent() && !NAMES.iter().any(cannot_tell))
     }
 
-    /// Returns the name of the file with this version.
+    /// Returns the name of the file in which this version belongs.
     fn file_name(&self) -> &'static str {
         if self.version % 2 == 1 { "metadata1" } else { "metadata2" }
     }
@@ -114,8 +134,8 @@ impl Metadata {
         out
     }
 
-    /// Decodes a metadata file. Returns `None` if it is too short. The error texts are those of the C
-    /// library.
+    /// Decodes the `content` of the metadata file `name`. Returns `None` if the content is too short. The
+    /// error messages match those of C dqlite.
     pub(super) fn decode(name: &str, content: Vec<u8>) -> Result<Option<Metadata>, Error> {
         let size = content.len();
         if size > SIZE {
@@ -143,13 +163,14 @@ impl Metadata {
         Ok(Some(Metadata { version, term: Term(term), voted_for, ..Metadata::default() }))
     }
 
-    /// Reads the current metadata of a directory.
+    /// Reads both files, and returns the current term and vote.
     pub(super) fn read(fs: &dyn Fs, dir: &Path) -> Result<Metadata, Error> {
         Metadata::read_both(fs, dir).or_else(|error| Metadata::read_beside_overflow(fs, dir).ok_or(error))
     }
 
-    /// Returns the intact file if the other one has a version or a term that is too high. The C library
-    /// starts with such a file.
+    /// Returns the content of the intact file if the other file is rejected only because its version or term
+    /// is too high. C dqlite starts with such a directory, so this is not a fatal error. The result is marked
+    /// with `is_contradicted`, so the vote counts as lost.
     fn read_beside_overflow(fs: &dyn Fs, dir: &Path) -> Option<Metadata> {
         let [first, second] =
             NAMES.map(|name| Some((name, Metadata::decode(name, fs.read(&dir.join(name)).ok()?))));
@@ -171,7 +192,8 @@ impl Metadata {
         };
         let (first_size, first) = read("metadata1")?;
         let (second_size, second) = read("metadata2")?;
-        // Only the first write of a file, which has version 1 or 2, can leave it too short.
+        // A crash can leave a file too short only during the file's first write, which has version 1 or 2. If
+        // the other file shows that this write was completed, the short file is damaged.
         let cut = match (first, second) {
             (None, Some(second)) if !second.is_absent() => Some(("metadata1", first_size)),
             (Some(first), None) if first.version > 1 => Some(("metadata2", second_size)),
@@ -192,12 +214,13 @@ impl Metadata {
         Ok(Metadata { is_misplaced: current.file_name() != name, cut, is_contradicted, ..current })
     }
 
-    /// Writes the metadata once more after the very first write, so that both files exist.
+    /// Writes the metadata a second time if only version 1 exists, so that both files exist. On a full disk,
+    /// `write` can then reuse the blocks of the older file.
     pub(super) fn complete(&mut self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
         if self.version == 1 { self.write(fs, dir, self.term, self.voted_for) } else { Ok(()) }
     }
 
-    /// Writes a new term and vote durably, and makes them current.
+    /// Durably writes `term` and `voted_for` as the next version, and updates `self` on success.
     pub(super) fn write(
         &mut self,
         fs: &dyn Fs,
@@ -209,10 +232,12 @@ impl Metadata {
         let next = Metadata { version, term, voted_for, ..Metadata::default() };
         let name = next.file_name();
         let bytes = next.encode();
-        // A file that the next start would refuse must not replace a valid one.
+        // Validate the new content first, so that a valid file is never replaced by one that the next start
+        // would reject.
         Metadata::decode(name, bytes.clone())?;
         let written = write_file(fs, dir, name, &bytes).or_else(|e| match is_no_space(&e) {
-            // On a full disk, the older file can be overwritten.
+            // The disk has no room for a temporary file. Reuse the blocks of the older file, whose content is
+            // not needed any more.
             true => overwrite_file(fs, dir, name, &bytes)
                 .map_err(|again| if is_missing(&again) { e } else { again }),
             false => Err(e),

@@ -1,37 +1,71 @@
-//! Persistent storage of a node: its data directory. Files are compatible with the C library (1.11 to 1.18)
-//! in both directions. Each module with a file format begins with a drawing of its bytes.
+//! Stores a node's Raft log, snapshots, term and vote in its data directory, so that they survive a crash.
 //!
-//! * Before the node runs, on the caller's thread: [`Directory::open`] checks the directory,
-//!   [`Directory::lock`] locks it, [`LockedDirectory::bootstrap`] writes a first configuration, and
-//!   [`LockedDirectory::load`] reads snapshot and log.
-//! * While the node runs: [`Store`] accepts requests from any thread without waiting, and reports results
-//!   through a callback. The work is done by the threads `dqlite/disk` (log, term and vote),
-//!   `dqlite/segments` (spare segments), `dqlite/snap` (snapshots, scrub) and `dqlite/read` (old entries).
+//! Raft is safe only if a server never forgets a vote or an entry that it has acknowledged. But the thread
+//! that runs Raft must never wait for a disk. So [`Store`] only queues requests, background threads carry the
+//! requests out, and a callback reports when they are durable.
 //!
-//! **Guarantees.** Requests become durable in the order in which they were made. `Persisted { seq }` covers
-//! all requests up to `seq`, and is sent only when they survive a power failure. After `Failed` nothing more
-//! is written, and the node must be fenced. A full disk is no failure, because the content of the disk is
-//! known: see [`Event::Full`] and [`Event::SpaceLow`]. Votes and truncations cannot be dropped, so they are
-//! retried until they succeed.
+//! The files have the formats of C dqlite 1.11 to 1.18 (Canonical's original C implementation), and each
+//! implementation can start from a directory of the other. The log is split into files called *segments*. An
+//! *open* segment is being appended to, a *closed* segment is complete, and a *spare* segment is an empty
+//! file whose disk space is reserved in advance. Each module that owns a file format has a drawing of the
+//! bytes in its header.
 //!
-//! **Assumptions about disks and file systems.** The crash tests check the store against exactly these
-//! (`testing::crash_fs`):
+//! # Life cycle
 //!
-//! * *Syncs.* `fdatasync` makes the bytes of a file and its growth durable, `fsync` also its truncation, and
-//!   `fsync` of a directory the creation, renaming and removal of files in it. Nothing else is durable.
-//! * *Order.* Of changes that are not durable, any subset may survive a power failure, in units of sectors,
-//!   sizes and names. Only changes of the same name keep their order.
-//! * *Atomicity.* Renaming is atomic. Writing is not: a sector may be torn at any byte, with old bytes or
-//!   zeros in place of the new ones. Bytes that are overwritten with the same value do not change.
-//! * *Zeros.* Bytes of a file that were never written are zero. The first sync of space that is only
-//!   reserved counts only after a further operation has succeeded: see `segment_pool`.
-//! * *Failed syncs.* The content of the disk is then unknown, and a later sync that succeeds proves nothing.
-//!   So the node is fenced, and the next start writes again what the failed sync may have concerned: see
-//!   `load`.
-//! * *Full disks.* A write that fails for lack of space may have stored a part of its bytes, and nothing else
-//!   has changed.
-//! * *Damage.* Checksums detect damaged segments and snapshots. The metadata has no checksum and relies on
-//!   atomic renaming.
+//! 1. Before the node runs, on the caller's thread: [`Directory::open`] checks the directory,
+//!    [`Directory::lock`] locks it, [`LockedDirectory::bootstrap`] writes the first configuration of a new
+//!    cluster, and [`LockedDirectory::load`] reads the snapshot and the log.
+//! 2. While the node runs, [`Store`] accepts requests from any thread and reports the results as [`Event`]s.
+//!    Four threads do the work: `dqlite/disk` writes the log, the term and the vote; `dqlite/segments`
+//!    prepares and closes segments; `dqlite/snap` writes snapshots and checks files for damage; and
+//!    `dqlite/read` reads old entries.
+//!
+//! # Guarantees
+//!
+//! * Requests become durable in the order in which they were made. Votes, appends and truncations carry a
+//!   sequence number. `Persisted { seq }` covers all requests up to `seq`, and is sent only when those
+//!   requests would survive a power failure.
+//! * After [`Event::Failed`], nothing more is written, and the node must halt.
+//! * A full disk is not such a failure, because the content of the disk is still known. Appends are dropped
+//!   and reported: see [`Event::Full`] and [`Event::SpaceLow`]. Votes and truncations must not be dropped, so
+//!   they are retried until they succeed.
+//!
+//! # Submodules
+//!
+//! | purpose | modules |
+//! |---|---|
+//! | opening and locking the directory | `directory`, `sandbox` |
+//! | file names and formats | `list`, `segment`, `snapshot`, `metadata`, `crc` |
+//! | small auxiliary files | `committed`, `id_file`, `lease_mark` |
+//! | loading at startup | `load`, `load_closed`, `load_losses`, `foreign` |
+//! | writing the log | `queue`, `writer`, `segment_pool`, `pace`, `blocks`, `truncate`, `dropped` |
+//! | reading old entries | `read_back`, `segment_buffers` |
+//! | writing and receiving snapshots | `snapshot_writer`, `spool`, `install` |
+//! | finding and replacing damaged files at run time | `scrub`, `replacement` |
+//! | `dqlite check`, `dqlite repair` and `dqlite recover` | `inspect`, `repair`, `repair_log`, `recover` |
+//! | file operations, their errors and their test doubles | `fs`, `error`, `testing` |
+//!
+//! # Assumptions about disks and file systems
+//!
+//! The crash tests check the store against exactly these assumptions (see `testing::crash_fs`):
+//!
+//! * *Syncs.* `fdatasync` makes the bytes of a file and its growth durable. `fsync` also makes a truncation
+//!   durable. `fsync` of a directory makes the creation, renaming and removal of its files durable. Nothing
+//!   else is durable.
+//! * *Order.* Any subset of the changes that are not durable may survive a power failure, sector by sector,
+//!   size by size and name by name. Only changes to the same file name keep their order.
+//! * *Atomicity.* Renaming is atomic, but writing is not. A sector may be torn at any byte, with old bytes or
+//!   zeros in place of the new bytes. Bytes that are overwritten with the same value do not change.
+//! * *Zeros.* Bytes of a file that were never written read as zeros. The first sync of blocks that were
+//!   reserved but never written is trusted only after a further operation has succeeded; `segment_pool`
+//!   explains why.
+//! * *Failed syncs.* After a failed sync, the content of the disk is unknown, and a later successful sync
+//!   proves nothing. So the node halts, and its next start rewrites the data that the failed sync may have
+//!   covered (see `load`).
+//! * *Full disks.* A write that fails for lack of space may have stored a part of its bytes, but has changed
+//!   nothing else.
+//! * *Damage.* Checksums detect damaged segments and snapshots. The files with the term and the vote have no
+//!   checksum, and rely on atomic renaming.
 
 mod blocks;
 mod committed;
@@ -105,100 +139,113 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use writer::{Writer, WriterContext};
 
-/// Reports of the store.
+/// A result or a warning that the store passes to the [`OnEvent`] callback.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// All requests up to `seq` are durable.
     Persisted {
-        /// Highest durable request.
+        /// Sequence number of the latest durable request.
         seq: Seq,
     },
-    /// No request from `seq` on is durable or will be. Sent at most once; no `Persisted` follows.
+    /// A write or a sync has failed, and the node must halt. No request from `seq` on is durable or will
+    /// become durable. This event is sent at most once, and no `Persisted` follows it.
     Failed {
-        /// First request that is lost.
+        /// Sequence number of the first request that is lost.
         seq: Seq,
-        /// Reason.
+        /// The operation that failed.
         error: Error,
     },
-    /// The disk was full when `seq` was to be appended. All requests before it are durable. Appends from
-    /// `seq` on are dropped until [`Store::resume`] is called; votes and truncations are carried out.
+    /// The append request `seq` failed because the disk was full, or because file descriptors or memory ran
+    /// out. All earlier requests are durable. Appends from `seq` on are dropped until [`Store::resume`] is
+    /// called, but votes and truncations are still carried out.
     Full {
-        /// First append that is dropped.
+        /// Sequence number of the first append that is dropped.
         seq: Seq,
-        /// Last entry of the log on disk. A part of the dropped append may be stored.
+        /// Index of the last entry on disk. This may be an entry of the request `seq`, because a part of that
+        /// request may have been stored.
         stored: Index,
-        /// File operation that failed.
+        /// The file operation that failed.
         error: Error,
     },
-    /// No further spare segment could be prepared for lack of space. The remaining ones are reserved for
-    /// transactions in progress, barriers and configurations, so new transactions should be refused.
+    /// The disk has no room for another spare segment. The caller should refuse new transactions, so that the
+    /// remaining spare segments are left for transactions in progress, barrier entries and configuration
+    /// changes.
     SpaceLow {
-        /// File operation that failed.
+        /// The file operation that failed.
         error: Error,
     },
-    /// All spare segments are available again.
+    /// The shortage that `SpaceLow` reported is over: all spare segments are ready again.
     SpaceBack,
-    /// A snapshot is durable.
+    /// A snapshot that was requested with [`Store::store_snapshot`] is durable.
     SnapshotStored {
-        /// Last index that the snapshot contains.
+        /// Index of the last entry that the snapshot contains.
         index: Index,
         /// Uncompressed size of the content in bytes.
         size_bytes: u64,
-        /// Size of the file in bytes, and so of the log that is worth the next snapshot.
+        /// Size of the snapshot file in bytes. The next snapshot will cost about as much to write, so Raft
+        /// uses this size to decide how much log makes that snapshot worthwhile.
         log_bytes_due: u64,
     },
     /// A snapshot could not be stored. The log is unchanged.
     SnapshotFailed {
-        /// Last index that the snapshot would have contained.
+        /// Index of the last entry that the snapshot would have contained.
         index: Index,
-        /// Reason.
+        /// The operation that failed.
         error: Error,
     },
-    /// The disk may have no room for the next snapshot if that waits for more log.
+    /// A snapshot should be taken at once. If the log grows further, the disk may have no room for the
+    /// snapshot, and without a snapshot no segment can be removed.
     SnapshotUrgent,
-    /// More space is available than when the last snapshot failed for lack of it.
+    /// The last snapshot failed for lack of space, and more space has become available since. The snapshot
+    /// can be retried.
     SnapshotSpaceBack,
-    /// A snapshot has replaced the log durably. The next entry follows the snapshot.
+    /// A snapshot from the leader has durably replaced the whole log. The next entry to append is
+    /// `index + 1`.
     SnapshotInstalled {
-        /// Last index that the snapshot contains.
+        /// Index of the last entry that the snapshot contains.
         index: Index,
     },
-    /// A snapshot was not installed. Log and snapshots are unchanged; otherwise [`Failed`](Event::Failed) is
-    /// sent instead.
+    /// A snapshot from the leader could not be installed, and the log and the snapshots on disk are
+    /// unchanged. If a failed installation has changed them, [`Failed`](Event::Failed) is sent instead.
     SnapshotInstallFailed {
-        /// Last index that the snapshot would have contained.
+        /// Index of the last entry that the snapshot would have contained.
         index: Index,
-        /// Reason.
+        /// The operation that failed.
         error: Error,
     },
-    /// The scrub has found a damaged or missing file.
+    /// The scrub, which rereads the files in the background, has found a damaged or missing file.
     Damaged {
-        /// Name of the file, and its damage.
+        /// The name of the file and a description of the damage.
         reason: String,
-        /// Whether it is written again already. Otherwise [`Replaced`](Event::Replaced) follows.
+        /// Whether the file has already been rewritten. If not, [`Replaced`](Event::Replaced) follows once a
+        /// snapshot has replaced the file.
         is_replaced: bool,
     },
-    /// A snapshot is needed even if nothing has changed, to replace files. Repeated until there is one.
+    /// The store needs a new snapshot in order to replace files, even if the databases have not changed. This
+    /// event is repeated until a sufficient snapshot is stored.
     SnapshotNeeded {
-        /// Entry that it must contain.
+        /// The snapshot must contain all entries up to this index.
         through: Index,
     },
-    /// The newest snapshot has replaced all older ones and a part of the log.
+    /// The snapshot that `SnapshotNeeded` asked for has replaced all older snapshots and the beginning of the
+    /// log.
     Replaced {
-        /// Last entry that has left the log.
+        /// Index of the last entry that was removed from the log.
         through: Index,
     },
-    /// The scrub has read all files.
+    /// The scrub has finished one pass over all files.
     Scrubbed,
 }
 
-/// Callback for events. It runs on a thread of the store and must not wait for the store.
+/// Callback that receives the store's events. The callback runs on one of the store's threads, so it must not
+/// wait for the store.
 pub type OnEvent = Box<dyn Fn(Event) + Send + Sync>;
 
-/// Settings of the log.
+/// Settings for [`Store::start`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
-    /// Size of an open segment in bytes, rounded up to a multiple of 4096. C uses 8 MiB; tests use less.
+    /// Size of an open segment in bytes, which is rounded up to a multiple of 4096. The default is 8 MiB, as
+    /// in C dqlite. Tests use smaller segments.
     pub segment_size: usize,
 }
 
@@ -208,28 +255,29 @@ impl Default for Options {
     }
 }
 
-/// Storage of a running node. Dropping it without [`stop`](Store::stop) discards queued requests, like a
-/// crash.
+/// The storage of a running node: a handle that passes requests to the store's threads without waiting.
+///
+/// Dropping a `Store` without calling [`stop`](Store::stop) discards the queued requests, as a crash would.
 pub struct Store {
     queue: Arc<Queue>,
     snapshots: SnapshotJobs,
     first_index: FirstIndex,
-    /// Sender to the read thread, which ends when this is dropped.
+    /// Channel to the read thread. Dropping the sender makes that thread exit.
     reads: Option<Sender<ReadBack>>,
     cancelled: Arc<AtomicBool>,
-    /// Index after which a follower needs the log; `u64::MAX` if none does.
+    /// The index after which a follower still needs the log, or `u64::MAX` if no follower does.
     needed_after: Arc<AtomicU64>,
     spools: Spools,
     committed: Arc<committed::Unwritten>,
     disk: Option<JoinHandle<Result<(), Error>>>,
     snap: Option<JoinHandle<()>>,
     read: Option<JoinHandle<()>>,
-    /// The last field, so that the lock is released after the threads have ended.
+    /// Must be the last field, so that the directory stays locked until the threads have exited.
     directory: LockedDirectory,
 }
 
 impl Store {
-    /// Starts the threads. `loaded` is the result of [`LockedDirectory::load`].
+    /// Starts the store's threads. `loaded` must be the result of [`LockedDirectory::load`] for `directory`.
     pub fn start<T>(
         directory: LockedDirectory,
         loaded: &Loaded<T>,
@@ -306,53 +354,55 @@ impl Store {
         Ok(store)
     }
 
-    /// Requests that a term and a vote are written durably.
+    /// Queues a write of the current term and vote. [`Event::Persisted`] reports when they are durable.
     pub fn persist_vote(&self, term: Term, voted_for: Option<ServerId>, seq: Seq) {
         self.request(DiskRequest::Vote { term, voted_for, seq });
     }
 
-    /// Requests that the mark of a server with [`amnesia`](crate::raft::amnesia) is created or removed
-    /// durably.
+    /// Queues the durable creation or removal of the file that marks [`amnesia`](crate::raft::amnesia), the
+    /// state in which a server may have forgotten votes or acknowledged entries and so must not vote.
     pub fn persist_amnesia(&self, has_amnesia: bool, seq: Seq) {
         self.request(DiskRequest::Amnesia { has_amnesia, seq });
     }
 
-    /// Requests that entries are appended. `first_index` must follow the last entry that the log has after
-    /// all earlier requests.
+    /// Queues an append. `first_index` must directly follow the last entry that the log will have once all
+    /// earlier requests are carried out; otherwise the store fails.
     pub fn append(&self, first_index: Index, entries: Vec<Entry>, seq: Seq) {
         self.request(DiskRequest::Append { first_index, entries, seq });
     }
 
-    /// Requests that all entries from `from` on are removed.
+    /// Queues the removal of the entry `from` and of all later entries.
     pub fn truncate(&self, from: Index, seq: Seq) {
         self.request(DiskRequest::Truncate { from, seq });
         self.read(ReadBack::Forget);
     }
 
-    /// Requests that snapshot and log are kept in [`dropped_path`], as they are after all earlier requests.
+    /// Queues a request to preserve the snapshot and the log, as they are after all earlier requests, in the
+    /// directory [`dropped_path`]. The caller does this before it lets a leader overwrite committed entries.
     pub fn keep_aside(&self, index: Index, term: Term) {
         self.request(DiskRequest::KeepAside { path: dropped_path(&self.directory.path, index, term) });
     }
 
-    /// Accepts appends again after [`Event::Full`].
+    /// Makes the store accept appends again after [`Event::Full`].
     pub fn resume(&self) {
         self.request(DiskRequest::Resume);
     }
 
-    /// Keeps the log after an index for a follower, even if it is older than the trailing entries of a
-    /// snapshot. `None` ends this.
+    /// Keeps the entries after `index` on disk because a follower still needs them, even if a snapshot would
+    /// allow their removal (see [`SnapshotRequest::trailing`]). `None` lifts this restriction.
     pub fn keep_log_after(&self, index: Option<Index>) {
         self.needed_after.store(index.map_or(u64::MAX, |index| index.0), Ordering::Relaxed);
     }
 
-    /// Requests that a snapshot is written, after those requested before.
+    /// Queues the writing of a snapshot, after all snapshots that were requested earlier. The result is
+    /// [`Event::SnapshotStored`] or [`Event::SnapshotFailed`].
     pub fn store_snapshot(&self, request: SnapshotRequest) {
         let (done, closed) = channel();
         self.snapshot_job(Some(DiskRequest::CloseSegment { done }), SnapshotJob::Store { request, closed });
     }
 
-    /// Requests that a snapshot replaces the whole log, after all earlier requests and before all later ones.
-    /// Reported as [`Event::SnapshotInstalled`].
+    /// Queues the replacement of the whole log by a snapshot from the leader. The replacement happens after
+    /// all earlier requests and before all later requests. [`Event::SnapshotInstalled`] reports its success.
     pub fn install_snapshot(&self, request: InstallRequest) {
         let (grant, granted) = channel();
         let (give_back, returned) = channel();
@@ -363,18 +413,20 @@ impl Store {
         );
     }
 
-    /// Opens the newest snapshot at `index`, after the earlier jobs of the snapshot thread. Fails if newer
-    /// snapshots have replaced it.
+    /// Opens the newest snapshot whose last entry is `index`, so that it can be sent to a follower. The
+    /// snapshot thread calls `reply` after its earlier jobs, with an error if newer snapshots have replaced
+    /// that snapshot.
     pub fn open_snapshot(&self, index: Index, reply: OnOpen) {
         self.snapshot_job(None, SnapshotJob::Open { index, reply });
     }
 
-    /// Lets the scrub find damage within this time. Zero, the default, turns its regular passes off.
+    /// Schedules the scrub, which rereads all files in the background, so that it finds damage within
+    /// `period`. Zero, which is the default, turns the regular passes off.
     pub fn scrub_every(&self, period: Duration) {
         self.snapshots.send(SnapshotJob::ScrubEvery(period));
     }
 
-    /// Returns a function that does the same later.
+    /// Returns a closure that has the effect of [`scrub_every`](Store::scrub_every) when it is called.
     pub fn scrub_later(&self, period: Duration) -> impl FnOnce() + use<> {
         let jobs = self.snapshots.clone();
         move || {
@@ -382,13 +434,13 @@ impl Store {
         }
     }
 
-    /// Lets the scrub read all files soon, because one seems to be damaged.
+    /// Starts a pass of the scrub as soon as possible, because a file seems to be damaged.
     pub fn scrub_soon(&self) {
         self.snapshots.send(SnapshotJob::ScrubSoon);
     }
 
-    /// Requests that a snapshot replaces the log up to the entry `index`, which must be committed. Reported
-    /// as [`Event::Replaced`].
+    /// Queues the replacement of the log up to the entry `index` by a snapshot. That entry must be committed.
+    /// [`Event::Replaced`] reports when the entries are gone.
     pub fn remove_log_through(&self, index: Index) {
         let (done, closed) = channel();
         self.snapshot_job(Some(DiskRequest::CloseSegment { done }), SnapshotJob::RemoveLog { index, closed });
@@ -399,60 +451,65 @@ impl Store {
         self.first_index.get()
     }
 
-    /// Returns the place where snapshots are received before [`Store::install_snapshot`].
+    /// Returns a handle for receiving a leader's snapshot into a temporary file, which can then be passed to
+    /// [`Store::install_snapshot`].
     pub fn spools(&self) -> Spools {
         self.spools.clone()
     }
 
-    /// Reads durable entries from `first` to at most `last`, as many as fit in one message.
+    /// Reads entries from the disk, from `first` up to at most `last`, but only as many as fit in one message
+    /// to a follower. All entries up to `last` must be durable.
     pub fn read_entries(&self, first: Index, last: Index, reply: OnEntries) {
         self.read(ReadBack::Entries { first, last, portion: Portion::Message, reply });
     }
 
-    /// Reads durable entries from `first` to at most `last`, up to the end of a segment. They keep the whole
-    /// segment in memory, so the caller should drop them soon.
+    /// Reads entries from the disk, from `first` up to at most `last`, but only to the end of the segment
+    /// that contains `first`. All entries up to `last` must be durable.
+    ///
+    /// The returned entries keep the whole segment in memory, so the caller should drop them soon.
     pub fn read_segment(&self, first: Index, last: Index, reply: OnEntries) {
         self.read(ReadBack::Entries { first, last, portion: Portion::Segment, reply });
     }
 
     fn read(&self, request: ReadBack) {
         if let Some(reads) = &self.reads {
-            // The thread runs as long as this sender exists, so sending cannot fail.
+            // The read thread runs as long as this sender exists, so sending cannot fail.
             let _ = reads.send(request);
         }
     }
 
+    /// Sends `job` to the snapshot thread, and the accompanying `request`, if any, to the disk thread.
     fn snapshot_job(&self, request: Option<DiskRequest>, job: SnapshotJob) {
         self.snapshots.send_after(|| request.into_iter().for_each(|request| self.request(request)), job);
     }
 
-    /// Returns the size in bytes of the entries that are not durable yet. Callers should stop appending while
-    /// it exceeds [`DISK_QUEUE_BYTES_MAX`](crate::config::DISK_QUEUE_BYTES_MAX).
+    /// Returns the size in bytes of the queued entries that are not durable yet. Callers should stop
+    /// appending while this size exceeds [`DISK_QUEUE_BYTES_MAX`](crate::config::DISK_QUEUE_BYTES_MAX).
     pub fn queued_bytes(&self) -> usize {
         self.queue.bytes()
     }
 
-    /// Returns the duration in milliseconds of the longest write to the log since the last call, if it took
-    /// at least [`SLOW_DISK_MS`](crate::config::SLOW_DISK_MS).
+    /// Returns the duration in milliseconds of the slowest write to the log since the last call. Returns
+    /// `None` if every write took less than [`SLOW_DISK_MS`](crate::config::SLOW_DISK_MS).
     pub fn take_slow_write_ms(&self) -> Option<u64> {
         self.queue.take_slow_write_ms()
     }
 
-    /// Returns the durations of all writes to the log.
+    /// Returns the histogram of the durations of all writes to the log.
     pub fn write_times(&self) -> Arc<Histogram> {
         self.queue.write_times()
     }
 
     fn request(&self, request: DiskRequest) {
-        // The queue refuses requests only after `Failed` was sent, which covers this request as well.
+        // The queue refuses a request only after a failure. `Event::Failed` covers the refused request too.
         let _ = self.queue.push(request);
     }
 
-    /// Completes queued requests, closes the log and ends the threads. Snapshots in progress and requests
-    /// that wait for space are abandoned. Returns an earlier failure of the log, or an error of closing it.
+    /// Carries out the queued requests, closes the log and joins the threads. Snapshots that are being
+    /// written, and requests that wait for disk space, are abandoned.
     ///
-    /// The current disk operation cannot be interrupted, so this blocks for as long as the disk does not
-    /// answer.
+    /// Returns an error if writing the log has failed earlier, or if closing the log fails. A disk operation
+    /// in progress cannot be interrupted, so this function blocks for as long as the disk does not respond.
     pub fn stop(mut self) -> Result<(), Error> {
         self.cancelled.store(true, Ordering::Relaxed);
         self.queue.close();
@@ -461,32 +518,35 @@ impl Store {
         self.end_reads();
         match closed {
             Some(Ok(result)) => result,
-            // The disk thread catches its panics, and only this function takes the handle.
+            // Neither case should occur: the disk thread catches its panics, and no earlier call can have
+            // taken the handle.
             Some(Err(_)) | None => Err(Error::Closed),
         }
     }
 
-    /// Ends the read thread. The disk thread must have ended before, because the read thread may wait for it.
+    /// Stops and joins the read thread. The disk thread must have exited already, because the read thread may
+    /// be waiting for the disk thread.
     fn end_reads(&mut self) {
         self.reads = None;
         if let Some(read) = self.read.take() {
-            // Ignored for the same reason as in `end_snapshots`.
+            // A panic can only come from a callback, and there is nobody to report it to.
             let _ = read.join();
         }
     }
 
-    /// Ends the snapshot thread. The disk thread must have ended before, because the snapshot thread may wait
-    /// for it.
+    /// Stops and joins the snapshot thread. The disk thread must have exited already, because the snapshot
+    /// thread may be waiting for the disk thread.
     fn end_snapshots(&mut self) {
         self.snapshots.close();
         if let Some(snap) = self.snap.take() {
-            // A panic can only come from the event callback, to which it cannot be reported.
+            // A panic can only come from the event callback, so that callback cannot be used to report it.
             let _ = snap.join();
         }
     }
 }
 
-/// Returns a callback that also tells the snapshot thread when the disk is full, and when it is not any more.
+/// Wraps `on_event` so that the snapshot thread learns about a full disk. [`Event::SpaceLow`] sets `is_full`
+/// and makes that thread remove the files that are not essential. [`Event::SpaceBack`] clears `is_full`.
 fn freeing_space(on_event: OnEvent, is_full: Arc<AtomicBool>, snapshots: SnapshotJobs) -> OnEvent {
     Box::new(move |event| {
         match &event {

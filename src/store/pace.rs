@@ -1,46 +1,59 @@
-//! Pace of the writes to the log, which decides whether [segments](super::segment_pool) are filled with
-//! zeros. The disk thread owns it.
+//! Measures the rate of writes to the Raft log, to decide whether log files should be filled with zeros in
+//! advance.
 //!
-//! Zeros save about 0.1 ms of each write, and double the bytes that wear the disk. That is worth it only if
-//! the next write follows at once: many clients keep the disk busy, or one waits for each commit. The pauses
-//! between the writes show this on a disk of any speed.
+//! A synced write into blocks that already contain zeros is about 0.1 ms faster than a write into blocks that
+//! are only reserved with `fallocate`, because the file system need not update its own metadata. But writing
+//! the zeros first doubles the bytes that wear the disk. The zeros are worthwhile only if the writes are
+//! small and each write follows the previous write at once, as when many clients keep the disk busy or one
+//! client commits in a tight loop.
+//!
+//! [`Pace`] recognises such a load from the sizes of the writes and the pauses between them, which works for
+//! a disk of any speed. Each write earns 2.5 ms of credit, and the pause before the write is subtracted.
+//! Zeros are recommended while the credit is at least 500 ms and the average write is smaller than 32 KiB.
+//! For example, with pauses of 0.5 ms, each write adds 2 ms, so zeros start after 250 writes. With pauses of
+//! 5 ms, they never start.
+//!
+//! The thread that writes the log owns the `Pace`, and [`segment_pool`](super::segment_pool) writes the
+//! zeros.
 
 use std::time::{Duration, Instant};
 
-/// Average size of the writes from which zeros cost more time than they save, in bytes. A disk with 250 MB/s
-/// writes that many zeros in the time that they save an append.
+/// If the average write has at least this many bytes, zeros cost more time than they save. A disk with 250
+/// MB/s needs as long to write this many zeros as the zeros save on one append.
 const LARGE_BATCH_BYTES: usize = 32 << 10;
-/// Average pause between two writes below which a load is heavy. With longer ones, zeros would make a client
-/// less than 4 % faster.
+/// A load counts as heavy if the average pause between two writes is shorter than this. With longer pauses,
+/// zeros would make a client less than 4 % faster.
 const SHORT_PAUSE: Duration = Duration::from_micros(2500);
-/// Lead from which a load is heavy. It takes 200 writes without a pause, so a short burst gets no zeros.
+/// The value of `Pace::lead` from which a load counts as heavy. Reaching it takes at least 200 writes, so a
+/// short burst gets no zeros.
 const HEAVY_LEAD: Duration = Duration::from_millis(500);
 
-/// Sizes of the recent writes, and the pauses between them.
+/// A summary of the sizes of the recent writes and of the pauses between them.
 #[derive(Default)]
 pub(super) struct Pace {
-    /// Moving average of the sizes, in bytes.
+    /// Exponential moving average of the sizes of the writes, in bytes.
     batch_bytes: usize,
-    /// Time by which the writes are ahead of a load with [`SHORT_PAUSE`], at most twice [`HEAVY_LEAD`].
+    /// The credit: how far the writes are ahead of a load that pauses for [`SHORT_PAUSE`] before each write.
+    /// Limited to twice [`HEAVY_LEAD`].
     lead: Duration,
-    /// End of the last write.
+    /// The time at which the last write ended.
     ended_at: Option<Instant>,
 }
 
 impl Pace {
-    /// Notes the beginning of a write.
+    /// Records that a write of `size_bytes` starts at `now`.
     pub(super) fn write_begins(&mut self, now: Instant, size_bytes: usize) {
         self.batch_bytes = self.batch_bytes - self.batch_bytes / 16 + size_bytes / 16;
         let pause = self.ended_at.map_or(SHORT_PAUSE, |ended_at| now.saturating_duration_since(ended_at));
         self.lead = (self.lead + SHORT_PAUSE).saturating_sub(pause).min(2 * HEAVY_LEAD);
     }
 
-    /// Notes the end of that write.
+    /// Records that the current write has ended at `now`.
     pub(super) fn write_ended(&mut self, now: Instant) {
         self.ended_at = Some(now);
     }
 
-    /// Whether small writes follow each other closely.
+    /// Returns whether the recent writes were small and frequent enough to make zeros worthwhile.
     pub(super) fn gains_from_zeros(&self) -> bool {
         self.lead >= HEAVY_LEAD && self.batch_bytes < LARGE_BATCH_BYTES
     }

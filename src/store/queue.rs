@@ -1,4 +1,12 @@
-//! Queue of the disk thread. Any thread may add requests; the disk thread takes all of them at once.
+//! Passes requests to the disk thread, which writes a node's Raft log, term and vote.
+//!
+//! The thread that runs Raft must never wait for the disk, so adding a request only takes a short lock and
+//! never blocks. The disk thread takes all waiting requests at once, which lets it write many appends with a
+//! single sync (group commit).
+//!
+//! The queue itself has no size limit. Instead, it counts the bytes of the entries that are not durable yet,
+//! so that producers can stop appending when the disk falls behind. The queue also carries the durations of
+//! the disk thread's writes back to the rest of the node, for metrics and for warnings about a slow disk.
 
 use super::error::Error;
 use super::scrub::Survey;
@@ -13,14 +21,14 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
-/// Request to the disk thread.
+/// A request to the disk thread. A request with a `seq` is acknowledged by `Event::Persisted`.
 pub(super) enum DiskRequest {
     Vote {
         term: Term,
         voted_for: Option<ServerId>,
         seq: Seq,
     },
-    /// Creates or removes the file that marks a server with amnesia.
+    /// Creates or removes the file that marks a server with amnesia, which must not vote.
     Amnesia {
         has_amnesia: bool,
         seq: Seq,
@@ -34,36 +42,38 @@ pub(super) enum DiskRequest {
         from: Index,
         seq: Seq,
     },
-    /// Keeps snapshot and log in this directory.
+    /// Preserves the snapshot and the log in the subdirectory `path` (see `dropped`).
     KeepAside {
         path: PathBuf,
     },
-    /// Ends the state in which appends are dropped.
+    /// Accepts appends again after `Event::Full`.
     Resume,
-    /// Closes the current segment, and sends when it and all earlier ones are closed.
+    /// Closes the current segment. `done` receives a message when that segment and all earlier segments are
+    /// closed.
     CloseSegment {
         done: Sender<()>,
     },
-    /// Closes all segments, mends the metadata, and reports the state of the log.
+    /// Prepares a pass of the scrub: rewrites the metadata files if they are damaged, closes all segments,
+    /// and passes the state of the log to `reply`.
     Survey {
         reply: Box<dyn FnOnce(Survey) + Send>,
     },
-    /// Closes all segments and gives the log to the snapshot thread. The disk thread waits until it is
-    /// returned.
+    /// Lends the log to the snapshot thread for the installation of a snapshot. The disk thread closes all
+    /// segments, signals `granted`, and then waits for a message on `returned`.
     Lend {
         granted: Sender<()>,
         returned: Receiver<Result<Returned, Error>>,
     },
 }
 
-/// State in which the snapshot thread returns the log.
+/// The state in which the snapshot thread hands the log back after [`DiskRequest::Lend`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Returned {
-    /// The log is unchanged.
+    /// The installation failed, and the log is unchanged.
     Unchanged,
-    /// The log has no entries.
+    /// The snapshot was installed, and all entries were removed.
     Emptied {
-        /// Index of the next entry.
+        /// The index that the next appended entry gets.
         next_index: Index,
     },
 }
@@ -73,9 +83,9 @@ pub(super) enum Returned {
 enum Access {
     #[default]
     Open,
-    /// The queue accepts no further requests. Queued ones are carried out.
+    /// The queue accepts no further requests, but the queued requests are still carried out.
     Closed,
-    /// The queue accepts no further requests. Queued ones were dropped.
+    /// The queue accepts no further requests, and the queued requests were discarded.
     Abandoned,
 }
 
@@ -83,39 +93,40 @@ enum Access {
 struct QueueState {
     requests: Vec<DiskRequest>,
     access: Access,
-    /// Whether the disk thread must wake up without a request.
+    /// Whether [`Queue::wake`] was called since the disk thread last woke up.
     is_woken: bool,
 }
 
-/// Result of waiting for requests.
+/// The result of [`Queue::take`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Taken {
-    /// Requests were taken, or the thread was woken.
+    /// Requests were taken. The list may be empty after [`Queue::wake`].
     Requests,
-    /// The node stops, and no requests are left.
+    /// The node is stopping and no requests are left, so the disk thread should close the log.
     End,
-    /// The requests were dropped. The directory must be left as it is.
+    /// The requests were discarded. The disk thread must exit without touching the directory again.
     Abandoned,
 }
 
-/// Queue of the disk thread.
+/// The request queue of the disk thread, with any number of producers.
 #[derive(Default)]
 pub(super) struct Queue {
     state: Mutex<QueueState>,
     filled: Condvar,
     bytes: AtomicUsize,
-    /// Longest write since the last question, if it was slow, in milliseconds. 0 if none was.
+    /// Duration in milliseconds of the slowest write since the last [`Queue::take_slow_write_ms`], or 0 if no
+    /// write reached `SLOW_DISK_MS`.
     slow_write_ms: AtomicU64,
     write_times: Arc<Histogram>,
 }
 
-/// Returns the size in bytes that a request counts for.
+/// Returns the number of bytes that an append of `entries` adds to [`Queue::bytes`].
 pub(super) fn queued_size(entries: &[Entry]) -> usize {
     entries.iter().map(entry_size).sum()
 }
 
 impl Queue {
-    /// Notes how long it took to write entries durably.
+    /// Records how long a durable write of entries has taken.
     pub(super) fn note_write(&self, took: Duration) {
         self.write_times.add(took);
         let took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
@@ -124,19 +135,20 @@ impl Queue {
         }
     }
 
-    /// Returns the longest write since the last call in milliseconds, if it was slow.
+    /// Returns the duration in milliseconds of the slowest write since the last call, if that write reached
+    /// `SLOW_DISK_MS`.
     pub(super) fn take_slow_write_ms(&self) -> Option<u64> {
-        // Reading is cheaper than writing, and nearly always enough.
+        // The value is nearly always 0, so try a cheap load before the more expensive swap.
         let is_slow = self.slow_write_ms.load(Ordering::Relaxed) > 0;
         is_slow.then(|| self.slow_write_ms.swap(0, Ordering::Relaxed))
     }
 
-    /// Returns the durations of all writes.
+    /// Returns the histogram of the durations of all writes.
     pub(super) fn write_times(&self) -> Arc<Histogram> {
         Arc::clone(&self.write_times)
     }
 
-    /// Adds a request. Fails if the queue is closed.
+    /// Adds a request. Fails if the queue is closed or abandoned.
     pub(super) fn push(&self, request: DiskRequest) -> Result<(), Error> {
         let mut state = self.state.lock();
         if state.access != Access::Open {
@@ -154,7 +166,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Wakes the disk thread without a request.
+    /// Wakes the disk thread without a request, so that it notices a failure of the segment thread.
     pub(super) fn wake(&self) {
         self.state.lock().is_woken = true;
         self.filled.notify_one();
@@ -176,8 +188,8 @@ impl Queue {
         Taken::Requests
     }
 
-    /// Waits until [`Queue::take`] has something to return, at most for `timeout`. Returns whether it has
-    /// not.
+    /// Waits for at most `timeout` until [`Queue::take`] has something to return. Returns true if the time
+    /// ran out first.
     pub(super) fn stays_empty(&self, timeout: Duration) -> bool {
         let is_empty = |state: &mut QueueState| {
             state.access == Access::Open && !state.is_woken && state.requests.is_empty()
@@ -185,8 +197,8 @@ impl Queue {
         self.filled.wait_while_for(&mut self.state.lock(), is_empty, timeout).timed_out()
     }
 
-    /// Waits before a failed operation is retried. Returns false if the node stops, so that it should not be
-    /// retried.
+    /// Sleeps for `delay` before the disk thread retries a failed operation. Returns false as soon as the
+    /// node is stopping; the operation should then not be retried.
     pub(super) fn wait_to_retry(&self, delay: Duration) -> bool {
         let deadline = Instant::now() + delay;
         let mut state = self.state.lock();
@@ -196,7 +208,7 @@ impl Queue {
         state.access == Access::Open
     }
 
-    /// Whether the queued requests were dropped.
+    /// Returns whether [`Queue::abandon`] was called.
     pub(super) fn is_abandoned(&self) -> bool {
         self.state.lock().access == Access::Abandoned
     }
@@ -206,18 +218,18 @@ impl Queue {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Subtracts the size of entries that are durable or were dropped.
+    /// Subtracts `bytes` from [`Queue::bytes`], for entries that have become durable or were dropped.
     pub(super) fn release(&self, bytes: usize) {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Stops accepting requests. Queued ones are still carried out.
+    /// Stops accepting requests. The queued requests are still carried out.
     pub(super) fn close(&self) {
         self.state.lock().access = Access::Closed;
         self.filled.notify_one();
     }
 
-    /// Stops accepting requests, and drops the queued ones.
+    /// Stops accepting requests, and discards the queued requests.
     pub(super) fn abandon(&self) {
         let mut state = self.state.lock();
         state.access = Access::Abandoned;

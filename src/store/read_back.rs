@@ -1,19 +1,30 @@
-//! Reading of log entries from the disk after they were evicted from memory, for a slow follower or to apply
-//! them. The thread `dqlite/read` does this, because the disk thread must not be delayed and the snapshot
-//! thread may be busy for long.
+//! Reads old Raft log entries back from the disk after they have been evicted from memory.
 //!
-//! Only closed segments are read: they are complete, and their names tell which entries they contain. If an
-//! entry is in the segment that is being written, that segment is closed first. This is rare, because evicted
-//! entries are older than the newest few segments. If a file has disappeared, a truncation, a snapshot or an
-//! installation has renamed or removed it, and the directory is listed again.
+//! A node keeps only its newest entries in memory. Older entries are needed again when a follower lags far
+//! behind, when a client asks for the past changes of a database, and when a restarted node applies its log.
+//! These reads have their own thread, `dqlite/read`, because they must not delay the thread that writes the
+//! log, and the thread that writes snapshots may be busy for a long time. The same thread also writes the
+//! small hint files of [`committed`](super::committed).
 //!
-//! Callers request only durable entries. A truncation or an installation may replace them meanwhile, so the
-//! caller must compare them with its log.
+//! # Finding an entry
 //!
-//! A segment is read as a whole, because checksums cover whole batches. For a follower, it is cached for the
-//! next request, which will probably continue where this one ends. Followers that are far from each other
-//! have a segment each in the cache. They get copies of the entries, which do not keep whole segments in
-//! memory while a slow network transfers them. Entries that are to be applied are neither cached nor copied.
+//! The log is split into files called *segments*. Only closed (completed) segments are read, because their
+//! names tell which entries they contain. If the wanted entry is in the segment that is still being written,
+//! that segment is closed first. This is rare, because evicted entries are usually older than the newest few
+//! segments.
+//!
+//! A truncation of the log, a new snapshot or a snapshot from the leader may rename or remove a segment at
+//! any time. If a file has disappeared, the directory is listed again. Callers request only durable entries,
+//! but those entries may have been replaced by the time they arrive, so a caller must compare them with its
+//! current log.
+//!
+//! # Caching
+//!
+//! A segment is always read as a whole, because its checksums cover groups of entries. A follower receives
+//! only one message's worth of entries at a time, and its next request probably continues in the same
+//! segment, so the segment is cached. Followers at different positions each get their own cached segment. A
+//! follower receives copies of the entries, so that a slow network transfer does not keep a whole segment in
+//! memory. Entries that are read in order to be applied are neither cached nor copied.
 
 use super::committed::{Unwritten, write_term_starts};
 use super::error::Error;
@@ -35,47 +46,50 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-/// Time for which segments, their buffers and their names are kept for the next request, in milliseconds.
+/// The cached segments, the buffers and the directory listing are dropped after this many milliseconds
+/// without a read.
 const READ_BACK_KEEP_MS: u64 = 1000;
-/// Largest number of cached segments: one for each follower in a cluster of five.
+/// The maximum number of cached segments: one for each follower in a cluster of five servers.
 const READ_BACK_SEGMENTS_MAX: usize = 4;
 
-/// Callback for entries that were read. It runs on the read thread and must not wait for the store.
+/// Callback that receives the entries that were read. The callback runs on the read thread, so it must not
+/// wait for the store.
 pub type OnEntries = Box<dyn FnOnce(Result<Vec<Entry>, Error>) + Send>;
 
-/// Number of searches before an entry counts as missing: in the last list of the directory, in a new one,
-/// after closing the current segment, and once more in case a truncation or a snapshot interferes.
+/// The number of searches for an entry before the entry counts as missing. The first search uses the cached
+/// directory listing, and the second a fresh listing. The third follows the closing of the current segment.
+/// The fourth covers a truncation or a snapshot that interfered.
 const ATTEMPTS: usize = 4;
 
-/// Entries that one request returns.
+/// How many entries one read request returns at most.
 #[derive(Clone, Copy)]
 pub(super) enum Portion {
-    /// Entries that fit in one message.
+    /// The entries that fit in one message to a follower.
     Message,
-    /// Entries up to the end of their segment.
+    /// All entries up to the end of the segment.
     Segment,
 }
 
-/// Request to the read thread.
+/// A request to the read thread.
 pub(super) enum ReadBack {
-    /// Reads entries. `last` is the last one that may be read; it and all earlier ones are durable.
+    /// Reads entries from `first` on, but none after `last`. All entries up to `last` must be durable.
     Entries { first: Index, last: Index, portion: Portion, reply: OnEntries },
-    /// Drops the cache, because a truncation was requested. The cached entries can be replaced only later,
-    /// and the new ones are requested after that.
+    /// Drops the cache, because a truncation of the log was requested. This is early enough: new entries can
+    /// replace the cached entries only after the truncation, and can be requested only after that.
     Forget,
-    /// Stores the position of a commit, which must not delay the disk thread.
+    /// Writes the file `committed`. The read thread does this so that the disk thread is not delayed.
     Committed(Arc<Unwritten>),
-    /// Stores where the terms in a snapshot began.
+    /// Writes the file `term-starts`, with the positions at which the terms in a snapshot started.
     TermStarts(Vec<(Index, Term)>),
 }
 
-/// Durable entries of a segment that was read.
+/// The durable entries of a segment that was read, starting at the index `first`.
 struct CachedSegment {
     first: Index,
     entries: Vec<Entry>,
 }
 
-/// State of the read thread.
+/// The state of the read thread.
 pub(super) struct Reader {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
@@ -83,10 +97,10 @@ pub(super) struct Reader {
     cancelled: Arc<AtomicBool>,
     first_index: FirstIndex,
     jobs: SnapshotJobs,
-    /// Segments in the order of their last use.
+    /// The cached segments, least recently used first.
     cached: Vec<CachedSegment>,
-    /// Closed segments when the directory was last listed. A list for each segment of a long log would take
-    /// quadratic time.
+    /// The closed segments at the time of the last directory listing. Listing the directory again for each
+    /// segment of a long log would take quadratic time.
     listed: Vec<ClosedName>,
     buffers: SegmentBuffers,
 }
@@ -145,14 +159,15 @@ impl Reader {
             .unwrap_or_else(|_| Err(Error::Disk("the read thread panicked".into())))
     }
 
-    /// Returns entries from `first` to at most `last`: as many as fit in one message, and only from one
-    /// segment.
+    /// Returns entries from `first` up to at most `last`, through the cache. The result fits in one message,
+    /// and does not extend beyond the segment that contains `first`.
     fn read(&mut self, first: Index, last: Index) -> Result<Vec<Entry>, Error> {
         let has_it = |cached: &CachedSegment| cached.first <= first && first < cached.next_index();
         let cached = match self.cached.iter().position(has_it) {
             Some(place) => self.cached.remove(place),
             None => {
-                // A segment that ends just before `first` was read to its end.
+                // A cached segment that ends just before `first` has been read to its end, and is not needed
+                // any more.
                 self.cached.retain(|cached| cached.next_index() != first);
                 if self.cached.len() == READ_BACK_SEGMENTS_MAX {
                     self.cached.remove(0);
@@ -165,8 +180,7 @@ impl Reader {
             &cached.entries[position..cached.entries.len().min((last.0 - cached.first.0 + 1) as usize)];
         let wanted = &wanted[..count_for_a_message(wanted)];
         if cached.entries.len() == 1 {
-            // An entry with a segment of its own may be huge, so it is returned without copying and not
-            // cached.
+            // An entry that has a segment of its own may be huge, so it is neither copied nor cached.
             return Ok(cached.entries);
         }
         let copy = |entry: &Entry| Entry { payload: Bytes::copy_from_slice(&entry.payload), ..entry.clone() };
@@ -175,7 +189,8 @@ impl Reader {
         Ok(entries)
     }
 
-    /// Reads the segment that contains `first`, and returns its entries up to `last`.
+    /// Finds and reads the segment that contains `first`. Returns that segment's entries, except for those
+    /// after `last`.
     fn load(&mut self, first: Index, last: Index) -> Result<CachedSegment, Error> {
         for attempt in 0..ATTEMPTS {
             if self.cancelled.load(Ordering::Relaxed) {
@@ -223,7 +238,7 @@ impl Reader {
         Ok(CachedSegment { first: name.first, entries: segment.into_entries().take(durable).collect() })
     }
 
-    /// Closes the current segment and waits until all segments are closed.
+    /// Asks the disk thread to close the current segment, and waits until all segments are closed.
     fn close_segment(&self) -> Result<(), Error> {
         let (done, closed) = channel();
         self.queue.push(DiskRequest::CloseSegment { done })?;
@@ -237,7 +252,7 @@ impl CachedSegment {
     }
 }
 
-/// Returns how many of these entries fit in one message, at least one.
+/// Returns how many of the first `entries` fit in one message to a follower. The result is at least 1.
 fn count_for_a_message(entries: &[Entry]) -> usize {
     let mut size = 0;
     let fits = |entry: &&Entry| {

@@ -1,25 +1,37 @@
-//! Recovery of a cluster that lost too many servers to elect a leader: a new configuration is forced upon the
-//! log of one server. The position of the last entry tells which directory to choose. Runs on the caller's
-//! thread.
+//! Forces a new cluster configuration onto the log of a stopped server, after the cluster has permanently
+//! lost its quorum.
 //!
-//! The configuration becomes the last entry of the log, in a closed segment of its own. It takes effect at
-//! once, like any last configuration, and is committed when a majority of its voters has stored it.
+//! Raft can change the membership only by committing an entry, which needs a quorum. If two of three voters
+//! are gone for good, the survivor can never remove them. The operator then picks the survivor with the most
+//! complete log (see [`Directory::last_entry`]) and runs `dqlite recover` or the equivalent function of the C
+//! API. This module does the work, on the caller's thread.
 //!
-//! Its term is [`FORCED_TERM_STEP`] above the highest term in the log. The metadata is raised to this term
-//! before the entry is written. The C library writes term 1. The large step has three reasons:
+//! The new configuration is appended as the last entry of the log, in a log file of its own. Like any newest
+//! configuration, it takes effect at once, and it is committed when a majority of its own voters has stored
+//! it. The cluster also gets a new cluster id (the random number that identifies a cluster), so the servers
+//! that were left out cannot take part with their old directories.
 //!
-//! * Two entries with the same index and term are assumed to be equal. The current term and the next one are
-//!   not safe: servers that are believed lost may have written entries in them, and would keep these instead
-//!   of the configuration when they return.
-//! * A log with this entry wins every election against a log without it.
-//! * If the same configuration is forced upon several directories, the most complete log remains the most
-//!   complete, and the other servers follow it. That is why the step is a constant.
+//! # The term of the forced entry
 //!
-//! go-dqlite's instructions copy only snapshots and closed segments to the other survivors. `load_losses`
-//! says why these vote although they have no metadata.
+//! The entry's term is [`FORCED_TERM_STEP`] (one million) above the highest term in the log, and the server's
+//! current term is raised to that term before the entry is written. For example, if the log of S1 ends with
+//! entry 500 of term 7, the configuration becomes entry 501 of term 1,000,007. C dqlite (Canonical's original
+//! C implementation) uses the term 1 instead. The large step has three reasons:
 //!
-//! An empty directory gets term 1, as at a bootstrap. Any other gets a new id of the cluster, so servers
-//! that are left out cannot take part with their old directories.
+//! * Raft assumes that two entries with the same index and term are equal. The terms 7 and 8 are not safe: a
+//!   server S2 that is believed lost may have written its own entry 501 in one of those terms. If S2
+//!   returned, it would keep that entry instead of the configuration.
+//! * A log with the forced entry wins every election against a log without it.
+//! * If the same configuration is forced onto several directories, the most complete log remains the most
+//!   complete, so the other servers follow that log. This is why the step is a constant.
+//!
+//! # Special cases
+//!
+//! An empty directory gets the term 1 and no cluster id, like the first server of a new cluster.
+//!
+//! The recovery instructions of go-dqlite (the Go bindings) copy only the snapshots and the closed log files
+//! to the other survivors, and not the files with the term and the vote. `load_losses` explains why those
+//! servers may vote all the same.
 
 use super::directory::{CLAIM_MARK, COPY_MARK, Directory, LockedDirectory, set_amnesia_mark, write_closed};
 use super::error::{Error, describe};
@@ -30,17 +42,18 @@ use super::snapshot::any_content;
 use crate::config::FORCED_TERM_STEP;
 use crate::raft::{Configuration, Entry, EntryKind, Index, Term};
 
-/// Entry that was written.
+/// The position of the configuration entry that a recovery has appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Recovered {
-    /// Index of the entry, now the last one.
+    /// Index of the entry, which is the last entry of the log.
     pub index: Index,
-    /// Term of the entry. It is the current term, unless that was higher already.
+    /// Term of the entry. This is also the server's current term, unless the current term was already higher.
     pub term: Term,
 }
 
 impl LockedDirectory {
-    /// Appends a configuration to the log. Loads the directory first, with all repairs of a normal start.
+    /// Forces `configuration` onto the end of the log. The directory is loaded first, with all the repairs of
+    /// a normal start.
     pub fn recover(
         &mut self,
         configuration: &Configuration,
@@ -49,7 +62,9 @@ impl LockedDirectory {
         self.force(configuration, recovery, false)
     }
 
-    /// Does the same with a copy. The result has no former ids, so no client takes it for the original.
+    /// Like [`recover`](LockedDirectory::recover), for a copy of a directory that is to become an independent
+    /// cluster. The new cluster id does not list the old id as a former id, so no client mistakes the copy
+    /// for the original cluster.
     pub fn recover_copy(
         &mut self,
         configuration: &Configuration,
@@ -58,7 +73,8 @@ impl LockedDirectory {
         self.force(configuration, recovery, true)
     }
 
-    /// Appends the configuration, and writes a new id. It continues the former one, except in a copy.
+    /// Appends `configuration` and writes a new cluster id. Unless `is_copy` is set, the old id is recorded
+    /// as a former id.
     fn force(
         &mut self,
         configuration: &Configuration,
@@ -84,9 +100,11 @@ impl LockedDirectory {
         let entry = Entry { term, kind: EntryKind::Change, payload: configuration.encode() };
         write_closed(&*self.fs, &self.path, index, &[entry])
             .map_err(|e| Error::Recover(describe("io: write a segment in", &self.path, &e)))?;
-        // The server has neither voted nor acknowledged anything in the new term.
+        // End any amnesia: the server has neither voted nor acknowledged anything in the new term, so it
+        // cannot have forgotten anything that matters.
         set_amnesia_mark(&*self.fs, &self.path, false).map_err(|e| Error::Recover(format!("io: {e}")))?;
-        // The operator has decided which cluster this directory belongs to.
+        // Remove the files that block a start. The operator has decided which cluster this directory belongs
+        // to.
         for mark in [CLAIM_MARK, COPY_MARK].map(|name| self.path.join(name)) {
             if self.fs.size(&mark).is_ok() {
                 let removed = self.fs.remove(&mark).and_then(|()| self.fs.sync_dir(&self.path));
@@ -100,15 +118,18 @@ impl LockedDirectory {
     }
 }
 
-/// Returns a term in which no server can have been.
+/// Returns a term so far above `highest` that no server can have reached that term through elections.
 pub(super) fn forced_term(highest: Term) -> Result<Term, Error> {
     let term = highest.0.checked_add(FORCED_TERM_STEP).filter(|term| *term <= u64::MAX / 2);
     term.map(Term).ok_or_else(|| Error::Recover(format!("io: there is no term far enough above {highest}")))
 }
 
 impl Directory {
-    /// Returns the index and the term of the last entry, or of the snapshot if the log is empty; both are 0
-    /// without either. Changes nothing. Damaged entries count only if a start would keep them.
+    /// Returns the index and the term of the last entry, or of the snapshot if the log is empty. Both are 0
+    /// if there is neither. An operator compares these values to choose the directory for a recovery.
+    ///
+    /// The directory is not changed. Entries in damaged files count only if a start with this `recovery`
+    /// setting would keep them.
     pub fn last_entry(&self, recovery: AutoRecovery) -> Result<(Index, Term), Error> {
         let _lock = inspect::lock_if_present(&self.path)?;
         let metadata = Metadata::read(&*self.fs, &self.path)?;

@@ -1,21 +1,40 @@
-//! Repair of a damaged directory. The intact and connected parts of snapshot and log are kept. Everything
-//! else is moved into a folder `removed-N` inside the directory. A file that cannot be read may be intact, so
-//! there is no repair then. Runs on the caller's thread, under the lock.
+//! Repairs a data directory whose log or snapshot is too damaged for a normal start.
 //!
-//! 1. The newest readable snapshot is kept, and newer ones are moved away.
-//! 2. Of the closed segments, the contiguous run is kept that begins at index 1 or reaches the snapshot,
-//!    alone or with the open segments. It ends at the first damaged segment, which keeps its intact batches.
-//!    Segments after it are moved away. Damage to entries that the snapshot contains ends no run.
-//! 3. Open segments are kept if no closed one was damaged, again up to the first damage, or to a segment
-//!    that shows that a file before it is missing. A log that ends before the snapshot is useless.
-//! 4. Metadata that is damaged, missing or older than the log is replaced. The new term is so high that the
-//!    server cannot have voted in it ([`FORCED_TERM_STEP`](crate::config::FORCED_TERM_STEP)), so forgotten
-//!    votes do not matter.
+//! A repair keeps the part of the snapshot and the log that is intact and contiguous. Everything else is
+//! moved into a subdirectory `removed-N`, where an operator can still find it. The repair is planned first,
+//! so that the plan can be shown, and then carried out. Both happen on the caller's thread, under the lock of
+//! the directory. If a file cannot be read, for example because of an I/O error, the file may still be
+//! intact, so no repair is made.
 //!
-//! A server that lost acknowledged entries may help to elect a leader without them. So only an operator may
-//! ask for that. A start *heals* the directory instead, by the rules in `src/node/healing.rs`: it takes the
-//! same steps, but a server that loses entries or its vote gets [`amnesia`](crate::raft::amnesia), and no new
-//! term.
+//! # What is kept
+//!
+//! The log is split into files called *segments*. Closed segments are complete; open segments were still
+//! being appended to. `repair_log` implements steps 2 and 3.
+//!
+//! 1. The newest snapshot that is intact is kept, and newer snapshots are moved away.
+//! 2. Of the closed segments, the contiguous run is kept that starts at index 1 or that reaches the snapshot,
+//!    by itself or together with the open segments. The run ends in the first damaged segment, which keeps
+//!    the entries before the damage. Later segments are moved away. Damage to entries that the snapshot also
+//!    contains does not end a run.
+//! 3. The open segments are kept if the run did not end in damage, again up to the first damage, or up to a
+//!    segment that shows that a file before it is missing. A log that ends before the snapshot is useless.
+//! 4. If the stored term and vote are damaged, missing or older than the log, they are replaced. The new term
+//!    is [`FORCED_TERM_STEP`](crate::config::FORCED_TERM_STEP) higher than any term found. The server cannot
+//!    have voted in such a term, so forgotten votes do not matter.
+//!
+//! For example, a directory has a snapshot at index 100 and the segments 101-200, 201-300 and `open-1`, and
+//! the write that held entry 151 and later entries is damaged. The repair moves `open-1` and 201-300 away,
+//! and replaces 101-200 by 101-150.
+//!
+//! # Repair and healing
+//!
+//! A server that has lost acknowledged entries may help to elect a leader that lacks those entries. So only
+//! an operator may ask for a plain repair, with `dqlite repair` ([`RepairPlan`]).
+//!
+//! A starting node instead *heals* its directory ([`HealingPlan`]), and only while the other servers have a
+//! leader; `src/node/healing.rs` has the rules. Healing takes the same steps, but does not raise the term. If
+//! the server loses entries or its vote, it gets [`amnesia`](crate::raft::amnesia): it does not vote until
+//! the leader has brought it up to date.
 
 use super::committed::{COMMITTED, Committed, note_lost_commit};
 use super::directory::{
@@ -39,69 +58,75 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Change made by a repair.
+/// One change that a repair makes to the directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RepairStep {
-    /// Moves a file away.
+    /// Moves a file into the subdirectory `removed-N`.
     Move {
         /// Name of the file.
         file: String,
-        /// Reason.
+        /// Why the file cannot stay, for the operator.
         reason: String,
     },
-    /// Keeps the intact part of a segment, and moves the original away.
+    /// Replaces a damaged segment by its intact part, and keeps the original in the subdirectory `removed-N`.
     Cut {
-        /// Name of the segment.
+        /// Name of the damaged segment.
         file: String,
-        /// Name of the file with the intact part.
+        /// Name of the new file with the intact part. For an open segment, this is the same as `file`.
         kept: String,
-        /// Place of the intact batches in the segment.
+        /// The byte range of the intact batches in the damaged segment.
         bytes: Range<usize>,
-        /// Damage.
+        /// Description of the damage, for the operator.
         reason: String,
     },
-    /// Writes new metadata.
+    /// Writes a new current term, without a vote.
     NewTerm {
-        /// New term, in which the server has not voted.
+        /// The new term.
         term: Term,
-        /// Reason.
+        /// Why the stored term and vote cannot be used, for the operator.
         reason: String,
     },
 }
 
-/// Planned repair of a directory.
+/// The planned repair of a directory. Nothing is changed before [`run`](RepairPlan::run) is called.
 pub struct RepairPlan {
-    /// Changes in the order in which they are made. After each one, a new plan keeps the same entries.
+    /// The changes, in the order in which they are made. The order is crash-safe: if the repair is
+    /// interrupted after any step, a new plan keeps the same entries.
     pub steps: Vec<RepairStep>,
-    /// Last index of snapshot and log after the repair.
+    /// Index of the last entry that the snapshot or the log has after the repair.
     pub last_index: Index,
-    /// Whether the directory had entries after that index.
+    /// Whether the directory had entries after `last_index`, which the repair gives up.
     pub is_lossy: bool,
-    /// Whether the server gets amnesia before the first step.
+    /// Whether the server is marked with amnesia before the first step. Only healing sets this.
     gives_amnesia: bool,
-    /// Whether files are deleted instead of moved.
+    /// Whether files are deleted instead of being moved. Only healing sets this, on a nearly full disk.
     deletes: bool,
-    /// Last configuration in what is kept.
+    /// The last configuration in the snapshot and the log that are kept.
     configuration: Option<Configuration>,
     fs: Arc<dyn Fs>,
     path: PathBuf,
-    /// Lock on the directory, held from planning to the end of the repair, so that the plan stays valid.
+    /// The lock of the directory. It is held from the planning to the end of the repair, so that the plan
+    /// stays valid.
     lock: Option<directory::Lock>,
 }
 
 impl RepairPlan {
-    /// Plans the repair of a directory without changing it. The plan has no steps if a start would lose
-    /// nothing. Fails if a start would be refused and no step can change that.
+    /// Plans the repair of the directory `path` without changing it. `check_content` verifies the content of
+    /// a snapshot.
+    ///
+    /// The plan has no steps if a normal start would lose nothing. Fails if a start would be refused and no
+    /// repair can change that.
     pub fn with(path: &Path, check_content: CheckContent) -> Result<RepairPlan, Error> {
         RepairPlan::plan_on(Arc::new(Disk), path, check_content)
     }
 
-    /// Does the same, whatever the content of the snapshots is. For tests.
+    /// Like [`with`](RepairPlan::with), but accepts snapshots with any content. For tests.
     #[cfg(feature = "internals")]
     pub fn plan(path: &Path) -> Result<RepairPlan, Error> {
         RepairPlan::with(path, snapshot::any_content)
     }
 
+    /// Like [`with`](RepairPlan::with), but performs the file operations through `fs`.
     pub(super) fn plan_on(fs: Arc<dyn Fs>, path: &Path, check: CheckContent) -> Result<RepairPlan, Error> {
         let found = Inspection::of_on(&*fs, path, check)?;
         let mut plan = RepairPlan::empty(fs, path)?;
@@ -138,7 +163,8 @@ impl RepairPlan {
         Listing::scan(&*self.fs, &self.path).map_err(|e| Error::Load(describe("list", &self.path, &e)))
     }
 
-    /// Plans the steps for snapshots and log. Returns the highest term that is kept, or fails if nothing is.
+    /// Plans the steps for the snapshots and the log, and returns the highest term among what is kept. Fails
+    /// with [`Error::Load`] if nothing can be kept, and with another error if a file cannot be read.
     fn keep_intact(&mut self, listing: &Listing, check_content: CheckContent) -> Result<Term, Error> {
         let snapshot = self.snapshot(listing, check_content)?;
         let fs = Arc::clone(&self.fs);
@@ -152,7 +178,7 @@ impl RepairPlan {
         }
         self.last_index = Index(log.next.0 - 1);
         self.steps.extend(log.steps_before);
-        // The other changes begin at the end of the log.
+        // The other steps run from the end of the log backwards, so that an interrupted repair leaves no gap.
         self.steps.extend(log.steps.into_iter().rev());
         let has_later_commits = self.move_signs_of_later_commits(listing);
         let has_later_snapshot = listing.snapshots.last().is_some_and(|name| name.index >= log.next);
@@ -160,6 +186,7 @@ impl RepairPlan {
         Ok(log.highest_term)
     }
 
+    /// Returns the newest intact snapshot, and plans to move all newer snapshots away.
     fn snapshot(&mut self, listing: &Listing, check: CheckContent) -> Result<Option<SnapshotName>, Error> {
         for name in listing.snapshots.iter().rev() {
             let read = || snapshot::read(&*self.fs, &self.path, *name, check);
@@ -178,8 +205,8 @@ impl RepairPlan {
         Ok(None)
     }
 
-    /// Fails if what was `found` in these files may be a read error: one of them cannot be read to its end,
-    /// or a second look finds something else.
+    /// Confirms that the problem `found` is real damage to `files`, and not a transient read error. Fails if
+    /// one of the files cannot be read to its end, or if a second check with `look` gives a different result.
     fn confirm_damage<T>(
         &self,
         files: &[String],
@@ -202,8 +229,9 @@ impl RepairPlan {
         metadata::NAMES.into_iter().filter(exists).map(String::from).collect()
     }
 
-    /// Moves the files away by which a start would notice entries after the kept ones. Returns whether there
-    /// are any.
+    /// Plans to move away the files from which a start would conclude that entries are missing after the kept
+    /// log: incomplete snapshots with a later index, and the file `committed`. Returns whether there are any
+    /// such files.
     fn move_signs_of_later_commits(&mut self, listing: &Listing) -> bool {
         let count = self.steps.len();
         let last_index = self.last_index;
@@ -221,6 +249,8 @@ impl RepairPlan {
         self.steps.extend(files.into_iter().map(|file| RepairStep::Move { file, reason: reason.into() }));
     }
 
+    /// Plans a new term if the stored term and vote (`found`) are unreadable, in doubt, or older than the
+    /// term `highest` of the kept log.
     fn metadata(&mut self, found: &Result<Metadata, Error>, highest: Term) -> Result<(), Error> {
         let reason = match found {
             Ok(metadata) if metadata.term >= highest => match metadata.doubt(&*self.fs, &self.path) {
@@ -240,7 +270,8 @@ impl RepairPlan {
         let list = self.fs.list(&self.path);
         let folders = list.map_err(|e| Error::Load(describe("list", &self.path, &e)))?;
         for name in metadata::NAMES {
-            // An interrupted repair may have moved the metadata away already.
+            // The new term must also exceed the terms in metadata files that an interrupted repair has
+            // already moved away.
             for folder in folders.iter().filter(|name| name.to_string_lossy().starts_with(REMOVED_PREFIX)) {
                 let moved = self.fs.read(&self.path.join(folder).join(name)).ok();
                 if let Some(Ok(Some(readable))) = moved.map(|content| Metadata::decode(name, content)) {
@@ -251,14 +282,14 @@ impl RepairPlan {
             if let Ok(Some(readable)) = Metadata::decode(name, content) {
                 term = term.max(readable.term);
             }
-            // An intact file is moved as well, because the new metadata may replace it.
+            // Move an intact file away as well, because the new metadata may overwrite that file.
             self.steps.push(RepairStep::Move { file: name.into(), reason: reason.clone() });
         }
         self.steps.push(RepairStep::NewTerm { term: forced_term(term)?, reason });
         Ok(())
     }
 
-    /// Carries out the repair. Returns the folder with the files that were moved away, if there are any.
+    /// Carries out the repair. Returns the subdirectory `removed-N` if any files were moved there.
     pub fn run(mut self) -> Result<Option<PathBuf>, Error> {
         if self.lock.is_none() {
             self.lock = Some(directory::lock(&self.path)?);
@@ -294,7 +325,8 @@ impl RepairPlan {
         self.fs.sync_dir(aside)
     }
 
-    /// Keeps these batches of a segment. The original is copied to `aside` before it is replaced.
+    /// Writes the byte range `batches` of the segment `file` as the new segment `kept`. The original is first
+    /// copied into the directory `aside`, unless the plan deletes files.
     fn cut(&self, file: &str, kept: &str, batches: &Range<usize>, aside: &Path) -> io::Result<()> {
         let original = self.path.join(file);
         let bytes = self.fs.read(&original)?;
@@ -314,23 +346,32 @@ impl RepairPlan {
     }
 }
 
-/// Planned healing of a directory, which waits for a leader.
+/// The planned automatic repair of a directory at startup. The caller runs the plan only after it has found a
+/// leader among the other servers.
 pub struct HealingPlan {
     log: RepairPlan,
     listing: Listing,
-    /// Steps for the metadata. They come first, so that a log that was cut never lacks a term: it could pass
-    /// for a recovered one, and C would bootstrap a directory without both.
+    /// The steps for the term and the vote. They run before the steps for the log, so that a shortened log
+    /// never lacks a term. Such a log could be mistaken for the copy of a recovered log. And C dqlite would
+    /// bootstrap a new cluster in a directory with neither a log nor a term.
     metadata: Vec<RepairStep>,
 }
 
 impl HealingPlan {
-    /// Whether the server gets amnesia, and has none yet.
+    /// Returns whether healing would take away the server's right to vote: the plan gives the server amnesia,
+    /// and the server does not have amnesia yet.
     pub fn takes_vote(&self) -> bool {
         self.log.gives_amnesia && has_amnesia_mark(&*self.log.fs, &self.log.path) != Ok(true)
     }
 
-    /// Heals the directory of the server `own`, whose leader has these `servers`. Returns the folder for the
-    /// files, and whether they were deleted instead, because the disk has no room for two copies.
+    /// Heals the directory of the server `own`. `servers` is the configuration that the leader has reported.
+    ///
+    /// If entries are lost, and the remaining log would make this server a voter among an outdated set of
+    /// voters, nothing of the log is kept. Otherwise the server might later lead with that outdated
+    /// configuration.
+    ///
+    /// Returns the subdirectory `removed-N`, and whether the files were deleted instead of being moved there.
+    /// They are deleted if the disk has no room for both the old files and their replacements.
     pub fn run(mut self, own: ServerId, servers: &Configuration) -> Result<(PathBuf, bool), Error> {
         let voters = |of: &Configuration| of.voters().map(|voter| voter.id).collect::<BTreeSet<_>>();
         let is_outdated = |kept: &Configuration| kept.is_voter(own) && voters(kept) != voters(servers);
@@ -340,7 +381,8 @@ impl HealingPlan {
         let mut plan = self.log;
         plan.steps.splice(0..0, self.metadata);
         let size = |step: &RepairStep| plan.fs.size(&plan.path.join(step.file())).unwrap_or(0);
-        // The leader sends about as much again, and perhaps a snapshot of it.
+        // The leader will send about as many bytes as are moved away, and a snapshot may take that amount
+        // once more.
         let needed = 2 * plan.steps.iter().map(size).sum::<u64>() + SEGMENT_SIZE as u64 + SNAPSHOT_SPACE_LEFT;
         let deletes = plan.fs.free_space(&plan.path).is_some_and(|free| free < needed);
         plan.deletes = deletes;
@@ -349,7 +391,7 @@ impl HealingPlan {
 }
 
 impl RepairPlan {
-    /// Plans that the log and all snapshots are moved away.
+    /// Replaces the plan by one that moves the whole log and all snapshots away.
     fn keep_nothing(&mut self, listing: &Listing) {
         self.steps.clear();
         self.last_index = Index(0);
@@ -360,8 +402,9 @@ impl RepairPlan {
     }
 }
 
-/// Returns the names of segments and snapshots. The log goes from its end, so that no open segment is ever
-/// taken for the continuation of another while they are moved.
+/// Returns the names of all segments and snapshots, in a crash-safe order for moving them. The log is listed
+/// from its end backwards, so that an open segment is never left behind as the apparent continuation of an
+/// earlier segment.
 fn log_files(listing: &Listing) -> Vec<String> {
     let open = listing.open.iter().rev().map(OpenName::to_string);
     let closed = listing.closed.iter().rev().map(ClosedName::to_string);
@@ -370,8 +413,8 @@ fn log_files(listing: &Listing) -> Vec<String> {
 }
 
 impl Directory {
-    /// Plans the healing of a directory that a start has refused. Returns `None` if it has no damage, or if a
-    /// file cannot be read, which says nothing about its content.
+    /// Plans the healing of a directory that a start has refused. Returns `None` if healing finds no damage,
+    /// or if a file cannot be read, because a read error says nothing about the file's content.
     pub fn plan_healing(&self, check_content: CheckContent) -> Option<HealingPlan> {
         let mut log = RepairPlan::empty(Arc::clone(&self.fs), &self.path).ok()?;
         let listing = log.listing().ok()?;
@@ -404,12 +447,15 @@ impl Directory {
         has_damage.then_some(HealingPlan { log, listing, metadata })
     }
 
-    /// Whether the server is known to have had other voters at its last commit.
+    /// Returns whether the file `committed` shows that the cluster had other voters at the last recorded
+    /// commit.
     pub fn had_other_voters(&self) -> bool {
         Committed::read(&*self.fs, &self.path).is_some_and(|committed| !committed.is_sole_voter)
     }
 
-    /// Returns the configurations that can still be read in a damaged directory, oldest first.
+    /// Returns the configurations that can still be read in a damaged directory: those of the snapshots, and
+    /// then the last one of each segment, each from oldest to newest. Healing uses them to find the other
+    /// servers.
     pub fn readable_configurations(&self) -> Vec<Configuration> {
         let listing = Listing::scan(&*self.fs, &self.path).unwrap_or_default();
         let snapshots = listing.snapshots.iter().chain(&listing.broken_snapshots);
@@ -426,7 +472,7 @@ impl Directory {
 }
 
 impl RepairStep {
-    /// Returns the name of the file that the change concerns.
+    /// Returns the name of the file that this step changes, or `"metadata"` for a new term.
     pub fn file(&self) -> &str {
         match self {
             RepairStep::Move { file, .. } | RepairStep::Cut { file, .. } => file,
@@ -435,8 +481,9 @@ impl RepairStep {
     }
 }
 
-/// Changes the owner of files that root created to that of the directory. Otherwise the node could not read
-/// them.
+/// Gives the files in `path` that belong to root to the owner of the directory. Does nothing unless the
+/// process runs as root. Without this, the node could not read the files that a repair under `sudo` has
+/// created.
 pub fn give_to_owner(path: &Path) -> io::Result<()> {
     use std::os::unix::fs::{MetadataExt, lchown};
     if !rustix::process::geteuid().is_root() {
@@ -447,7 +494,8 @@ pub fn give_to_owner(path: &Path) -> io::Result<()> {
         let entry = entry?;
         let found = entry.metadata()?;
         if found.uid() == 0 && owner.uid() != 0 {
-            // The owner could replace the file by a link to any other.
+            // Use `lchown`, which does not follow symbolic links. The owner of the directory could otherwise
+            // replace the file by a link, and so gain ownership of any file on the system.
             lchown(entry.path(), Some(owner.uid()), Some(owner.gid()))?;
             if found.is_dir() {
                 give_to_owner(&entry.path())?;

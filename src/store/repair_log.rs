@@ -1,4 +1,19 @@
-//! Selection of the parts of a damaged log that a [repair](super::repair) keeps.
+//! Chooses which entries of a damaged Raft log a [repair](super::repair) keeps.
+//!
+//! The log is split into files called *segments*. The name of a closed segment gives its first and last
+//! index, whereas an open segment gets its indexes from the files before it. After damage, some segments are
+//! partly unreadable or missing. The repaired log must still be contiguous, must connect to the snapshot (or
+//! start at index 1 if there is none), and must never give an entry a wrong index.
+//!
+//! [`LogSelection`] therefore reads the intact beginning of each closed segment, and groups these parts into
+//! *runs* without gaps. It chooses the last run that connects to the snapshot, and extends that run with the
+//! open segments unless the run ends in damage. The result is a list of steps that shorten damaged files and
+//! move unconnected files away. This module changes no file itself.
+//!
+//! For example, there is a snapshot at index 100, and the closed segments are 1-40, 81-160, 161-240 and
+//! 241-300. The segment 161-240 is intact only up to entry 200. The runs are 1-40, 81-200 and 241-300. Only
+//! the run 81-200 connects to the snapshot. So 161-240 is shortened to 161-200, and 241-300 and the open
+//! segments with entries are moved away.
 
 use super::committed::Committed;
 use super::error::{Error, read_error};
@@ -13,22 +28,23 @@ use std::cell::OnceCell;
 use std::ops::Range;
 use std::path::Path;
 
-/// Intact part of a segment.
+/// The part of a segment that can be kept.
 #[derive(Default)]
 struct IntactPart {
     entries: Vec<Entry>,
-    /// Place of their batches in the file.
+    /// The byte range of the batches with `entries` in the file.
     bytes: Range<usize>,
-    /// Damage, because of which the file is rewritten.
+    /// Description of the damage, if the file is damaged and so must be rewritten or moved away.
     fault: Option<String>,
-    /// Whether entries after these are lost.
+    /// Whether entries after `entries` are lost.
     is_cut: bool,
-    /// Whether an open segment continues the log that is kept, if it tells that.
+    /// For an open segment that records its first index: whether that index continues the kept log. `None`
+    /// for all other segments.
     continues: Option<bool>,
 }
 
 impl IntactPart {
-    /// Returns the payload of its last configuration.
+    /// Returns the payload of the last configuration entry in this part.
     fn last_change(&self) -> Option<Bytes> {
         let change = self.entries.iter().rfind(|entry| entry.kind == EntryKind::Change)?;
         Some(Bytes::copy_from_slice(&change.payload))
@@ -38,7 +54,8 @@ impl IntactPart {
         IntactPart { fault: Some(fault), is_cut: true, ..IntactPart::default() }
     }
 
-    /// Returns the step that leaves this part of `file` under the name `kept`, if the file is damaged.
+    /// Returns the step that reduces a damaged `file` to this part, under the name `kept`. Returns `None` if
+    /// the file is intact.
     fn step(self, file: String, kept: String) -> Option<RepairStep> {
         let reason = self.fault?;
         Some(match self.entries.is_empty() {
@@ -48,33 +65,37 @@ impl IntactPart {
     }
 }
 
-/// Selection of the parts of the log that are kept.
+/// The state of the selection. Call [`closed`](LogSelection::closed) first, and then
+/// [`open`](LogSelection::open).
 pub(super) struct LogSelection<'a> {
     fs: &'a dyn Fs,
     path: &'a Path,
     snapshot: Option<SnapshotName>,
-    /// Index after the last entry that is kept.
+    /// The index after the last entry that is kept.
     pub(super) next: Index,
-    /// Whether the log that is kept ends at a damaged segment, or before one that is not connected.
+    /// Whether the kept log ends early, at a damaged segment or before an unconnected segment.
     pub(super) is_cut: bool,
     pub(super) highest_term: Term,
-    /// Payload of the last configuration in the log that is kept.
+    /// Payload of the last configuration entry in the kept log.
     pub(super) last_change: Option<Bytes>,
-    /// First failure to read a file, which makes the selection worthless.
+    /// The first failure to read a file. If this is set, the selection must not be used, because the file may
+    /// be intact.
     pub(super) read_error: OnceCell<Error>,
-    /// Moves of the segments before the log that is kept. They come first: if one of these were the last
-    /// closed segment after a crash, the open ones would seem to continue it.
+    /// The steps that move away segments before the kept log. They must run first. Otherwise a crash could
+    /// leave one of these segments as the last closed segment, and the open segments would seem to continue
+    /// it.
     pub(super) steps_before: Vec<RepairStep>,
-    /// Other changes, in the order of the log.
+    /// All other steps, in the order of the log.
     pub(super) steps: Vec<RepairStep>,
 }
 
-/// Closed segments without a gap between them.
+/// The intact parts of consecutive closed segments, which have the entries from `first` to just before
+/// `next`.
 struct Run {
     segments: Vec<ClosedName>,
     first: Index,
     next: Index,
-    /// Term of the entry at the index of the snapshot, if the run contains it.
+    /// Term of the entry at the snapshot's index, if the run contains that entry.
     term_at_snapshot: Option<Term>,
     highest_term: Term,
     starts_with_change: bool,
@@ -105,13 +126,15 @@ impl LogSelection<'_> {
         }
     }
 
+    /// Chooses the run of closed segments to keep, and plans the steps for all closed segments.
     pub(super) fn closed(&mut self, listing: &Listing) {
         if self.has_gap_before_open(listing) {
             self.steps_before = moves_of_unconnected(&listing.closed);
             return;
         }
         let runs = self.runs(&listing.closed);
-        // The last run may reach the snapshot only together with the open segments.
+        // Prefer a run that reaches the snapshot by itself. Failing that, the last run may reach the snapshot
+        // together with the open segments.
         let continued = runs.last().filter(|run| self.is_usable(run, !run.is_cut)).map(|_| runs.len() - 1);
         let chosen = runs.iter().rposition(|run| self.is_usable(run, false)).or(continued);
         let next = self.next;
@@ -124,8 +147,8 @@ impl LogSelection<'_> {
                 self.steps.extend(run.steps);
                 self.is_cut = run.is_cut;
             } else if chosen.is_some_and(|chosen| position > chosen) || run.next > next || run.is_cut {
-                // These segments are damaged, or lie beyond the end of the log that is kept. Intact segments
-                // before the snapshot may stay, because they are ignored.
+                // This run is damaged, or lies beyond the end of the kept log. An intact run before the
+                // snapshot does not get here; it may stay, because the loader does not use it.
                 let is_before = chosen.is_some_and(|chosen| position < chosen);
                 self.is_cut |= !is_before;
                 let steps = if is_before { &mut self.steps_before } else { &mut self.steps };
@@ -134,14 +157,16 @@ impl LogSelection<'_> {
         }
     }
 
-    /// Whether the closed segments end before the snapshot, and the open ones tell that they follow it.
+    /// Returns whether the closed segments end before the snapshot, while the open segments record that they
+    /// start right after the snapshot.
     fn has_gap_before_open(&self, listing: &Listing) -> bool {
         let mut open = listing.open.iter().map(|name| self.intact_part(&name.to_string()));
         listing.closed.iter().all(|name| name.last.next() < self.next)
             && open.find(|part| !part.entries.is_empty()).is_some_and(|part| part.continues == Some(true))
     }
 
-    /// Whether a run may be kept. `is_continued` tells that the open segments follow it, if there are any.
+    /// Returns whether `run` fits the snapshot, or starts a log if there is no snapshot. `is_continued` says
+    /// that the open segments, if any, continue the run, so the run need not reach the snapshot by itself.
     fn is_usable(&self, run: &Run, is_continued: bool) -> bool {
         match self.snapshot {
             None => run.first == Index(1) && run.starts_with_change,
@@ -156,8 +181,9 @@ impl LogSelection<'_> {
     fn runs(&mut self, closed: &[ClosedName]) -> Vec<Run> {
         let mut runs: Vec<Run> = Vec::new();
         for (position, name) in closed.iter().enumerate() {
-            // The names are sorted by first and then last index. A truncation leaves the shorter one of two
-            // segments with the same first index; the longer one is its original.
+            // The names are sorted by first and then by last index. Of two segments with the same first
+            // index, the shorter is the result of an interrupted truncation, and the longer is its obsolete
+            // original.
             if let Some(shorter) = closed[..position].last().filter(|before| before.first == name.first) {
                 let reason = format!("it was truncated to {shorter}");
                 self.steps.push(RepairStep::Move { file: name.to_string(), reason });
@@ -166,7 +192,8 @@ impl LogSelection<'_> {
             let intact = self.intact_part_of_closed(*name);
             let (first, intact) = self.part_after_snapshot(*name, &intact).unwrap_or((name.first, intact));
             if first > name.first {
-                // The start would take what follows for the continuation of the segments before the damage.
+                // Only the end of this segment is kept. No earlier run may then be continued, because a start
+                // would take the following entries for the direct continuation of that run.
                 runs.iter_mut().for_each(|run| run.is_cut = true);
             }
             if !runs.last().is_some_and(|run| run.next == first && !run.is_cut) {
@@ -191,8 +218,11 @@ impl LogSelection<'_> {
         IntactPart { is_cut: count != expected, ..intact }
     }
 
-    /// Returns the end of a damaged closed segment with its first index, if the snapshot contains all that
-    /// lies before it. `beginning` is the part before the damage.
+    /// Tries to salvage the end of a damaged closed segment. This is possible if the snapshot contains all
+    /// entries up to and including the damaged batch, and the rest of the segment is intact. `beginning` is
+    /// the part before the damage.
+    ///
+    /// Returns the first index of the salvaged part, together with that part.
     fn part_after_snapshot(&self, name: ClosedName, beginning: &IntactPart) -> Option<(Index, IntactPart)> {
         let snapshot = self.snapshot.filter(|_| beginning.is_cut)?.index;
         let nothing = IntactPart { fault: beginning.fault.clone(), ..IntactPart::default() };
@@ -219,7 +249,8 @@ impl LogSelection<'_> {
         })
     }
 
-    /// Reads a segment up to the first damaged batch. Zeros at the end of an open segment are no damage.
+    /// Reads the segment `file` up to its first damaged batch. Zeros at the end of an open segment are not
+    /// damage.
     fn intact_part(&self, file: &str) -> IntactPart {
         let bytes = match self.read(file) {
             Ok(bytes) => bytes,
@@ -231,7 +262,7 @@ impl LogSelection<'_> {
             Err(_) => return IntactPart::nothing(format!("file has only {} bytes", bytes.len())),
             Ok(format) => (format != FORMAT).then(|| format!("unexpected format version {format}")),
         };
-        // Batches have checksums, so they are intact whatever the format number says.
+        // Batches have their own checksums, so they can be trusted even if the format number is wrong.
         let segment = Segment::parse(bytes);
         let used = segment.used;
         let fault = match &segment.tail {
@@ -249,6 +280,8 @@ impl LogSelection<'_> {
         IntactPart { entries, bytes: HEADER_SIZE..used, fault: fault.or(wrong_format), is_cut, continues }
     }
 
+    /// Extends the kept log with the open segments, and plans the steps for them. Fails if nothing at all can
+    /// be kept.
     pub(super) fn open(&mut self, listing: &Listing) -> Result<(), Error> {
         let closed_steps = self.steps.len();
         let closed_end = (self.next, self.last_change.clone());
@@ -276,14 +309,16 @@ impl LogSelection<'_> {
         }
         let lacks_commits = Committed::read(self.fs, self.path).is_some_and(|known| known.index >= self.next);
         if is_unplaced && lacks_commits && !self.is_cut {
-            // The missing entries may lie before the open segments.
+            // Committed entries are missing, and an open segment does not record its first index. The missing
+            // entries may lie before that segment, so start over and keep no open segment.
             self.steps.truncate(closed_steps);
             (self.next, self.last_change) = closed_end;
             self.is_cut = true;
             return self.open(listing);
         }
         if let Some(snapshot) = self.snapshot.filter(|snapshot| self.next <= snapshot.index) {
-            // A start drops closed segments that end before the snapshot, but only without open ones.
+            // The kept log ends before the snapshot and is useless. A start drops such closed segments by
+            // itself, but only if there are no open segments. So start over and move the open segments away.
             self.steps.truncate(closed_steps);
             self.next = snapshot.index.next();
             self.last_change = None;

@@ -1,9 +1,18 @@
-//! Replacement of the older part of a directory by a new snapshot from memory. Part of the snapshot thread.
-//! It removes files that the [scrub](super::scrub) has found damaged, and entries that C dqlite cannot read.
+//! Gets rid of unwanted log and snapshot files in a running node, by writing a new snapshot from memory that
+//! makes them unnecessary.
 //!
-//! The store asks for a snapshot with all entries that are to go ([`Event::SnapshotNeeded`]). When that is
-//! durable, the other snapshots and the segments with these entries are removed. Then the snapshot is written
-//! once more, so that the directory still has one to fall back on.
+//! There are two reasons for this. The [scrub](super::scrub), which rereads the files in the background, may
+//! have found a damaged or missing file, with which the next start would fail. Or the log may contain entries
+//! that C dqlite (Canonical's original C implementation) cannot apply, which would block a downgrade. In both
+//! cases the databases in memory are still intact.
+//!
+//! The background thread that writes snapshots asks the node for a snapshot that contains all entries that
+//! must go ([`Event::SnapshotNeeded`]), and repeats the request with a backoff. Only when such a snapshot is
+//! durable are all other snapshots and the log files with those entries removed. Then the new snapshot is
+//! written a second time, if there is room, so that the directory again has a snapshot to fall back on.
+//!
+//! For example, the scrub finds that the log file with the entries 101 to 200 is damaged. The node takes a
+//! snapshot at its current index 350. The older snapshots and the log up to entry 200 are then removed.
 
 use super::Event;
 use super::error::Error;
@@ -16,21 +25,23 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-/// Backoff between the requests for a snapshot that does not come or fails.
+/// The first interval between two requests for the snapshot. The interval doubles up to `BACKOFF_MAX` for as
+/// long as the snapshot does not arrive or fails.
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// Shortest backoff as a multiple of the time of a snapshot that was not enough.
+/// After a snapshot that did not complete the replacement, the next request waits at least this many times as
+/// long as that snapshot took.
 const BACKOFF_PER_ATTEMPT: u32 = 10;
-/// Number of damaged files that are reported for one replacement.
+/// The maximum number of damaged files that are reported during one replacement.
 const REPORTS_MAX: usize = 64;
 
-/// Replacement that waits for its snapshot.
+/// A replacement that is waiting for its snapshot.
 pub(super) struct Replacement {
-    /// Last entry that must leave the log; 0 if only the snapshots must go.
+    /// The last entry that must be removed from the log, or 0 if only the snapshots must be replaced.
     through: Index,
-    /// Damage that was reported.
+    /// The damage that was already reported, so that it is not reported twice.
     reported: BTreeSet<String>,
-    /// Time of the next request for the snapshot.
+    /// The time at which the snapshot is requested next.
     pub(super) due_at: Instant,
     backoff: Duration,
 }
@@ -47,7 +58,8 @@ impl SnapshotWriter {
         replacement
     }
 
-    /// Reports damage, and plans the replacement of the snapshots and of the log up to `through`.
+    /// Reports damage to the node, and schedules the replacement of all snapshots and of the log up to
+    /// `through`.
     pub(super) fn note_damage(&mut self, reason: String, through: Index) {
         let reported = &mut self.replacement(through).reported;
         if reported.len() < REPORTS_MAX && reported.insert(reason.clone()) {
@@ -55,7 +67,8 @@ impl SnapshotWriter {
         }
     }
 
-    /// Plans the replacement of the log up to the end of the segment with the entry `index`.
+    /// Schedules the replacement of the log up to the end of the segment that contains the entry `index`.
+    /// Waits first until `closed` signals that the current segment is closed.
     pub(super) fn replace_log_through(&mut self, index: Index, closed: &Receiver<()>) {
         if closed.recv().is_ok() {
             let end = self.end_of_segment(index).unwrap_or(index);
@@ -68,7 +81,7 @@ impl SnapshotWriter {
         Ok(closed.iter().rfind(|name| name.first <= index).map_or(index, |name| name.last.max(index)))
     }
 
-    /// Asks for the snapshot.
+    /// Sends [`Event::SnapshotNeeded`], and schedules the next request.
     pub(super) fn request_replacement(&mut self) {
         let Some(replacement) = &mut self.replacement else { return };
         replacement.due_at = Instant::now() + replacement.backoff;
@@ -76,15 +89,17 @@ impl SnapshotWriter {
         (self.on_event)(Event::SnapshotNeeded { through: replacement.through });
     }
 
-    /// Delays the next request after a snapshot that has taken this time and has completed no replacement.
+    /// Postpones the next request after a snapshot that took the time `took`, if a replacement is still
+    /// pending.
     pub(super) fn delay_replacement(&mut self, took: Duration) {
         if let Some(replacement) = &mut self.replacement {
             replacement.due_at = replacement.due_at.max(Instant::now() + took * BACKOFF_PER_ATTEMPT);
         }
     }
 
-    /// Completes the replacement if the snapshot that was just written is enough for it. Returns the last
-    /// entry that has left the log then.
+    /// Completes the pending replacement if the snapshot of `request`, which was just written, contains all
+    /// entries that must go. Returns the index of the last removed entry, or `None` if no replacement was
+    /// completed.
     pub(super) fn complete_replacement(&mut self, request: &SnapshotRequest) -> Result<Option<Index>, Error> {
         let Some(wanted) = self.replacement.as_ref().map(|replacement| replacement.through) else {
             return Ok(None);

@@ -1,5 +1,9 @@
-//! Check at the start that the process may make the system calls of the store. A sandbox that denies one
-//! would otherwise stop the node when it first needs that call, which may be hours later.
+//! Checks at startup that the process is allowed to make the system calls that the Raft log needs.
+//!
+//! A sandbox, such as a seccomp profile or systemd's `SystemCallFilter`, may deny a call like `ftruncate` or
+//! `rename`. The node might first need that call hours after its start, and would then have to halt as if its
+//! disk had failed. So the start tries each essential call once, in a harmless form, and fails at once with a
+//! message that names the denied call.
 
 use super::directory::{LOCK_NAME, LockedDirectory};
 use super::error::{Error, is_shortage};
@@ -9,8 +13,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 impl LockedDirectory {
-    /// Makes each call that has no substitute, in a form that changes nothing. Uses the lock file, so that a
-    /// full disk does not matter.
+    /// Makes each system call for which the store has no fallback, in a form that changes nothing. The calls
+    /// use the existing lock file, so the check works on a full disk too.
     pub fn check_system_calls(&self) -> Result<(), Error> {
         let path = self.path.join(LOCK_NAME);
         let file = open_existing(fs::OpenOptions::new().read(true).write(true), &path);

@@ -1,11 +1,24 @@
-//! Scrub: a running node reads its files again, so that damage is found while the memory still has the data.
-//! Part of the snapshot thread, which takes one small step at a time between its other jobs.
+//! Rereads a running node's log and snapshot files in the background, to find damage while the data is still
+//! in memory.
 //!
-//! A *pass* begins with a [`Survey`] of the disk thread, which closes the current segment and mends the
-//! metadata. Then all snapshots and closed segments are read from the disk, not from its cache. A pass waits
-//! for a quarter of the period and is spread over another quarter. After a failed read, one runs at once.
+//! A node serves its databases from memory and normally reads its files only at startup. Bit rot or a deleted
+//! file would stay unnoticed until the next restart, when it is too late to repair the file from memory. This
+//! periodic check is called the *scrub*. It runs on the background thread that also writes snapshots, one
+//! small step at a time between that thread's other jobs.
 //!
-//! Damaged and missing files are [replaced](super::replacement) by a snapshot.
+//! One *pass* over the files has two phases:
+//!
+//! 1. The thread that writes the log closes its current log file, rewrites the term and the vote if their
+//!    files are damaged, and replies with a [`Survey`] of the log. A gap in the listed files shows that a
+//!    file is missing.
+//! 2. Every snapshot and every closed log file is dropped from the page cache, so that the disk itself is
+//!    tested, and is then read and checked against its checksums.
+//!
+//! A damaged or missing file is then [replaced](super::replacement) by a new snapshot.
+//!
+//! The scrub should find damage within a configured period. It rests for a quarter of the period, and spreads
+//! the next pass over another quarter. With the default of one day, that is six hours each. If any other code
+//! fails to read a log file or a snapshot, a *hurried* pass runs at once and without pauses.
 
 use super::Event;
 use super::error::is_shortage;
@@ -22,24 +35,24 @@ use std::io::{self, Read};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-/// Content of a snapshot that one step reads, in bytes.
+/// The number of bytes of a snapshot's content that one step reads.
 const STEP_BYTES: u64 = SEGMENT_SIZE as u64;
-/// Shortest time between two regular passes.
+/// The minimum rest between two regular passes.
 const REST_MIN: Duration = Duration::from_millis(100);
-/// Shortest time between two passes that failed reads have caused.
+/// The minimum time between two hurried passes.
 const HURRY_BACKOFF_MIN: Duration = Duration::from_secs(2);
-/// Shortest such time as a multiple of the duration of a pass.
+/// The time between two hurried passes is also at least this many times the duration of the first pass.
 const HURRY_BACKOFF_FACTOR: u32 = 10;
 
-/// State of the log at one moment, when all of its entries were in closed segments.
+/// The state of the log at a moment when all its entries were in closed segments.
 pub(super) struct Survey {
-    /// Closed segments; `None` if the directory cannot be listed.
+    /// The closed segments, or `None` if the directory could not be listed.
     pub(super) closed: Option<Vec<ClosedName>>,
-    /// Index after the last entry.
+    /// The index after the last entry.
     pub(super) next_index: Index,
 }
 
-/// File that a pass has yet to read.
+/// A file that the current pass still has to read. A snapshot comes with a reader at its current position.
 enum Unread {
     Segment(ClosedName),
     Snapshot(SnapshotName, Box<dyn Read + Send>),
@@ -56,29 +69,33 @@ enum Phase {
     },
 }
 
-/// Progress of the scrub.
+/// The schedule and the progress of the scrub.
 #[derive(Default)]
 pub(super) struct Scrub {
-    /// Time within which damage is found; zero if only failed reads cause a pass.
+    /// The time within which damage should be found. Zero means that only failed reads start a pass.
     period: Duration,
     phase: Phase,
-    /// Time of the next step.
+    /// The time of the next step, if one is scheduled.
     pub(super) due_at: Option<Instant>,
-    /// Beginning of the pass, if it makes no pauses.
+    /// The start of the current or scheduled pass, if that pass is hurried.
     hurried_since: Option<Instant>,
-    /// Whether a read has failed during such a pass, which may have been past that file.
+    /// Whether another read has failed during a hurried pass. That pass may already have checked the affected
+    /// file, so a further pass must follow.
     must_hurry_again: bool,
-    /// Time before which no pass is hurried.
+    /// The earliest time at which the next hurried pass may start.
     next_hurry_at: Option<Instant>,
 }
 
 impl Scrub {
+    /// Sets the time within which damage should be found. Abandons a pass in progress, and starts with a
+    /// rest.
     pub(super) fn set_period(&mut self, period: Duration) {
         self.period = period;
         self.rest();
     }
 
-    /// Begins a new pass without pauses, as soon as the backoff allows.
+    /// Schedules a hurried pass, which makes no pauses, for as soon as the backoff allows. A regular pass in
+    /// progress is abandoned.
     pub(super) fn hurry(&mut self) {
         if self.hurried_since.is_some() {
             self.must_hurry_again |= !matches!(self.phase, Phase::Resting);
@@ -108,17 +125,19 @@ impl Scrub {
 }
 
 impl SnapshotWriter {
-    /// Takes the step that is due.
+    /// Performs the next step of the scrub. Called when `Scrub::due_at` is reached.
     pub(super) fn scrub_step(&mut self) {
         match std::mem::take(&mut self.scrub.phase) {
-            // Closing a segment on a full disk would stop the disk thread.
+            // Skip this pass if the disk is full, because closing a segment could then stall the disk thread.
+            // Also skip it if the directory was replaced, because the files may belong to another node.
             Phase::Resting if self.is_full.load(Relaxed) || self.lock.is_replaced(&self.dir) => {
                 self.scrub.rest()
             }
             Phase::Resting | Phase::Surveying => {
                 self.scrub.phase = Phase::Surveying;
                 self.scrub.due_at = None;
-                // This thread must not wait for the answer: the disk thread may wait for an installation.
+                // The reply comes back as a job. Waiting for the reply here could deadlock, because the disk
+                // thread may be waiting for this thread to install a snapshot.
                 let jobs = self.jobs.clone();
                 let reply = Box::new(move |survey| jobs.send(SnapshotJob::Surveyed(survey)));
                 let _ = self.queue.push(DiskRequest::Survey { reply });
@@ -137,7 +156,7 @@ impl SnapshotWriter {
         }
     }
 
-    /// Looks for missing files, and plans the reading of the others.
+    /// Reports the files that `survey` shows to be missing, and plans the reading of all other files.
     pub(super) fn begin_reading(&mut self, survey: Survey) {
         let (Some(mut closed), Ok(listing)) = (survey.closed, Listing::scan(&*self.fs, &self.dir)) else {
             return self.scrub.rest();
@@ -173,7 +192,8 @@ impl SnapshotWriter {
         self.scrub.due_at = Some(Instant::now());
     }
 
-    /// Closes the snapshots that were removed meanwhile, so that their space is freed.
+    /// Closes the current pass's handles to snapshots that have been removed, so that their disk space is
+    /// freed.
     pub(super) fn close_removed_snapshots(&mut self) {
         let Phase::Reading { files, .. } = &mut self.scrub.phase else { return };
         files.retain(|file| match file {
@@ -182,7 +202,8 @@ impl SnapshotWriter {
         });
     }
 
-    /// Reads a snapshot from the disk at once, and reports damage. Returns whether it is intact.
+    /// Reads the whole snapshot `name` from the disk without pauses, and reports any damage. Returns whether
+    /// the snapshot is intact.
     pub(super) fn is_intact(&mut self, name: SnapshotName, listing: &Listing) -> bool {
         let Some(size) = self.snapshots.get(&name) else { return false };
         let read = self.open_to_scrub(name, *size, listing).and_then(|(_, mut content)| {
@@ -196,7 +217,8 @@ impl SnapshotWriter {
         read.inspect_err(|error| self.note_unreadable_snapshot(error)).unwrap_or(false)
     }
 
-    /// Opens a snapshot whose file should have `size` bytes. Returns the content with its size.
+    /// Opens a snapshot for checking, bypassing the page cache. Fails unless its file has `size` bytes.
+    /// Returns the uncompressed size of the content and a reader.
     fn open_to_scrub(
         &self,
         name: SnapshotName,
@@ -218,13 +240,15 @@ impl SnapshotWriter {
         Ok((content.size(), content.open()?))
     }
 
-    /// Reads a segment or a part of a snapshot. Returns what is left of the file.
+    /// Checks a whole segment, or the next `STEP_BYTES` of a snapshot. Returns the file if a part of it is
+    /// still unread.
     fn read_some(&mut self, file: Unread) -> Option<Unread> {
         match file {
             Unread::Segment(name) => {
                 self.evict(&name.to_string());
                 match SegmentBuffers::default().read(&*self.fs, &self.dir.join(name.to_string())) {
-                    // A snapshot or a truncation has removed it, or else the next survey misses it.
+                    // A snapshot or a truncation may have removed the file legitimately. If not, the next
+                    // pass finds the gap in its survey.
                     Err(error) if error.kind() == io::ErrorKind::NotFound || is_shortage(&error) => {}
                     Err(error) => self.note_damage(format!("read {name}: {error}"), name.last),
                     Ok(bytes) => match parse_closed(name, bytes) {
@@ -250,7 +274,7 @@ impl SnapshotWriter {
         }
     }
 
-    /// Drops a file from the page cache.
+    /// Drops the file `name` from the page cache.
     fn evict(&self, name: &str) {
         let path = self.dir.join(name);
         if let (Ok(file), Ok(size)) = (self.fs.open(&path), self.fs.size(&path)) {

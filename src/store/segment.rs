@@ -1,5 +1,10 @@
-//! Segments: the files of the log, and their format. Entries that are read are slices of the segment's
-//! buffer.
+//! Encodes and parses *segments*, the files in which the Raft log is stored.
+//!
+//! The format is that of C dqlite (Canonical's original C implementation). A segment is a sequence of
+//! *batches*, each of which holds the entries of one write, protected by two checksums. An *open* segment is
+//! still being appended to and ends in zeros; a *closed* segment ends with its last batch. Parsing stops at
+//! the first invalid batch and describes what follows, so that the caller can tell a write that a crash
+//! interrupted from real damage. Parsed entries are slices of the segment's buffer, not copies.
 //!
 //! ```text
 //! segment   u64 format = 1 | batch | batch | ... | zeros (open segments only)
@@ -14,12 +19,26 @@
 //! entry header   u64 term | u8 type: 1 command, 2 barrier, 3 change | 3 unused bytes | u32 payload size
 //! ```
 //!
-//! The C library writes the format number with the first batch; before that it is 0.
+//! Numbers are little-endian, and the type "change" is a configuration change. C dqlite writes the format
+//! number together with the first batch; until then, that field is 0.
 //!
-//! The unused bytes may contain garbage from other writers. The checksum covers them, and C ignores them.
-//! We write zeros, except in the first entry header of a batch that is appended to the log. There they hold
-//! its *place*: the index of that entry times 0x9e3779, plus CRC data, modulo 2^24. So an open segment tells
-//! where it begins even in a copy, and garbage practically never looks as if it did.
+//! # How an open segment records its first index
+//!
+//! The format stores no indexes. The file name of a closed segment gives them, but an open segment is simply
+//! assumed to continue the previous file. If that previous file were deleted, the entries would silently get
+//! wrong indexes.
+//!
+//! We therefore use the three unused bytes, which the checksum covers and C dqlite ignores. In the first
+//! entry header of each batch that is appended to the log, they hold the batch's *place*:
+//! `(index * 0x9e3779 + CRC data) mod 2^24`, where `index` is the index of that entry. In all other headers
+//! we write zeros. Other writers may leave garbage in these bytes, and the multiplication and the CRC make it
+//! practically impossible for garbage to look like a place. Unlike a file attribute, the places survive when
+//! the file is copied.
+//!
+//! For example, an open segment has two batches that start at the indexes 201 and 205, but the previous file
+//! is gone and the log before it ends at 100. At startup, the node computes the places for 101 and 105. Both
+//! stored places differ from the computed places by the same amount, which proves that the segment starts
+//! elsewhere.
 
 use super::crc::crc;
 use crate::codec::{Reader, Truncated};
@@ -28,24 +47,24 @@ use crate::raft::{Entry, EntryKind, Index, Term};
 use bytes::{Buf, BufMut, Bytes};
 use std::ops::Range;
 
-/// Format number, the first word of a segment.
+/// The format number, which is the first u64 of a segment.
 pub(super) const FORMAT: u64 = 1;
 /// Size of the format number in bytes.
 pub(super) const HEADER_SIZE: usize = 8;
-/// Size of the beginning of a batch, before the entry headers, in bytes.
+/// Size in bytes of the start of a batch: the two checksums and the number of entries.
 pub(super) const BATCH_HEADER_SIZE: usize = 16;
 /// Size of an entry header in bytes.
 pub(super) const ENTRY_HEADER_SIZE: usize = 16;
-/// Bytes of a batch that hold its place.
+/// The bytes of a batch that hold its place: the three unused bytes of the first entry header.
 const PLACE: Range<usize> = 25..28;
 const PLACE_MASK: u32 = (1 << 24) - 1;
 
-/// Returns the place of a batch that begins with the entry `first`.
+/// Returns the place of a batch whose first entry has the index `first`. The module's header explains places.
 fn place(first: Index, data_crc: u32) -> u32 {
     (first.0 as u32).wrapping_mul(0x9e_3779).wrapping_add(data_crc) & PLACE_MASK
 }
 
-/// Returns the size of an entry in a batch, in bytes.
+/// Returns the number of bytes that `entry` occupies in a batch, including its header.
 pub(super) fn entry_size(entry: &Entry) -> usize {
     ENTRY_HEADER_SIZE + entry.payload.len()
 }
@@ -55,7 +74,7 @@ pub(super) fn batch_size(entries: &[Entry]) -> usize {
     BATCH_HEADER_SIZE + entries.iter().map(entry_size).sum::<usize>()
 }
 
-/// Appends a batch to `out`.
+/// Encodes `entries` as one batch without a place, and appends the batch to `out`.
 ///
 /// # Panics
 /// Panics if there are no entries or more than [`BATCH_ENTRIES_MAX`], or if a payload is larger than 4 GiB.
@@ -65,8 +84,8 @@ pub(super) fn encode_batch(out: &mut Vec<u8>, entries: &[Entry]) {
     fill_batch(&mut out[start..], entries, None);
 }
 
-/// Does the same as [`encode_batch`] in a buffer of [`batch_size`] bytes. The batch gets a place if the
-/// index of its `first` entry is given.
+/// Like [`encode_batch`], but writes into `batch`, which must have exactly [`batch_size`] bytes. If the index
+/// `first` of the first entry is given, the batch records its place.
 pub(super) fn fill_batch(batch: &mut [u8], entries: &[Entry], first: Option<Index>) {
     let (head, data) = batch.split_at_mut(BATCH_HEADER_SIZE + entries.len() * ENTRY_HEADER_SIZE);
     let mut payloads = &mut *data;
@@ -76,8 +95,9 @@ pub(super) fn fill_batch(batch: &mut [u8], entries: &[Entry], first: Option<Inde
     fill_head(head, entries, crc(data), first);
 }
 
-/// Fills a buffer with the beginning of a batch of one entry, at least up to its payload. Returns the rest of
-/// the batch, which is the end of that payload.
+/// Encodes the beginning of a batch with a single large entry into `start`, which must have room for at least
+/// the headers. Returns the rest of the payload, which did not fit and which the caller must write after
+/// `start`.
 pub(super) fn fill_start_of_batch<'a>(start: &mut [u8], entry: &'a Entry, index: Index) -> &'a [u8] {
     let (head, data) = start.split_at_mut(BATCH_HEADER_SIZE + ENTRY_HEADER_SIZE);
     fill_head(head, std::slice::from_ref(entry), crc(&entry.payload), Some(index));
@@ -86,7 +106,7 @@ pub(super) fn fill_start_of_batch<'a>(start: &mut [u8], entry: &'a Entry, index:
     rest
 }
 
-/// Writes the part of a batch before its payloads.
+/// Writes the part of a batch that precedes the payloads: checksums, count and entry headers.
 fn fill_head(head: &mut [u8], entries: &[Entry], data_crc: u32, first: Option<Index>) {
     let count = entries.len() as u64;
     assert!((1..=BATCH_ENTRIES_MAX).contains(&count), "a batch of {count} entries");
@@ -107,7 +127,7 @@ fn fill_head(head: &mut [u8], entries: &[Entry], data_crc: u32, first: Option<In
     checksums.put_u32_le(data_crc);
 }
 
-/// Encodes a closed segment with these entries, in as few batches as possible.
+/// Encodes a complete closed segment with `entries`, in as few batches as possible.
 pub(super) fn encode_closed(entries: &[Entry]) -> Vec<u8> {
     let mut out = Vec::new();
     out.put_u64_le(FORMAT);
@@ -117,7 +137,8 @@ pub(super) fn encode_closed(entries: &[Entry]) -> Vec<u8> {
     out
 }
 
-/// Reason why a batch is not valid. The texts follow "entries batch N starting at byte B: ".
+/// The reason why a batch is invalid. In error messages, these texts follow the prefix "entries batch N
+/// starting at byte B: ".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum BatchFault {
     #[error("number of entries is zero")]
@@ -128,7 +149,7 @@ pub(super) enum BatchFault {
     HeaderChecksum,
     #[error("data checksum mismatch")]
     DataChecksum {
-        /// Offset of the next batch.
+        /// The offset at which the next batch starts. The headers are intact, so this offset is reliable.
         end: usize,
     },
     #[error("short read: {have} bytes instead of {need}")]
@@ -138,24 +159,26 @@ pub(super) enum BatchFault {
 }
 
 impl BatchFault {
-    /// Whether the C library would set aside a segment with this damage.
+    /// Returns whether this is a wrong checksum or a wrong number of entries. For these faults, C dqlite
+    /// renames the segment to `corrupt-*` and continues.
     pub(super) fn is_checksum_or_count(&self) -> bool {
         !matches!(self, BatchFault::Short { .. } | BatchFault::UnknownKind { .. })
     }
 
-    /// Whether the batch is intact but contains a type of entry that is unknown here.
+    /// Returns whether the batch has correct checksums but contains an entry of a type that this release does
+    /// not know.
     pub(super) fn is_unknown_kind(&self) -> bool {
         matches!(self, BatchFault::UnknownKind { .. })
     }
 }
 
-/// Describes a batch that is not valid. The offset counts from the beginning of the file, and the first batch
-/// has number 1, as in the C library.
+/// Describes an invalid batch in the words of C dqlite. `batch` counts from 1, and `offset` is relative to
+/// the start of the file.
 pub(super) fn fault_text(batch: usize, offset: usize, fault: &BatchFault) -> String {
     format!("entries batch {batch} starting at byte {offset}: {fault}")
 }
 
-/// Position of an entry in a segment.
+/// The header of a parsed entry, with the byte range of its payload in the segment.
 #[derive(Debug, Clone)]
 struct Record {
     term: Term,
@@ -163,17 +186,18 @@ struct Record {
     payload: Range<usize>,
 }
 
-/// Beginning of a batch, with the headers of its entries.
+/// The parsed headers of a batch whose payloads have not been checked yet.
 struct BatchHead {
     records: Vec<Record>,
-    /// First entry of an unknown type.
+    /// The fault for the first entry of an unknown type, if there is such an entry.
     unknown: Option<BatchFault>,
-    /// Position of all payloads.
+    /// The byte range of all payloads in the segment.
     data: Range<usize>,
     data_crc: u32,
 }
 
-/// Reads the batch at `offset`. Returns the offset of its end.
+/// Verifies the batch at `offset` and appends its entries to `records`. Returns the offset at which the batch
+/// ends.
 fn read_batch(bytes: &Bytes, offset: usize, records: &mut Vec<Record>) -> Result<usize, BatchFault> {
     let BatchHead { records: mut found, unknown, data, data_crc } = read_head(bytes, offset)?;
     let end = data.end;
@@ -190,7 +214,8 @@ fn read_batch(bytes: &Bytes, offset: usize, records: &mut Vec<Record>) -> Result
     Ok(end)
 }
 
-/// Reads the beginning of the batch at `offset`. The payloads may be damaged or missing.
+/// Parses and verifies the headers of the batch at `offset`. Succeeds even if the payloads are damaged or
+/// missing.
 fn read_head(bytes: &Bytes, offset: usize) -> Result<BatchHead, BatchFault> {
     let batch = bytes.slice(offset.min(bytes.len())..);
     let available = batch.len();
@@ -212,8 +237,8 @@ fn read_head(bytes: &Bytes, offset: usize) -> Result<BatchHead, BatchFault> {
     if crc(&batch[8..data_start]) != head_crc {
         return Err(BatchFault::HeaderChecksum);
     }
-    // The checksum is correct, so the sizes are as they were written. Their sum can only overflow where
-    // addresses have 32 bits, and no file is that long.
+    // The checksum is correct, so the sizes are those that were written. Their sum can overflow only on a
+    // 32-bit machine. It then saturates, and the batch counts as cut short, because no file is that long.
     let mut headers = Reader::new(headers);
     let mut records = Vec::with_capacity(count as usize);
     let mut end = offset + data_start;
@@ -230,7 +255,8 @@ fn read_head(bytes: &Bytes, offset: usize) -> Result<BatchHead, BatchFault> {
     Ok(BatchHead { records, unknown, data: offset + data_start..end, data_crc })
 }
 
-/// Reads an entry header: the term, the type (or its unknown number), and the size of the payload in bytes.
+/// Reads one entry header. Returns the term, the type (or the raw number of an unknown type), and the size of
+/// the payload in bytes.
 fn read_entry_header(reader: &mut Reader) -> Result<(Term, Result<EntryKind, u8>, usize), Truncated> {
     let term = Term(reader.u64()?);
     let kind = match reader.u8()? {
@@ -243,34 +269,39 @@ fn read_entry_header(reader: &mut Reader) -> Result<(Term, Result<EntryKind, u8>
     Ok((term, kind, reader.u32()? as usize))
 }
 
-/// Content of a segment after its last valid batch.
+/// Describes the bytes that follow the last valid batch of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Tail {
-    /// Nothing.
+    /// The file ends with the last valid batch.
     EndOfFile,
-    /// Only zeros, as in an open segment.
+    /// Only zeros follow, which is normal in an open segment.
     Zeros,
-    /// A batch that is not valid.
+    /// An invalid batch follows.
     Fault {
-        /// Number of the batch, counted from 1.
+        /// Number of the invalid batch, counted from 1.
         batch: usize,
         fault: BatchFault,
     },
 }
 
-/// Segment that was read.
+/// A parsed segment: its valid batches, and a description of what follows them.
 #[derive(Debug)]
 pub(super) struct Segment {
     bytes: Bytes,
     records: Vec<Record>,
-    /// Offset of the end of the last valid batch.
+    /// The offset at which the last valid batch ends.
     pub(super) used: usize,
     pub(super) tail: Tail,
 }
 
 impl Segment {
-    /// Whether the first entry has this index, by the index `noted` in the attribute of the file, or else by
-    /// the places of the batches. `None` if these do not tell: only several can agree on another index.
+    /// Returns whether the first entry of this open segment has the index `index`, or `None` if the segment
+    /// does not tell.
+    ///
+    /// `noted` is the first index from the file's extended attribute, and decides if it is present. Otherwise
+    /// the places of the batches decide. They confirm `index` if all of them match. They refute `index` only
+    /// if at least two batches are off by the same amount, because a single mismatch may be garbage from
+    /// another writer.
     pub(super) fn begins_at(&self, mut index: Index, noted: Option<Index>) -> Option<bool> {
         if let Some(first) = noted {
             return Some(first == index);
@@ -289,7 +320,7 @@ impl Segment {
         (agree && (*shift == 0 || !others.is_empty())).then_some(*shift == 0)
     }
 
-    /// Reads batches up to the first one that is not valid. The caller has checked the format number.
+    /// Parses the batches up to the first invalid batch. The caller must have checked the format number.
     pub(super) fn parse(bytes: Bytes) -> Segment {
         let mut records = Vec::new();
         let mut used = HEADER_SIZE;
@@ -308,18 +339,18 @@ impl Segment {
         Segment { bytes, records, used, tail }
     }
 
-    /// Returns the bytes up to the end of the last valid batch.
+    /// Returns the bytes of the file up to the end of the last valid batch.
     pub(super) fn content(&self) -> Bytes {
         self.bytes.slice(..self.used)
     }
 
-    /// Returns the number of entries in valid batches.
+    /// Returns the number of entries in the valid batches.
     pub(super) fn count(&self) -> u64 {
         self.records.len() as u64
     }
 
-    /// Returns the entries of the valid batches. Their payloads keep the whole buffer in memory, so it is
-    /// copied first if much of it is unused.
+    /// Returns the entries of the valid batches. Their payloads share the segment's buffer and keep all of it
+    /// in memory. So if more than a quarter of the buffer is unused, the used part is copied first.
     pub(super) fn into_entries(self) -> impl Iterator<Item = Entry> {
         let wasteful = self.bytes.len() - self.used > self.bytes.len() / 4;
         let bytes = if wasteful { Bytes::copy_from_slice(&self.bytes[..self.used]) } else { self.bytes };
@@ -330,16 +361,17 @@ impl Segment {
         })
     }
 
-    /// Returns the number of entries in the damaged batch and the offset of its end, if only its payloads are
-    /// damaged.
+    /// If the first invalid batch has intact headers and only damaged payloads, returns the number of its
+    /// entries and the offset of its end.
     pub(super) fn damaged_batch(&self) -> Option<(u64, usize)> {
         let Tail::Fault { fault: BatchFault::DataChecksum { end }, .. } = self.tail else { return None };
         Some((read_head(&self.bytes, self.used).ok()?.records.len() as u64, end))
     }
 
-    /// Returns the offset of a valid batch after the damaged one, if there is any. Our writer starts a batch
-    /// only when the previous one is durable. So such a batch proves that the damaged one was durable, and
-    /// that this is no torn write.
+    /// Searches for a valid batch after the invalid batch, and returns its offset.
+    ///
+    /// Our writer starts a batch only when the previous batch is durable. So a later valid batch proves that
+    /// the invalid batch was once durable: it is real damage, and not a write that a crash interrupted.
     pub(super) fn batch_after_fault(&self) -> Option<usize> {
         self.search_after_fault(SEARCH_BYTES_MAX)
     }
@@ -348,14 +380,16 @@ impl Segment {
         let Tail::Fault { fault, .. } = &self.tail else { return None };
         let mut records = Vec::new();
         if let BatchFault::DataChecksum { end } = fault {
-            // The header is intact, so the next batch begins after the payloads. The payloads may contain
-            // anything, even the bytes of a batch.
+            // The headers are intact, so the next batch can only start right after the payloads. Do not
+            // search inside the payloads, which are user data and may even contain the bytes of a valid
+            // batch.
             return read_batch(&self.bytes, *end, &mut records).ok().map(|_| *end);
         }
         let mut offset = self.used + 8;
         while offset < self.bytes.len() && budget_bytes > 0 {
-            // A page number in a command looks like a number of entries, and the checksum over that many
-            // headers would soon use up the budget. Their types show much faster that this is no batch.
+            // Check the entry types before the checksum. A page number in a payload looks like a number of
+            // entries, and a checksum over that many headers would soon use up the budget. Invalid types show
+            // much sooner that no batch starts here.
             let (announced, known) = self.known_types(offset);
             budget_bytes = budget_bytes.saturating_sub(known * ENTRY_HEADER_SIZE);
             if known as u64 == announced && read_batch(&self.bytes, offset, &mut records).is_ok() {
@@ -366,8 +400,9 @@ impl Segment {
         None
     }
 
-    /// Returns the number of entries that a batch at `offset` announces, and the number of their headers
-    /// before the first one of an unknown type.
+    /// Interprets the bytes at `offset` as a batch without verifying a checksum. Returns the number of
+    /// entries that the batch announces, and how many of its entry headers precede the first header of an
+    /// unknown type.
     fn known_types(&self, offset: usize) -> (u64, usize) {
         let mut reader = Reader::new(self.bytes.slice(offset..));
         let count = reader.u64().and_then(|_| reader.u64()).unwrap_or(0);
@@ -376,26 +411,29 @@ impl Segment {
     }
 }
 
-/// Returns whether all bytes are zero. It compares blocks, because an open segment has megabytes of them.
+/// Returns whether all bytes are zero. The bytes are compared in blocks for speed, because an open segment
+/// ends in megabytes of zeros.
 pub(super) fn is_zeroed(bytes: &[u8]) -> bool {
     static ZEROS: [u8; 4096] = [0; 4096];
     bytes.chunks(ZEROS.len()).all(|block| block == &ZEROS[..block.len()])
 }
 
-/// Last change of the configuration in a damaged segment.
+/// The result of [`latest_change`], which searches a damaged segment for its last configuration entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum LatestChange {
-    /// The segment contains none.
+    /// The segment contains no configuration entry.
     Absent,
-    /// Its payload.
+    /// The payload of the last configuration entry.
     Found(Bytes),
-    /// Whether it contains one is not known, because a part that may have it is damaged.
+    /// The last configuration cannot be determined, because a damaged part of the segment may contain it.
     Unknown,
 }
 
-/// Looks for the last change of the configuration in a damaged segment. The headers of a batch have a
-/// checksum of their own, so the types of its entries are often known although payloads are damaged. `count`
-/// is the number of entries that the segment must have, if that is known.
+/// Searches a damaged segment for its last configuration entry. `count` is the number of entries that the
+/// segment should have, if that is known.
+///
+/// The headers of a batch have their own checksum. So the types of the entries can often be read even though
+/// the payloads are damaged.
 pub(super) fn latest_change(bytes: &Bytes, count: Option<u64>) -> LatestChange {
     let mut offset = HEADER_SIZE;
     let mut found = 0;
@@ -417,9 +455,8 @@ pub(super) fn latest_change(bytes: &Bytes, count: Option<u64>) -> LatestChange {
     if count.is_some_and(|count| count != found) { LatestChange::Unknown } else { latest }
 }
 
-/// Limit for the entry headers in the search for a valid batch after a damaged one, in bytes. Only a payload
-/// that was designed to slow down the search can reach it. The end of the segment then counts as a torn
-/// write.
+/// The maximum number of bytes of entry headers that [`Segment::batch_after_fault`] examines. Only a payload
+/// that was crafted to slow down the search can reach this limit. The damage then counts as a torn write.
 const SEARCH_BYTES_MAX: usize = 1 << 30;
 
 #[cfg(test)]

@@ -1,6 +1,12 @@
-//! Memory into which closed segments are read. The kernel takes five times as long to map new pages as to
-//! copy a cached file into them. So a large segment is read into huge pages, and these are used again for
-//! the next segment when nothing refers to the previous one any more.
+//! Reads whole log files (segments) into memory through a reusable buffer.
+//!
+//! A node that starts, or that serves old entries, reads many segments of up to 8 MiB in a row. With a fresh
+//! buffer for each file, page faults would dominate: the kernel takes five times as long to map new pages as
+//! to copy a cached file into them. So a large segment is read into huge pages, and that buffer is reused for
+//! the next segment.
+//!
+//! The parsed entries are slices of the buffer, so the buffer must not be overwritten while an entry is
+//! alive. It becomes available for reuse only when the last `Bytes` that refers to it is dropped.
 
 use super::blocks::Blocks;
 use super::fs::Fs;
@@ -11,16 +17,17 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
-/// Unused buffer, which has at most [`SEGMENT_SIZE`] bytes.
+/// The slot for one unused buffer of at most [`SEGMENT_SIZE`] bytes.
 type Spare = Mutex<Option<Blocks>>;
 
-/// Reader of one segment after the other. Dropping it frees the memory that no entry refers to.
+/// Reads one segment after another, reusing a buffer. Dropping this value frees the unused buffer; a buffer
+/// that entries still refer to is freed with the last such entry.
 #[derive(Default)]
 pub(super) struct SegmentBuffers {
     spare: Arc<Spare>,
 }
 
-/// Buffer with the content of a file. It becomes the spare one when it is dropped.
+/// A buffer with the content of a file. When it is dropped, the buffer returns to the `spare` slot.
 struct Filled {
     blocks: Blocks,
     spare: Weak<Spare>,
@@ -36,7 +43,8 @@ impl Drop for Filled {
     fn drop(&mut self) {
         let Some(spare) = self.spare.upgrade() else { return };
         if self.blocks.capacity() <= SEGMENT_SIZE {
-            // The Raft thread takes this lock, so the other buffer is unmapped without it.
+            // The Raft thread may take this lock, so unmap the displaced buffer only after the lock is
+            // released.
             let other = spare.lock().replace(std::mem::take(&mut self.blocks));
             drop(other);
         }
@@ -44,7 +52,8 @@ impl Drop for Filled {
 }
 
 impl SegmentBuffers {
-    /// Reads a whole file that does not grow. The result keeps at most twice its size in memory.
+    /// Reads the whole file `path`, which must not be growing. The buffer behind the result is at most twice
+    /// as large as the file.
     pub(super) fn read(&self, fs: &dyn Fs, path: &Path) -> io::Result<Bytes> {
         let size = fs.size(path).ok().and_then(|size| usize::try_from(size).ok());
         let Some(size) = size.filter(|size| *size >= HUGE_PAGE_SIZE) else {
@@ -65,7 +74,8 @@ impl SegmentBuffers {
                 Err(error) => return Err(error),
             }
         }
-        // Beyond the end of a file that has shrunk, the buffer has valid batches of another segment.
+        // Return only the bytes that were read. If the file has shrunk, the rest of the buffer still holds
+        // valid batches of another segment.
         Ok(Bytes::from_owner(Filled { blocks, spare: Arc::downgrade(&self.spare) }).slice(..filled))
     }
 }

@@ -1,34 +1,47 @@
-//! Pool of spare segments that are prepared in advance, and closing of full segments. The thread
-//! `dqlite/segments` does both, so that the disk thread does not wait for them.
+//! Prepares empty log files in advance and closes full log files, so that appends to the Raft log wait for
+//! neither.
 //!
-//! Before a spare segment is used, its space is reserved, and it is made durable under its final name
-//! `open-N`.
+//! The log is split into files called *segments*. Creating a segment, reserving its disk space and later
+//! renaming it each take syncs, which would stall commits if the disk thread (which appends the entries) had
+//! to perform them. So the thread `dqlite/segments` keeps two *spare* segments ready. A spare segment has its
+//! space reserved, and is durable under its name `open-N`. When a segment is full, the same thread *closes*
+//! it: it truncates the file to its content and renames the file after its first and last index. Segments are
+//! handed out and closed in the order of N, which is the order of the log.
 //!
-//! **Small batches in quick succession are written into zeros.** An append then changes neither the file's
-//! size nor the state of its blocks, and its sync writes only data. On ext4 on a virtual disk, a synced
-//! append of 4256 bytes takes 170 to 220 us into zeroed blocks, and 280 to 320 us into blocks that are only
-//! reserved. So under such a load, spare segments are filled with zeros in advance. If that was not done, the
-//! disk thread writes them ahead of its appends.
+//! The format number at the start of a spare segment is made durable in advance too. If it were written with
+//! the first entries, a crash could leave a part of those entries without the format number, and such a
+//! segment would be indistinguishable from a damaged segment.
 //!
-//! **All other batches are written into blocks that are only reserved**, because zeros double the bytes that
-//! reach the disk. [`Pace`] tells the two kinds of load apart.
+//! # Filling segments with zeros
 //!
-//! **The first sync of reserved blocks is not trusted by itself**, because it needs the journal of the file
-//! system. When ext4 aborts its journal after an error, it may report success for one such sync although the
-//! blocks read as zeros afterwards. This was seen on Linux 6.18 with `trigger_fs_error` in every fourth
-//! attempt, but never with zeroed blocks. So a further operation must succeed before anything is
-//! acknowledged. After zeros, this is the append. After a batch, it is a reservation of a block that
-//! the file has already: ext4 opens its journal for it, which fails after an abort, and waits for no disk.
+//! An append into blocks that already contain zeros changes neither the size of the file nor the state of its
+//! blocks, so its sync writes only data. On ext4 on a virtual disk, a synced append of 4256 bytes takes 170
+//! to 220 us into zeroed blocks, and 280 to 320 us into blocks that are only reserved. But the zeros double
+//! the bytes that reach the disk.
 //!
-//! The format number at the beginning is made durable as well. If it were written with the first batch, a
-//! crash could leave a part of the batch without it, and such a segment could not be distinguished from a
-//! damaged one.
+//! So zeros are used only while small writes follow each other closely, which [`Pace`] detects. Under such a
+//! load, spare segments are filled with zeros in advance. Where that has not happened, the disk thread writes
+//! zeros ahead of its appends. Under any other load, entries are written into blocks that are only reserved.
 //!
-//! **A node that starts on a nearly full disk uses small segments**, until it has room for the usual ones and
-//! for snapshots. C writes as long as one segment fits, so spare ones must not stop us there. A node that has
-//! had the room keeps its large spare segments, in which every transaction in progress can end.
+//! # The first sync of reserved blocks is not trusted
 //!
-//! Segments are handed out and closed in the order of their counters, which is the order of the log.
+//! The first write into reserved blocks needs the journal of the file system. If ext4 aborts its journal
+//! after an error, it may still report success for one such sync, although the blocks read as zeros
+//! afterwards. We saw this on Linux 6.18 with `trigger_fs_error` in every fourth attempt, but never with
+//! zeroed blocks. Acknowledged entries would be lost.
+//!
+//! So a further operation must succeed before anything is acknowledged. If the first write was zeros, the
+//! append itself is that operation. If the first write was entries, we call `fallocate` for a block that the
+//! file already has. ext4 opens its journal for this call, so the call fails after an abort, and it does not
+//! wait for the disk.
+//!
+//! # Nearly full disks
+//!
+//! C dqlite (Canonical's original C implementation) keeps writing as long as a single segment fits, so the
+//! space for our spare segments must not stop a node where C dqlite would run. A node that starts with less
+//! than 40 MiB free therefore uses segments of 512 KiB instead of 8 MiB, until there is room for the usual
+//! segments and for snapshots. A node that has once had that room keeps its large spare segments, in which
+//! every transaction in progress can finish when the disk fills up.
 
 use super::blocks::{BLOCK_SIZE, Blocks};
 use super::directory::LOCK_NAME;
@@ -52,40 +65,46 @@ use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Number of spare open segments that are kept ready, as in C.
+/// The number of spare segments that are kept ready. C dqlite keeps the same number.
 pub(super) const SPARE_SEGMENTS: usize = 2;
 /// Size of a segment on a nearly full disk, in bytes.
 pub(super) const SMALL_SEGMENT_BYTES: usize = 512 << 10;
-/// Number of segments for which a disk must have room to be not nearly full: the current one, the spare ones,
-/// and [`SNAPSHOT_SPACE_LEFT`].
+/// A disk counts as nearly full unless it has room for this many segments of the usual size: the current
+/// segment, the spare segments, and two more for [`SNAPSHOT_SPACE_LEFT`].
 const AMPLE_SEGMENTS: usize = 1 + SPARE_SEGMENTS + 2;
-/// Size of a write of zeros that gain no speed, in bytes. Only file systems that cannot reserve space need
-/// them.
+/// Size in bytes of one write of zeros whose purpose is to allocate space, not to speed up appends. Only file
+/// systems without `fallocate` need such zeros.
 const SPARE_FILL_BYTES: usize = 1 << 20;
-/// Size of a write of zeros between small batches, in bytes. One in a hundred writes of a single client waits
-/// for such a write.
+/// Size in bytes of one write of zeros while small appends are going on. With a single client, one in a
+/// hundred appends waits for such a write.
 const FILL_AHEAD_BYTES: usize = 128 << 10;
-/// Largest write of zeros ahead of an entry that is larger than a segment, in bytes. Each takes a sync.
+/// Maximum size in bytes of one write of zeros ahead of an entry that is larger than a segment. Each such
+/// write costs a sync.
 const FILL_PIECE_BYTES: usize = 16 << 20;
-/// Part of the log, and of the space to spare, by which the log may grow between two checks of the space.
+/// Sets how often the free space is checked: whenever the log has grown by 1/64 of its size, or by 1/64 of
+/// the space that a snapshot would not need, whichever is less.
 const UNCHECKED_LOG_PART: u64 = 64;
 
-/// Open segment without entries.
+/// An open segment as the pool hands it out. It has no entries at that point, and the disk thread then
+/// appends to it.
 pub(super) struct SpareSegment {
     pub(super) name: OpenName,
     pub(super) file: Box<dyn File>,
-    /// Number of bytes that are reserved.
+    /// The number of bytes that are reserved for the file.
     pub(super) size: usize,
-    /// Number of bytes at the beginning that were written, not only reserved.
+    /// The number of bytes at the start of the file that have been written, with entries or zeros, and are
+    /// not merely reserved.
     pub(super) filled: u64,
 }
 
 impl SpareSegment {
-    /// Writes blocks at `start` that may be only reserved, and checks that their sync was real.
+    /// Durably writes `blocks` at the offset `start`, where the file may have only reserved blocks. Then
+    /// verifies that the sync was real, as the module's header explains.
     fn write_reserved(&mut self, blocks: &[u8], start: u64) -> io::Result<()> {
         self.file.write_durably(blocks, start)?;
         match self.file.allocate(BLOCK_SIZE as u64) {
-            // Some file systems refuse every reservation while they are full. A second write is a check, too.
+            // Some file systems do not support `fallocate`, or refuse it while they are full. A second write
+            // serves as the check instead.
             Err(e) if is_shortage(&e) || e.kind() == io::ErrorKind::Unsupported => {
                 self.file.write_durably(blocks, start)?;
             }
@@ -95,14 +114,14 @@ impl SpareSegment {
         Ok(())
     }
 
-    /// Ensures that the segment is filled with zeros at least up to `end`.
+    /// Writes zeros until the segment is filled at least up to the offset `end`.
     fn fill_ahead(&mut self, end: u64) -> io::Result<()> {
         if end <= self.filled {
             return Ok(());
         }
         let to = end.next_multiple_of(FILL_AHEAD_BYTES as u64).min(self.size as u64).max(end);
-        // The zeros are written in pieces, because there may be no memory for a large entry and equally many
-        // zeros.
+        // Write the zeros in pieces, because there may not be enough memory for a large entry and an equally
+        // large buffer of zeros.
         let zeros = Blocks::zeros(((to - self.filled) as usize).min(FILL_PIECE_BYTES))?;
         while self.filled < to {
             let size = ((to - self.filled) as usize).next_multiple_of(BLOCK_SIZE).min(zeros.len());
@@ -113,8 +132,8 @@ impl SpareSegment {
     }
 }
 
-/// Segment to be closed: it is truncated to its durable content and renamed after its entries. Without
-/// entries it is removed.
+/// A segment that is to be closed. The file is truncated to its `used` durable bytes, and renamed to
+/// `closed`. If the segment has no entries, `closed` is `None` and the file is removed.
 pub(super) struct ClosingSegment {
     pub(super) spare: SpareSegment,
     pub(super) used: u64,
@@ -123,7 +142,7 @@ pub(super) struct ClosingSegment {
 
 enum PoolJob {
     Close(ClosingSegment),
-    /// Sends when all earlier jobs are done.
+    /// Sends a message when all earlier jobs are done.
     Notify(Sender<()>),
 }
 
@@ -131,57 +150,60 @@ enum PoolJob {
 struct PoolState {
     ready: VecDeque<SpareSegment>,
     jobs: VecDeque<PoolJob>,
-    /// Whether a segment was ever requested. An idle node prepares none.
+    /// Whether a segment was ever requested. A node that never writes prepares no segments.
     in_use: bool,
-    /// Error of the last attempt to prepare a segment. It matters only if a segment is needed.
+    /// The error of the last attempt to prepare a segment. It is returned only if the disk thread needs a
+    /// segment and none is ready.
     no_spare: Option<Error>,
-    /// Time of the next attempt after a shortage.
+    /// The time of the next attempt to prepare a segment after a shortage.
     retry_at: Option<Instant>,
-    /// Whether the last attempt failed.
+    /// Whether the last attempt to prepare a segment failed.
     has_failed: bool,
-    /// Whether a lack of space was reported that has not ended yet.
+    /// Whether `Event::SpaceLow` was sent, and `Event::SpaceBack` has not followed yet.
     space_is_low: bool,
-    /// Error of closing a segment, after which the store has failed.
+    /// A fatal error of the segment thread, such as a failure to close a segment. The store fails with this
+    /// error.
     failure: Option<Error>,
-    /// Whether the disk thread waits until segments are closed.
+    /// Whether the disk thread is waiting until all segments are closed.
     closing_is_awaited: bool,
     stopping: bool,
 }
 
 struct SharedPool {
     state: Mutex<PoolState>,
-    /// Signals the thread that there is work.
+    /// Wakes the segment thread when there is work.
     work: Condvar,
-    /// Signals the disk thread that work is done.
+    /// Wakes the disk thread when the segment thread has finished a task.
     done: Condvar,
-    /// Whether the disk thread waits for a segment.
+    /// Whether the disk thread is waiting for a spare segment.
     wanted: AtomicBool,
-    /// Whether the current load gains from zeros.
+    /// Whether the current load benefits from zeros, according to [`Pace`].
     wants_zeros: AtomicBool,
 }
 
 impl SharedPool {
-    /// Whether the disk thread waits for a spare, for closed segments, or for the end of the pool.
+    /// Returns whether the disk thread is waiting for the segment thread: for a spare segment, for the
+    /// closing of segments, or for the thread to exit.
     fn is_awaited(&self) -> bool {
         let state = self.state.lock();
         self.wanted.load(Ordering::Relaxed) || state.closing_is_awaited || state.stopping
     }
 }
 
-/// Environment of the thread.
+/// The settings and the shared handles that the segment thread needs.
 pub(super) struct PoolContext {
     pub(super) fs: Arc<dyn Fs>,
     pub(super) dir: PathBuf,
     pub(super) segment_size: usize,
-    /// Queue of the disk thread, which is woken after a failure.
+    /// The queue of the disk thread, through which that thread is woken after a fatal error.
     pub(super) queue: Arc<Queue>,
     pub(super) on_event: Arc<OnEvent>,
-    /// Set when the node stops, so that closing a segment does not wait for space.
+    /// Set when the node stops, so that the closing of a segment does not keep waiting for disk space.
     pub(super) cancelled: Arc<AtomicBool>,
     pub(super) jobs: SnapshotJobs,
 }
 
-/// Handle of the pool for the disk thread.
+/// The disk thread's handle to the segment thread and its spare segments.
 pub(super) struct SegmentPool {
     shared: Arc<SharedPool>,
     pace: Pace,
@@ -189,7 +211,7 @@ pub(super) struct SegmentPool {
 }
 
 impl SegmentPool {
-    /// Starts the thread. It creates no file before the first [`take`](SegmentPool::take).
+    /// Starts the segment thread. That thread creates no file before the first [`take`](SegmentPool::take).
     pub(super) fn start(context: PoolContext) -> Result<SegmentPool, Error> {
         let shared = Arc::new(SharedPool {
             state: Mutex::default(),
@@ -207,7 +229,7 @@ impl SegmentPool {
         Ok(SegmentPool { shared, pace: Pace::default(), thread: Some(thread) })
     }
 
-    /// Writes the blocks of a batch at byte `start` of a segment, durably.
+    /// Durably writes `blocks` at the offset `start` of `segment`, and updates the measurement of the load.
     pub(super) fn write(&mut self, segment: &mut SpareSegment, blocks: &[u8], start: u64) -> io::Result<()> {
         self.pace.write_begins(Instant::now(), blocks.len());
         self.set_wants_zeros(self.pace.gains_from_zeros());
@@ -220,7 +242,8 @@ impl SegmentPool {
         self.shared.wants_zeros.store(wants_zeros, Ordering::Relaxed);
     }
 
-    /// Writes blocks for which the segment has space, durably.
+    /// Durably writes `blocks`, for which `segment` must have space. Depending on the load, zeros are written
+    /// ahead first.
     fn write_blocks(&self, segment: &mut SpareSegment, blocks: &[u8], start: u64) -> io::Result<()> {
         let end = start + blocks.len() as u64;
         let wants_zeros = self.shared.wants_zeros.load(Ordering::Relaxed) && blocks.len() < FILL_AHEAD_BYTES;
@@ -231,15 +254,16 @@ impl SegmentPool {
         segment.file.write_durably(blocks, start)
     }
 
-    /// Writes a segment with one entry that is larger than segments, durably. `first_blocks` are its
-    /// beginning, and `rest` follows in pieces of their size, so that no buffer has all of the entry.
+    /// Durably writes a segment that holds a single entry larger than a usual segment. `first_blocks` is the
+    /// start of the file. `rest` is the remaining payload, which is written in pieces of the same size, so
+    /// that no buffer has to hold a copy of the whole entry.
     pub(super) fn write_in_pieces(
         &mut self,
         segment: &mut SpareSegment,
         first_blocks: &[u8],
         rest: &[u8],
     ) -> io::Result<()> {
-        // Space for the whole entry comes first, so that a lack of it shows before anything is written.
+        // Reserve space for the whole entry first, so that a full disk is noticed before anything is written.
         let size = (first_blocks.len() + rest.len()).next_multiple_of(BLOCK_SIZE);
         match segment.file.allocate(size as u64) {
             Ok(()) => synced(segment.file.sync())?,
@@ -259,7 +283,8 @@ impl SegmentPool {
         Ok(())
     }
 
-    /// Returns the next open segment. Waits until one is ready.
+    /// Returns the next spare segment, and waits for one if none is ready. Fails if no segment can be
+    /// prepared.
     pub(super) fn take(&self) -> Result<SpareSegment, Error> {
         let mut state = self.shared.state.lock();
         state.in_use = true;
@@ -283,20 +308,21 @@ impl SegmentPool {
         }
     }
 
-    /// Closes a segment in the background.
+    /// Queues the closing of a segment, without waiting.
     pub(super) fn close(&self, close: ClosingSegment) {
         self.push(PoolJob::Close(close));
     }
 
-    /// Sends to `done` when all earlier jobs are done. If closing a segment has failed, `done` is dropped
-    /// instead.
+    /// Sends a message to `done` when all earlier jobs are finished. If closing a segment has failed, `done`
+    /// is dropped instead.
     pub(super) fn notify(&self, done: Sender<()>) {
         self.push(PoolJob::Notify(done));
     }
 
     fn push(&self, job: PoolJob) {
         let mut state = self.shared.state.lock();
-        // After a failure the thread has ended. Dropping the job tells the waiting thread.
+        // After a failure the segment thread has exited. Dropping the job disconnects its channel, which
+        // wakes the thread that waits for the job.
         if state.failure.is_none() {
             state.jobs.push_back(job);
         }
@@ -313,17 +339,18 @@ impl SegmentPool {
         closed.map_err(|_| self.failure().unwrap_or(Error::Closed))
     }
 
-    /// Returns the error of closing a segment, if any.
+    /// Returns the fatal error of the segment thread, if there was one.
     pub(super) fn failure(&self) -> Option<Error> {
         self.shared.state.lock().failure.clone()
     }
 
-    /// Ends the thread after its queued jobs, and returns the spare segments.
+    /// Lets the segment thread finish its queued jobs, joins the thread, and returns the unused spare
+    /// segments.
     pub(super) fn stop(&mut self) -> Vec<SpareSegment> {
         self.shared.state.lock().stopping = true;
         self.shared.work.notify_one();
         if let Some(thread) = self.thread.take() {
-            // The thread catches its panics and records them as failures.
+            // The thread catches its own panics and records them in `failure`.
             let _ = thread.join();
         }
         self.shared.state.lock().ready.drain(..).collect()
@@ -342,12 +369,13 @@ enum Task {
     End,
 }
 
+/// The state of the segment thread.
 struct Worker {
     context: PoolContext,
     next_counter: u64,
-    /// Size of the log that may be closed before the free space is checked again, in bytes.
+    /// The number of log bytes that may still be closed before the free space is checked again.
     unchecked_bytes_left: u64,
-    /// Whether the disk has had room for segments of the usual size.
+    /// Whether the disk has had room for segments of the usual size at any time since the node started.
     has_had_room: bool,
     shared: Arc<SharedPool>,
 }
@@ -363,7 +391,7 @@ impl Worker {
         if caught.is_err() {
             state.failure = Some(Error::Disk("the segment thread panicked".into()));
         }
-        // Threads that wait for these jobs learn that they will not be done.
+        // Drop the remaining jobs, so that the threads that wait for them wake up.
         state.jobs.clear();
         let has_failed = state.failure.is_some();
         drop(state);
@@ -380,8 +408,8 @@ impl Worker {
                 Task::Prepare => {
                     let prepared = self.prepare();
                     self.note_prepared(prepared);
-                    // The start has closed segments, too. Their check waits until the spare ones have their
-                    // space.
+                    // Loading the directory has closed segments too, without a check of the free space. Make
+                    // that check once the first segment and all spare segments have their space.
                     if self.next_counter == SPARE_SEGMENTS as u64 + 2 {
                         self.check_space_for_snapshot();
                     }
@@ -396,7 +424,7 @@ impl Worker {
                     closed
                 }
                 Task::Run(PoolJob::Notify(done)) => {
-                    // The waiting thread may have ended.
+                    // The waiting thread may have exited.
                     let _ = done.send(());
                     Ok(())
                 }
@@ -409,9 +437,11 @@ impl Worker {
         }
     }
 
-    /// Stores a prepared segment, or handles the failure. A lack of space is reported once, and so is its
-    /// end, when all spare segments are ready. Other shortages matter only when all segments are full, and
-    /// may have passed by then.
+    /// Adds a prepared segment to the pool, or records the failure to prepare it.
+    ///
+    /// A full disk is reported once, with `Event::SpaceLow`. `Event::SpaceBack` follows when all spare
+    /// segments are ready again. Other shortages are not reported, because they matter only when all segments
+    /// are full, and may be over by then.
     fn note_prepared(&self, prepared: Result<SpareSegment, Error>) {
         let mut state = self.shared.state.lock();
         let was_low = state.space_is_low;
@@ -441,7 +471,8 @@ impl Worker {
         }
     }
 
-    /// Waits for work. A segment that the disk thread waits for has priority; further spares come last.
+    /// Waits for the next task. A segment for which the disk thread is waiting comes first, then the queued
+    /// jobs, and then further spare segments.
     fn next_task(&self) -> Task {
         let mut state = self.shared.state.lock();
         loop {
@@ -472,9 +503,11 @@ impl Worker {
         }
     }
 
-    /// Reports when the next snapshot still fits on the disk, but might not after another segment: it
-    /// contains at most the last one and the log since. Without a snapshot no old segments can be removed, so
-    /// a disk that has no room for one stays full.
+    /// Sends `Event::SnapshotUrgent` if the next snapshot still fits on the disk, but might not fit after
+    /// another segment. The next snapshot is at most as large as the last snapshot plus the log since then.
+    ///
+    /// This prevents a dead end: old segments can be removed only after a snapshot, so a disk that has no
+    /// room for a snapshot stays full.
     fn check_space_for_snapshot(&mut self) {
         let PoolContext { fs, dir, segment_size, on_event, jobs, .. } = &self.context;
         let Some(free) = fs.free_space(dir) else { return };
@@ -493,14 +526,16 @@ impl Worker {
         } else if free < last {
             jobs.send(SnapshotJob::AwaitSpace { free });
         } else if free < last + log + usual && log >= SMALL_SEGMENT_BYTES as u64 {
-            // Small segments leave no reserve, so the largest entry must find free space.
+            // Small segments hold no reserve of space, so even the largest entry must fit in the free space.
             on_event(Event::SnapshotUrgent);
         }
-        // A check for each segment of a long log would take quadratic time.
+        // Each check lists the directory, so a check after every segment of a long log would take quadratic
+        // time.
         self.unchecked_bytes_left = log.min(free.saturating_sub(least + log)) / UNCHECKED_LOG_PART;
     }
 
-    /// Returns the size of the next spare segment in bytes.
+    /// Returns the size of the next spare segment in bytes, which is small as long as the disk is nearly
+    /// full.
     fn next_size(&self) -> usize {
         let usual = self.context.segment_size;
         if self.has_had_room { usual } else { usual.min(SMALL_SEGMENT_BYTES) }
@@ -516,13 +551,13 @@ impl Worker {
             let path = self.context.dir.join(name.to_string());
             let prepared = self.context.fs.create(&path, Existing::Refuse).and_then(|file| {
                 let filled = self.fill(&*file, size).inspect_err(|_| {
-                    // If this fails, the next start removes the empty segment.
+                    // If this removal fails, the next start removes the empty segment.
                     let _ = self.context.fs.remove(&path);
                 })?;
                 Ok(SpareSegment { name, file, size, filled: filled as u64 })
             });
             match prepared {
-                // The file was not created.
+                // No file with this name is left, so the next attempt can use the same counter.
                 Err(e) if is_shortage(&e) => return Err(Error::disk("prepare", &path, &e)),
                 prepared => {
                     self.next_counter += 1;
@@ -534,8 +569,8 @@ impl Worker {
         }
     }
 
-    /// Writes the initial content of a segment. Returns the number of bytes that are filled, not only
-    /// reserved.
+    /// Reserves the space of a new segment, writes its format number and possibly zeros, and makes the file
+    /// and its name durable. Returns the number of bytes that were written, as opposed to merely reserved.
     fn fill(&self, file: &dyn File, segment_size: usize) -> io::Result<usize> {
         let reserved = match file.allocate(segment_size as u64) {
             Ok(()) => true,
@@ -548,7 +583,7 @@ impl Worker {
         let mut filled = 0;
         while filled < segment_size && (!reserved || filled == 0 || self.zeros_pay()) {
             let size = self.piece_size(reserved).min(segment_size - filled);
-            // The zeros are written in pieces, so that the sync of an append waits for at most one of them.
+            // Write the zeros in pieces, so that the sync of a concurrent append waits for at most one piece.
             file.write_durably(&blocks.as_slice()[..size], filled as u64)?;
             blocks.as_mut_slice()[..HEADER_SIZE].fill(0);
             filled += size;
@@ -558,26 +593,31 @@ impl Worker {
         Ok(filled)
     }
 
-    /// Returns the number of bytes that the next write of zeros has.
+    /// Returns the size in bytes of the next write of zeros. `is_reserved` says whether `fallocate` has
+    /// succeeded.
     fn piece_size(&self, is_reserved: bool) -> usize {
         match (self.shared.wants_zeros.load(Ordering::Relaxed), is_reserved) {
-            // All zeros must be written, and each piece is a sync for which the disk thread waits.
+            // Without `fallocate`, the whole segment must be filled. The disk thread is waiting and each
+            // piece costs a sync, so use large pieces.
             (_, false) if self.shared.is_awaited() => SPARE_FILL_BYTES,
-            // A single client may wait for a piece with each of its writes.
+            // Use small pieces, because a single client may have to wait for one piece with each of its
+            // writes.
             (true, _) => FILL_AHEAD_BYTES,
-            // Only the format number is needed.
+            // Only the block with the format number must be written.
             (false, true) => BLOCK_SIZE,
             (false, false) => SPARE_FILL_BYTES,
         }
     }
 
-    /// Whether a reserved segment is filled further: if the load gains from it, and the disk thread does not
-    /// wait. The zeros of a whole segment take 64 syncs, which is many seconds on a slow disk.
+    /// Returns whether to keep filling a reserved segment with zeros: only if the load benefits and the disk
+    /// thread is not waiting. Filling a whole segment takes 64 syncs, which is many seconds on a slow disk.
     fn zeros_pay(&self) -> bool {
         self.shared.wants_zeros.load(Ordering::Relaxed) && !self.shared.is_awaited()
     }
 
-    /// Leaves a segment that was deleted to the scrub, unless the whole directory is gone or emptied.
+    /// Tolerates the `error` of closing a segment that somebody has deleted, and asks the scrub to find and
+    /// replace the missing file. The error stays fatal if the lock file is gone too, because then the whole
+    /// directory was removed or emptied.
     fn excuse_deletion(&self, error: io::Error) -> io::Result<()> {
         let PoolContext { fs, dir, jobs, .. } = &self.context;
         if error.kind() != io::ErrorKind::NotFound || fs.size(&dir.join(LOCK_NAME)).is_err() {
@@ -601,7 +641,7 @@ impl Worker {
         loop {
             let result =
                 done().or_else(|e| self.excuse_deletion(e)).map_err(|e| Error::disk("close", &path, &e));
-            // Truncating and renaming may need space, too.
+            // Even truncating and renaming can need disk space, so retry after a shortage.
             let Some(error) = result.as_ref().err().filter(|error| error.is_shortage()) else {
                 return result;
             };

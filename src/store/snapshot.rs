@@ -1,8 +1,19 @@
-//! Snapshot files: their format, writing and reading. [`super::snapshot_writer`] decides which snapshots are
-//! kept.
+//! Writes and reads snapshot files, which hold the state of all databases at one index of the Raft log.
+//!
+//! A snapshot consists of two files: the *content*, which is opaque to this module and may be compressed with
+//! LZ4, and a small `.meta` file with the cluster configuration. The format is that of C dqlite (Canonical's
+//! original C implementation).
+//!
+//! A snapshot can be gigabytes large, so the content is streamed in both directions. Writing syncs every few
+//! megabytes, because one large sync would delay the commits of the log. Both files are written under
+//! temporary names, and the content is renamed last, so a crash never leaves a partial snapshot that looks
+//! complete. Reading fails unless the content has the expected size and checksum. [`super::snapshot_writer`]
+//! decides which snapshots are kept.
+//!
+//! # Format
 //!
 //! ```text
-//! snapshot-T-I-S.meta   term T and index I exist only in the name
+//! snapshot-T-I-S.meta   term T and index I exist only in the name; S is a timestamp
 //!  0          8              16                24            32
 //! +----------+--------------+-----------------+-------------+---------------------------+
 //! | format=1 | u32 CRC, 0,0 | configuration   | u64 size c, | c bytes: configuration    |
@@ -15,8 +26,12 @@
 //!                       | u64 content size | header checksum | blocks | end mark | content checksum
 //! ```
 //!
-//! A C server treats a frame without a content size as empty, so the size is always written. C ignores the
-//! bytes after the configuration. Raw content of C and of releases up to 0.1.2 has no checksum.
+//! The content size of an LZ4 frame is optional, but we always write it, because C dqlite treats a frame
+//! without that size as empty.
+//!
+//! The XXH3 checksum of raw (uncompressed) content is our extension. C dqlite ignores it, like all bytes
+//! after the configuration. Raw content that was written by C dqlite or by our releases up to 0.1.2 has no
+//! checksum.
 
 use super::crc::crc;
 use super::error::{Error, is_shortage};
@@ -38,46 +53,48 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use twox_hash::XxHash3_64;
 
 const META_FORMAT: u64 = 1;
-/// Size of a `.meta` file before the configuration, in bytes.
+/// Size in bytes of the part of a `.meta` file that precedes the configuration.
 const META_HEADER_SIZE: usize = 32;
 const CHECKSUM_MARK: &[u8; 8] = b"xxh3sum\0";
 const LZ4_MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
-/// Largest compression ratio of an LZ4 block.
+/// The highest compression ratio that LZ4 can achieve. A frame that announces more content is damaged.
 const LZ4_RATIO_MAX: u64 = 255;
-/// Size of the beginning of an LZ4 frame up to its content size, in bytes.
+/// Size in bytes of the start of an LZ4 frame, up to and including the content size.
 const LZ4_HEAD_SIZE: u64 = 14;
-/// Size of a read from a snapshot file in bytes.
+/// Size of one read from a snapshot file, in bytes.
 const READ_SIZE: usize = 64 << 10;
-/// Size of a write to a snapshot file in bytes. A write of the log may have to wait for one of them.
+/// Size of one write to a snapshot file, in bytes. This is kept small because a write of the log may have to
+/// wait for one such write.
 const WRITE_SIZE: usize = 128 << 10;
 
-/// Source of a snapshot's content, which is generated while it is written.
+/// The content of a new snapshot, which is generated while it is written.
 pub trait SnapshotContent: Send {
-    /// Returns the exact size of the content in bytes.
+    /// Returns the exact number of bytes that [`write_to`](SnapshotContent::write_to) will write.
     fn size(&self) -> u64;
-    /// Writes the whole content.
+    /// Writes the whole content to `out`, uncompressed.
     fn write_to(&self, out: &mut dyn Write) -> io::Result<()>;
 }
 
-/// Function that reads the content of a snapshot to its end, and fails if a start could not restore it.
+/// A function that reads the content of a snapshot to its end, and fails if a start could not restore the
+/// databases from that content.
 pub type CheckContent = fn(&mut dyn Read) -> Result<(), String>;
 
-/// Accepts every content that can be read.
+/// A [`CheckContent`] that accepts any content that can be read to its end.
 pub fn any_content(content: &mut dyn Read) -> Result<(), String> {
     io::copy(content, &mut io::sink()).map(drop).map_err(|e| e.to_string())
 }
 
-/// Compression of a snapshot's content.
+/// The encoding in which the content of a snapshot is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
-    /// A single LZ4 frame, the default of C releases since 1.18.3.
+    /// A single LZ4 frame, which is the default of C dqlite since 1.18.3.
     Lz4,
-    /// No compression.
+    /// The raw content, without compression.
     Off,
 }
 
 impl Compression {
-    /// Returns the compression for the setting of the C API.
+    /// Converts the boolean compression setting of the C API.
     pub fn when(is_set: bool) -> Compression {
         if is_set { Compression::Lz4 } else { Compression::Off }
     }
@@ -96,7 +113,8 @@ fn encode_meta(point: &SnapshotPoint) -> Vec<u8> {
     out
 }
 
-/// Decodes a `.meta` file. Bytes after the configuration are ignored here.
+/// Decodes a `.meta` file. Bytes after the configuration are ignored here; `read_meta` looks for the checksum
+/// in them.
 fn decode_meta(name: SnapshotName, bytes: Bytes) -> Result<SnapshotPoint, String> {
     let have = bytes.len();
     let short = |need: usize| move |_: Truncated| format!("short read: {have} bytes instead of {need}");
@@ -122,16 +140,16 @@ fn decode_meta(name: SnapshotName, bytes: Bytes) -> Result<SnapshotPoint, String
     Ok(SnapshotPoint { index: name.index, term: name.term, configuration, configuration_index })
 }
 
-/// Snapshot on disk.
+/// A snapshot on disk that has been opened for reading.
 #[derive(Clone)]
 pub struct StoredSnapshot {
     /// Position and configuration of the snapshot.
     pub point: SnapshotPoint,
-    /// Content. It stays readable after the snapshot is removed.
+    /// The content, which stays readable even after the snapshot's files are removed.
     pub content: StoredContent,
 }
 
-/// Reads the `.meta` file of a snapshot, with the checksum of the content if it has one.
+/// Reads the `.meta` file of a snapshot. Also returns the checksum of the raw content, if the file has one.
 pub(super) fn read_meta(
     fs: &dyn Fs,
     dir: &Path,
@@ -145,13 +163,14 @@ pub(super) fn read_meta(
     Ok((decode_meta(name, bytes).map_err(damaged)?, checksum))
 }
 
-/// Adds the name of the file to an error, which stays recognisable as a shortage.
+/// Adds the file `name` to the message of `error`. A shortage of space, memory or file descriptors gets the
+/// kind `OutOfMemory`.
 fn with_name(name: &str, error: &io::Error) -> io::Error {
     let kind = if is_shortage(error) { io::ErrorKind::OutOfMemory } else { error.kind() };
     io::Error::new(kind, format!("read {name}: {error}"))
 }
 
-/// Opens a snapshot without reading its content. The error text names the file.
+/// Opens a snapshot, without reading its content to the end. Error messages name the file.
 pub(super) fn open(fs: &dyn Fs, dir: &Path, name: SnapshotName) -> io::Result<StoredSnapshot> {
     let (point, checksum) = read_meta(fs, dir, name)?;
     let content = StoredContent::open(fs, &dir.join(name.to_string()))?;
@@ -159,7 +178,7 @@ pub(super) fn open(fs: &dyn Fs, dir: &Path, name: SnapshotName) -> io::Result<St
     Ok(StoredSnapshot { point, content: StoredContent { checksum, ..content } })
 }
 
-/// Opens a snapshot and passes its content to `read`. The error text names the file.
+/// Opens a snapshot and passes its uncompressed content to `read`. Error messages name the file.
 pub(super) fn read<T>(
     fs: &dyn Fs,
     dir: &Path,
@@ -176,23 +195,24 @@ pub(super) fn read<T>(
     Ok((snapshot, result))
 }
 
-/// Reads a file to its end, whatever its content is.
+/// Reads a file to its end without interpreting it, to find out whether the disk can read the file. Returns
+/// its size.
 pub(super) fn read_through(fs: &dyn Fs, path: &Path) -> io::Result<u64> {
     let file = FileReader { file: fs.open_read(path)?, offset: 0 };
     io::copy(&mut BufReader::with_capacity(READ_SIZE, file), &mut io::sink())
 }
 
-/// Content of a snapshot in a file.
+/// The open content file of a snapshot. Any number of independent readers can be created from it.
 #[derive(Clone)]
 pub struct StoredContent {
-    /// Name of the file, for error texts.
+    /// Name of the file, for error messages.
     name: String,
     file: Arc<dyn ReadAt>,
     is_compressed: bool,
     size: u64,
-    /// Checksum of raw content, if it is known.
+    /// The XXH3 checksum of raw content, if the `.meta` file has one.
     checksum: Option<u64>,
-    /// Size of the file in bytes.
+    /// Size of the file on disk in bytes. `size` is the size after decompression.
     pub(super) stored_size: u64,
 }
 
@@ -227,13 +247,13 @@ impl StoredContent {
         Ok(content)
     }
 
-    /// Determines the size of the content by decompressing all of it.
+    /// Determines the size of the content by decompressing all of it. Fails if the size exceeds `most`.
     fn count(&self, most: u64) -> io::Result<u64> {
         let size = io::copy(&mut self.decompress().take(most.saturating_add(1)), &mut io::sink())?;
         if size > most { Err(self.damaged(&"it holds more than is possible")) } else { Ok(size) }
     }
 
-    /// Returns a decoder that does not check the size of the content.
+    /// Returns an LZ4 decoder for the file. The caller must check the size of the decoded content.
     fn decompress(&self) -> FrameDecoder<Complete<BufReader<FileReader>>> {
         FrameDecoder::new(Complete(self.stored()))
     }
@@ -262,7 +282,7 @@ impl SnapshotSource for StoredContent {
     }
 }
 
-/// Reader of a file from `offset` on.
+/// Reads a shared file sequentially, with its own position `offset`.
 struct FileReader {
     file: Arc<dyn ReadAt>,
     offset: u64,
@@ -276,7 +296,7 @@ impl Read for FileReader {
     }
 }
 
-/// Reader that fails unless the content has exactly the announced size and its checksum.
+/// A reader that fails unless the content has exactly the expected size and, if known, the expected checksum.
 struct Exact {
     inner: Box<dyn Read + Send>,
     content: StoredContent,
@@ -299,7 +319,8 @@ impl Read for Exact {
         }
         if let Some(checksum) = checksum {
             self.hasher.write(&out[..read]);
-            // The last bytes are held back, because a sender does not read beyond them.
+            // Verify the checksum before the last bytes are returned, not at the end of the file. A caller
+            // that sends the snapshot to a follower stops reading once it has all bytes.
             if self.done == *size && self.hasher.finish() != *checksum {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
@@ -311,8 +332,8 @@ impl Read for Exact {
     }
 }
 
-/// Reader that fails at the end of the file. The decoder would otherwise accept a frame that ends between two
-/// blocks, without its checksum.
+/// A reader that treats the end of the file as an error. It feeds the LZ4 decoder, which would otherwise
+/// accept a frame that is cut off between two blocks and so lacks its checksum.
 struct Complete<R>(R);
 
 impl<R: Read> Read for Complete<R> {
@@ -324,9 +345,11 @@ impl<R: Read> Read for Complete<R> {
     }
 }
 
-/// Returns the content size from the header of an LZ4 frame, or `Some(None)` if it has none. Returns `None`
-/// if the header is incomplete. The decoder would take such a frame for an empty one, and it checks the size
-/// only at the end.
+/// Returns the content size from the header of an LZ4 frame, or `Some(None)` if the frame does not state a
+/// size. Returns `None` if the header is incomplete.
+///
+/// The decoder cannot be relied on for this: it takes a frame with an incomplete header for an empty frame,
+/// and it checks the size only at the end.
 fn announced_size(frame: &[u8]) -> Option<Option<u64>> {
     const CONTENT_SIZE: u8 = 0x08;
     let flags = *frame.get(4)?;
@@ -337,20 +360,20 @@ fn announced_size(frame: &[u8]) -> Option<Option<u64>> {
     Some(Some(u64::from_le_bytes(size.try_into().ok()?)))
 }
 
-/// Destination of a new snapshot.
+/// The directory and the name under which a new snapshot is stored.
 pub(super) struct Target<'a> {
     pub(super) fs: &'a Arc<dyn Fs>,
     pub(super) dir: &'a Path,
     pub(super) name: SnapshotName,
-    /// Lock for renaming and removing files of the log and the snapshots.
+    /// The lock that a thread must hold while it renames or removes segments or snapshots.
     pub(super) names: &'a Mutex<()>,
-    /// Set to abort writing.
+    /// When this is set, writing fails at the next opportunity.
     pub(super) cancelled: &'a Arc<AtomicBool>,
 }
 
 impl Target<'_> {
-    /// Writes both files. The snapshot is complete when the content has its final name, which happens last.
-    /// After an error both files are removed.
+    /// Writes both files of the snapshot. The content gets its final name last, and only then does the
+    /// snapshot exist for a restart. After an error, both files are removed.
     pub(super) fn write(
         &self,
         point: &SnapshotPoint,
@@ -367,7 +390,8 @@ impl Target<'_> {
         self.or_remove(written())
     }
 
-    /// Stores a snapshot whose content is in a file already, durable and in its final encoding.
+    /// Turns the existing file `content` into this snapshot, by writing the `.meta` file and renaming
+    /// `content`. That file must be durable and in its final encoding.
     pub(super) fn adopt(
         &self,
         point: &SnapshotPoint,
@@ -395,14 +419,15 @@ impl Target<'_> {
         let meta = self.name.meta();
         let path = self.dir.join(&data);
         done.map_err(|e| {
-            // Content without its `.meta` file would look like damage, so its removal must be durable first.
+            // A content file without its `.meta` file would look like damage to a restart. So remove the
+            // content durably before the `.meta` file.
             let is_gone = match self.fs.remove(&path) {
                 Ok(()) => self.fs.sync_dir(self.dir).is_ok(),
                 Err(e) => e.kind() == io::ErrorKind::NotFound,
             };
             let temporary = [&meta, &data].map(|name| temporary_path(self.dir, name));
             for name in is_gone.then(|| self.dir.join(&meta)).into_iter().chain(temporary) {
-                // Files that cannot be removed are left to the next start.
+                // A file that cannot be removed here is removed by the next start.
                 let _ = self.fs.remove(&name);
             }
             Error::disk("write", &path, &e)
@@ -414,7 +439,7 @@ impl Target<'_> {
         Ok(Sink { stays_cached: false, ..sink })
     }
 
-    /// Gives a durable file its final name.
+    /// Durably renames the file `from`, whose content must be durable, to `name`.
     fn rename(&self, from: &Path, name: &str) -> io::Result<()> {
         let _names = self.names.lock();
         check_cancelled(self.cancelled)?;
@@ -430,7 +455,8 @@ fn check_cancelled(cancelled: &AtomicBool) -> io::Result<()> {
     }
 }
 
-/// Writer of a content whose size is known in advance.
+/// Compresses or checksums the content of a snapshot while it is written. The size of the content must be
+/// known in advance.
 pub(super) struct ContentWriter {
     out: Encoder,
     size: u64,
@@ -456,7 +482,8 @@ impl ContentWriter {
         ContentWriter { out, size, written: 0 }
     }
 
-    /// Completes the file and makes it durable. Returns the checksum of raw content.
+    /// Completes the file and makes it durable. Returns the checksum of raw content, or `None` for compressed
+    /// content. Fails if the announced number of bytes was not written.
     pub(super) fn finish(self) -> io::Result<Option<u64>> {
         let ContentWriter { out, size, written } = self;
         if written != size {
@@ -484,8 +511,8 @@ impl Write for ContentWriter {
     }
 }
 
-/// Writer that syncs a file piece by piece. A single sync of everything at the end would delay the syncs of
-/// the log.
+/// A buffered file writer that syncs after every `SNAPSHOT_SYNC_BYTES`. A single sync of the whole file at
+/// the end would delay the syncs of the log.
 pub(super) struct Sink {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
@@ -493,9 +520,11 @@ pub(super) struct Sink {
     buffer: Vec<u8>,
     offset: u64,
     unsynced: usize,
-    /// Whether the file is read soon. Otherwise it would only displace other files from the page cache.
+    /// Whether the file will be read soon, and so should stay in the page cache. Any other file would only
+    /// displace more useful data.
     stays_cached: bool,
-    /// Whether the file must leave room for the log.
+    /// Whether writing fails once less than `SNAPSHOT_SPACE_LEFT` is free, in order to leave room for the
+    /// log. This is false if the disk was already nearly full, because then only a snapshot can free space.
     keeps_reserve: bool,
     cancelled: Arc<AtomicBool>,
 }

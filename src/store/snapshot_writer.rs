@@ -1,21 +1,36 @@
-//! The snapshot thread `dqlite/snap`. It writes snapshots one after the other, opens them for other servers,
-//! removes old ones, and [scrubs](super::scrub). It owns the snapshot files and the closed segments before
-//! the newest snapshot, which the disk thread never changes. It may change the rest of the log only during an
-//! [`installation`](super::install).
+//! Runs the thread `dqlite/snap`, which writes snapshots and then removes the old snapshots and log files
+//! that are no longer needed.
 //!
-//! The steps of writing a snapshot are: close the current segment; write the content under a temporary name;
-//! write the `.meta` file; rename the content; remove old snapshots; remove old segments. Each step is
+//! Without snapshots, the Raft log would grow forever. Writing a snapshot can take a long time, so it must
+//! not happen on the disk thread, which appends to the log. The snapshot thread executes its jobs one after
+//! another. Besides writing snapshots, it opens them for transfer to followers, [installs](super::install)
+//! snapshots from a leader, and [checks the files for damage](super::scrub).
+//!
+//! The two threads share the directory as follows. The snapshot thread owns the snapshot files and the
+//! *segments* (the files of the log) that the newest snapshot covers; the disk thread never changes those.
+//! The snapshot thread changes the rest of the log only during an installation, while the disk thread is
+//! paused.
+//!
+//! # Writing a snapshot
+//!
+//! The steps are: close the current segment, write the content under a temporary name, write the `.meta` file
+//! with the configuration, rename the content, remove old snapshots, and remove old segments. Each step is
 //! durable before the next, so nothing is removed before the snapshot that replaces it is complete.
 //!
-//! **The log reaches back to the older snapshot**, or to its beginning while there is only one. So a repair
-//! loses nothing if the newest snapshot is damaged.
+//! An old snapshot is shrunk in small steps before it is closed. Otherwise the file system would free and
+//! discard all its blocks at once, and writes to the log would wait meanwhile.
 //!
-//! **Space is freed in small steps.** A file system frees and discards the blocks of a removed file all at
-//! once, and writes of the log wait meanwhile.
+//! # What is kept
 //!
-//! **On a full disk only the newest snapshot and the log after it stay.** Usually more is kept, for servers
-//! that are behind. If that filled a disk, no entries could be written, there would be no next snapshot, and
-//! nothing would ever be removed. A disk that is only nearly full also keeps the log that a follower needs.
+//! Normally two snapshots are kept, and the log reaches back at least to the older snapshot, or to its own
+//! start while there is only one snapshot. So a repair loses nothing if the newest snapshot is damaged. For
+//! example, with snapshots at the indexes 1000 and 2000, a new snapshot at 3000 removes the snapshot at 1000
+//! and the segments that end at or before 2000. More of the log is kept if the caller asks for it, or if a
+//! lagging follower still needs it.
+//!
+//! On a full disk, only the newest snapshot and the log after it are kept. Otherwise the old files could keep
+//! the disk full forever: no entry could be written, so no further snapshot would become due, so nothing
+//! would be removed. On a disk that is only nearly full, the log that a follower needs is kept as well.
 
 use super::directory::Lock;
 use super::error::{Error, Shortages, is_shortage};
@@ -41,35 +56,40 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-/// Interval at which free space is checked after a snapshot failed for lack of it, in milliseconds. It is
-/// short, so that space that an operator frees goes to the snapshot, which frees more, before writes take it.
+/// Interval in milliseconds at which the free space is checked after a snapshot has failed for lack of space.
+/// The interval is short so that space that an operator frees goes to the snapshot, which frees even more,
+/// before new writes take that space.
 const SNAPSHOT_SPACE_CHECK_MS: u64 = 20;
-/// Interval at which a snapshot is requested while the disk is full or descriptors lack, in milliseconds.
+/// Interval in milliseconds at which a snapshot is requested again while the disk is full, or while file
+/// descriptors or memory are short.
 const SNAPSHOT_RETRY_MS: u64 = 1000;
 
-/// Largest number of steps in which a snapshot is freed. Each takes a sync, and other jobs wait meanwhile.
+/// The maximum number of steps in which a removed snapshot is shrunk. Each step costs a sync, and other jobs
+/// wait meanwhile.
 const FREE_STEPS_MAX: u64 = 128;
 
-/// Request to store a snapshot.
+/// The argument of [`Store::store_snapshot`](super::Store::store_snapshot).
 pub struct SnapshotRequest {
     /// Position and configuration of the snapshot.
     pub point: SnapshotPoint,
-    /// Content of the databases.
+    /// The content of all databases at `point`.
     pub content: Box<dyn SnapshotContent>,
-    /// Number of entries before the end of the snapshot that stay in the log.
+    /// The number of entries up to the snapshot's index that should stay in the log, for followers that lag
+    /// behind.
     pub trailing: u64,
-    /// Compression of the content.
+    /// The encoding in which the content is stored.
     pub compression: Compression,
 }
 
-/// Callback for a snapshot that was opened. It runs on the snapshot thread and must not wait for the store.
+/// Callback that receives an opened snapshot. The callback runs on the snapshot thread, so it must not wait
+/// for the store.
 pub type OnOpen = Box<dyn FnOnce(Result<StoredSnapshot, Error>) + Send>;
 
-/// Job of the snapshot thread.
+/// A job for the snapshot thread.
 pub(super) enum SnapshotJob {
     Store {
         request: SnapshotRequest,
-        /// Receives a message when the segments written before this request are closed.
+        /// Receives a message when all segments that were written before this request are closed.
         closed: Receiver<()>,
     },
     Install(Install),
@@ -77,15 +97,16 @@ pub(super) enum SnapshotJob {
         index: Index,
         reply: OnOpen,
     },
-    /// Removes a file, by dropping this.
+    /// Removes a temporary file. Dropping the `FileToRemove` does the removal.
     Remove(FileToRemove),
-    /// Removes everything that a full disk need not have.
+    /// The disk is full: removes everything but the newest snapshot and the log after it.
     FreeSpace,
-    /// Watches the free space as after a snapshot for which so many bytes were too few.
+    /// A snapshot would not fit in `free` bytes. Watches the free space as if a snapshot had just failed, and
+    /// reports when more is available.
     AwaitSpace {
         free: u64,
     },
-    /// Replaces the log up to an entry by a snapshot.
+    /// Replaces the log up to the entry `index` by a snapshot (see `replacement`).
     RemoveLog {
         index: Index,
         closed: Receiver<()>,
@@ -95,7 +116,7 @@ pub(super) enum SnapshotJob {
     Surveyed(Survey),
 }
 
-/// Sender of jobs to the snapshot thread, for any thread.
+/// A handle through which any thread can send jobs to the snapshot thread.
 #[derive(Clone)]
 pub(super) struct SnapshotJobs(Arc<Mutex<Option<Sender<SnapshotJob>>>>);
 
@@ -105,28 +126,30 @@ impl SnapshotJobs {
         (SnapshotJobs(Arc::new(Mutex::new(Some(sender)))), receiver)
     }
 
-    /// Sends a job, or drops it if the store has stopped.
+    /// Sends a job. If the store has stopped, the job is dropped.
     pub(super) fn send(&self, job: SnapshotJob) {
         self.send_after(|| {}, job);
     }
 
-    /// Sends a job right after `queue_elsewhere`, so that two threads get all jobs in the same order.
+    /// Calls `queue_elsewhere` and sends `job`, both under one lock. If `queue_elsewhere` queues a matching
+    /// request for the disk thread, the two threads see all such pairs in the same order.
     pub(super) fn send_after(&self, queue_elsewhere: impl FnOnce(), job: SnapshotJob) {
         let sender = self.0.lock();
         queue_elsewhere();
         if let Some(sender) = &*sender {
-            // The thread runs as long as this sender exists, so sending cannot fail.
+            // The snapshot thread runs as long as this sender exists, so sending cannot fail.
             let _ = sender.send(job);
         }
     }
 
-    /// Lets the thread end after its jobs.
+    /// Stops accepting jobs. The snapshot thread exits after the jobs that are already queued.
     pub(super) fn close(&self) {
         *self.0.lock() = None;
     }
 }
 
-/// Index of the oldest entry on disk, which the snapshot thread raises.
+/// The index of the oldest entry on disk, shared between threads. The snapshot thread raises it when it
+/// removes segments.
 #[derive(Clone)]
 pub(super) struct FirstIndex(Arc<AtomicU64>);
 
@@ -139,31 +162,33 @@ impl FirstIndex {
         Index(self.0.load(Ordering::Relaxed))
     }
 
+    /// Raises the index to `index`. Does nothing if the index is already higher.
     pub(super) fn raise(&self, index: Index) {
         self.0.fetch_max(index.0, Ordering::Relaxed);
     }
 }
 
-/// State of the snapshot thread.
+/// The state of the snapshot thread.
 pub(super) struct SnapshotWriter {
     pub(super) fs: Arc<dyn Fs>,
     pub(super) dir: PathBuf,
     pub(super) names: Arc<Mutex<()>>,
     pub(super) on_event: Arc<OnEvent>,
-    /// Set to abort a snapshot that is being written, and the removal of old segments.
+    /// When this is set, the writing of a snapshot and the removal of old segments are aborted.
     pub(super) cancelled: Arc<AtomicBool>,
-    /// Free space in bytes when the last snapshot failed for lack of space; 0 if it failed for lack of
-    /// descriptors or memory.
+    /// If the last snapshot failed for lack of space, the number of bytes that were free when it started.
+    /// `Some(0)` if it failed for lack of file descriptors or memory.
     pub(super) space_at_failure: Option<u64>,
-    /// Index after which a follower needs the log; `u64::MAX` if none does.
+    /// The index after which a follower still needs the log, or `u64::MAX` if no follower does.
     pub(super) needed_after: Arc<AtomicU64>,
-    /// Whether the disk is full, from [`Event::SpaceLow`] to [`Event::SpaceBack`].
+    /// Whether the disk is full: true from [`Event::SpaceLow`] until [`Event::SpaceBack`].
     pub(super) is_full: Arc<AtomicBool>,
-    /// Queue of the disk thread.
+    /// The request queue of the disk thread.
     pub(super) queue: Arc<Queue>,
     pub(super) jobs: SnapshotJobs,
     pub(super) lock: Arc<Lock>,
-    /// Snapshots that the directory should have, with the sizes of their files in bytes.
+    /// The snapshots that should exist in the directory, each with the size of its content file in bytes. The
+    /// scrub compares the directory with this map.
     pub(super) snapshots: BTreeMap<SnapshotName, u64>,
     pub(super) first_index: FirstIndex,
     pub(super) scrub: Scrub,
@@ -171,7 +196,7 @@ pub(super) struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    /// Executes jobs until the sender is closed.
+    /// Executes jobs until [`SnapshotJobs::close`] is called and the queue is empty.
     pub(super) fn run(mut self, jobs: &Receiver<SnapshotJob>) {
         while let Some(job) = self.next_job(jobs) {
             match job {
@@ -191,7 +216,8 @@ impl SnapshotWriter {
         }
     }
 
-    /// Waits for the next job, and does the work that becomes due meanwhile.
+    /// Waits for the next job. While waiting, runs the timed work: checks of the free space, requests for a
+    /// replacement snapshot, and steps of the scrub.
     fn next_job(&mut self, jobs: &Receiver<SnapshotJob>) -> Option<SnapshotJob> {
         let mut space_checked_at = None;
         loop {
@@ -220,13 +246,15 @@ impl SnapshotWriter {
         }
     }
 
-    /// Checks whether there is enough space again after a failure. While the disk is full, it asks for a
-    /// snapshot of what was written since the last one.
+    /// Sends [`Event::SnapshotSpaceBack`] if enough space has been freed since a snapshot failed. If no
+    /// snapshot has failed but the disk is full, sends [`Event::SnapshotUrgent`] instead, because a snapshot
+    /// allows the log since the last snapshot to be removed.
     fn check_space(&mut self) {
         let Some(space_at_failure) = self.space_at_failure else {
             return (self.on_event)(Event::SnapshotUrgent);
         };
-        // A small disk may never gain as much as a large one, and spare segments take a part of the gain.
+        // Require a gain in proportion to the space that was free. A small disk may never gain as much as a
+        // large disk, and new spare segments take a part of any gain.
         let gain = (space_at_failure / 8).clamp(SMALL_SEGMENT_BYTES as u64, SNAPSHOT_SPACE_LEFT);
         let more = space_at_failure.saturating_add(gain);
         if self.fs.free_space(&self.dir).is_none_or(|free| free >= more) {
@@ -244,7 +272,7 @@ impl SnapshotWriter {
         self.delay_replacement(begin.elapsed());
         self.space_at_failure = match &stored {
             Err(Error::NoSpace(_)) => space.map(|bytes| bytes.max(1)),
-            // Such a shortage may be over at the next check.
+            // A shortage of file descriptors or memory may be over by the next check.
             Err(Error::Shortage(_)) => Some(0),
             _ => None,
         };
@@ -261,8 +289,9 @@ impl SnapshotWriter {
         }
     }
 
-    /// Writes a snapshot. Returns the size of the log that is worth the next one, and the end of the log that
-    /// a [replacement](super::replacement) has removed.
+    /// Writes a snapshot and removes old files. Returns the size of the snapshot's file in bytes. If the
+    /// snapshot has completed a [replacement](super::replacement), also returns the last index that the
+    /// replacement has removed from the log.
     fn store(
         &mut self,
         request: &SnapshotRequest,
@@ -273,8 +302,8 @@ impl SnapshotWriter {
             Err(_) if self.cancelled.load(Ordering::Relaxed) => Err(Error::Closed),
             written => written,
         }?;
-        // The snapshot is complete. Old files that cannot be removed now are tried again after the next
-        // snapshot.
+        // The snapshot is complete, so errors from here on do not fail the request. The removal of old files
+        // is tried again after the next snapshot.
         let replaced = self.complete_replacement(request).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot remove the files that a snapshot has replaced");
             None
@@ -286,7 +315,7 @@ impl SnapshotWriter {
         Ok((size, replaced))
     }
 
-    /// Writes the files of a snapshot. Returns the size of the content on disk in bytes.
+    /// Writes the two files of a snapshot, and returns the size of the content file in bytes.
     pub(super) fn write(&mut self, request: &SnapshotRequest) -> Result<u64, Error> {
         let SnapshotRequest { point, content, compression, .. } = request;
         let name = self.name(point)?;
@@ -294,22 +323,23 @@ impl SnapshotWriter {
         Ok(self.note_snapshot(name).unwrap_or(content.size()))
     }
 
-    /// Notes a new snapshot. Returns the size of its file in bytes.
+    /// Adds a new snapshot to `snapshots`, and returns the size of its content file in bytes.
     pub(super) fn note_snapshot(&mut self, name: SnapshotName) -> Option<u64> {
         let size = self.fs.size(&self.dir.join(name.to_string())).ok();
         self.snapshots.insert(name, size.unwrap_or(0));
         size
     }
 
-    /// Whether there may be no room for the next snapshot, if it has this size, and the log before it.
+    /// Returns whether the disk may lack room for another snapshot of `snapshot_size` bytes plus the log that
+    /// is written until then.
     pub(super) fn is_nearly_full(&self, snapshot_size: u64) -> bool {
         let needed = snapshot_size.saturating_add(2 * SNAPSHOT_SPACE_LEFT);
         self.is_full.load(Ordering::Relaxed)
             || self.fs.free_space(&self.dir).is_some_and(|free| free < needed)
     }
 
-    /// Removes everything but the newest snapshot and the log after it, if the disk is still full. If that
-    /// snapshot is damaged, the older files are the last good copy, and stay.
+    /// If the disk is still full, removes everything but the newest snapshot and the log after it. That
+    /// snapshot is verified first: if it is damaged, the older files are the last good copy and must stay.
     fn free_space(&mut self) {
         let Ok(listing) = Listing::scan(&*self.fs, &self.dir) else { return };
         let Some(newest) = listing.snapshots.last().copied() else { return };
@@ -320,8 +350,9 @@ impl SnapshotWriter {
         }
     }
 
-    /// Removes what is not needed any more after the newest snapshot, which ends at `index`. This number of
-    /// snapshots stays, and `trailing` entries before the end of the newest one.
+    /// Removes old snapshots and segments, given that the newest snapshot ends at `index`. The newest
+    /// `snapshots` snapshots stay. Unless the disk is full, so do the `trailing` entries up to `index`, the
+    /// log after the oldest remaining snapshot, and the log that a follower needs.
     fn remove_old_files(&mut self, index: Index, snapshots: usize, trailing: u64) {
         let old_snapshots = self.remove_old_snapshots(snapshots);
         let fallback = match self.snapshots.keys().nth_back(snapshots - 1) {
@@ -336,7 +367,7 @@ impl SnapshotWriter {
         let segments = self.remove_segments_before(last_removed.next());
         let freed = old_snapshots.and_then(|files| match snapshots {
             SNAPSHOTS_KEPT => files.iter().try_for_each(|file| self.free_in_steps(&**file)),
-            // Space is short, so it is needed at once.
+            // Space is short, so free the files at once by dropping them.
             _ => Ok(()),
         });
         for error in [freed, segments].into_iter().filter_map(Result::err) {
@@ -344,13 +375,17 @@ impl SnapshotWriter {
         }
     }
 
+    /// Returns the destination for writing the snapshot `name` into this directory.
     pub(super) fn target(&self, name: SnapshotName) -> snapshot::Target<'_> {
         let SnapshotWriter { fs, dir, names, cancelled, .. } = self;
         snapshot::Target { fs, dir, name, names, cancelled }
     }
 
-    /// Returns a name that is greater than those of all other snapshots, because start-up reads the last one.
-    /// The clock restarts with the machine, so for the same index the timestamp may have to be ahead of it.
+    /// Returns the name for a new snapshot at `point`. The name must sort after all existing snapshots,
+    /// because a start loads the last snapshot in that order.
+    ///
+    /// The timestamp in the name comes from a clock that restarts at each boot. So if a snapshot with the
+    /// same term and index exists, the new timestamp may have to be ahead of the clock.
     pub(super) fn name(&self, point: &SnapshotPoint) -> Result<SnapshotName, Error> {
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
         let now_ms = now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000;
@@ -360,7 +395,7 @@ impl SnapshotWriter {
             Some(last) if (last.term, last.index) == (name.term, name.index) => {
                 name.timestamp_ms = now_ms.max(last.timestamp_ms.saturating_add(1));
             }
-            // Terms decrease only in a log with a forced configuration.
+            // This can happen only if terms decrease along the log, which a forced configuration can cause.
             Some(last) if *last > name => {
                 return Err(Error::Disk(format!(
                     "snapshot {last} would sort behind the new snapshot {name}"
@@ -371,8 +406,8 @@ impl SnapshotWriter {
         Ok(name)
     }
 
-    /// Lists the directory, and retries this during a shortage. It is used where the result is needed because
-    /// there is no way back.
+    /// Lists the directory, and retries for as long as that fails because of a shortage. For callers that
+    /// have passed a point of no return and cannot do without the result.
     pub(super) fn scan_with_retry(&self) -> io::Result<Listing> {
         let mut shortages = Shortages::default();
         loop {
@@ -389,8 +424,8 @@ impl SnapshotWriter {
         }
     }
 
-    /// Removes all snapshots but the newest `kept` ones, durably. Returns their files, which keep their space
-    /// until they are dropped.
+    /// Durably removes all snapshots but the newest `kept`. Returns open handles to the removed content
+    /// files, whose disk space is freed only when the handles are dropped.
     pub(super) fn remove_old_snapshots(&mut self, kept: usize) -> io::Result<Vec<Box<dyn File>>> {
         let names = Arc::clone(&self.names);
         let _names = names.lock();
@@ -411,8 +446,8 @@ impl SnapshotWriter {
         Ok(files)
     }
 
-    /// Shortens a removed file step by step. The file stays whole if it is being sent to another server, or
-    /// has a hard link, as in a backup.
+    /// Frees the space of a removed file by truncating it step by step. The file is left whole if it is still
+    /// being sent to another server, or if it has another hard link, for example from a backup.
     fn free_in_steps(&self, file: &dyn File) -> io::Result<()> {
         let mut size = file.size_if_unused().unwrap_or(0);
         let step = (size / FREE_STEPS_MAX).max(SNAPSHOT_SYNC_BYTES as u64);
@@ -424,15 +459,16 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Removes the segments that end before `first_kept`.
+    /// Durably removes the closed segments that end before the index `first_kept`, oldest first.
     pub(super) fn remove_segments_before(&self, first_kept: Index) -> io::Result<()> {
         let names = self.names.lock();
         let listing = Listing::scan(&*self.fs, &self.dir)?;
         drop(names);
         for name in listing.closed.iter().take_while(|name| name.last < first_kept) {
             let _names = self.names.lock();
-            // Thousands of segments would delay a stop, and after a failure a start needs them to place the
-            // later ones. The next snapshot removes the rest.
+            // Give up if cancelled. Removing thousands of segments would delay a stop. And after a failure,
+            // the next start may need these segments to determine the indexes of later segments. The next
+            // snapshot removes the rest.
             if self.cancelled.load(Ordering::Relaxed) {
                 break;
             }

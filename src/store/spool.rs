@@ -1,9 +1,14 @@
-//! Receiving snapshots of a leader. The content is written to a temporary file in the encoding in which it
-//! will be stored, so that the installation only renames it. Only one snapshot is received or installed at a
-//! time. The next start removes files that a crash leaves.
+//! Writes a snapshot that is arriving from the leader to a temporary file in the data directory.
 //!
-//! The receiving threads may wait for the disk. A file that is not needed any more is removed by the snapshot
-//! thread, because its last owner may be the Raft thread, which must not wait.
+//! A snapshot may be too large to buffer in memory, and the transfer may break off, so the existing log must
+//! stay untouched until all of the snapshot is durable. [`Spools::begin`] creates a [`Spool`], to which the
+//! receiver appends the content. [`Spool::finish`] syncs the file and yields a [`Spooled`]. The file already
+//! has the encoding of a stored snapshot, so [installing](super::install) it only takes a rename. Only one
+//! snapshot is received or installed at a time.
+//!
+//! The threads that receive the content may block on the disk. But the last owner of an unwanted file may be
+//! the thread that runs Raft, which must never block. So dropping a `Spool` or a `Spooled` only asks a
+//! background thread to remove the file. If the process crashes first, the next start removes the file.
 
 use super::fs::{Fs, temporary_path};
 use super::snapshot::{Compression, ContentWriter, Sink, StoredContent};
@@ -14,10 +19,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Counter that makes the names of temporary files unique in the process.
+/// A counter that makes the names of the temporary files unique within the process.
 static COUNT: AtomicU64 = AtomicU64::new(0);
 
-/// Place where snapshots are received.
+/// A handle for receiving snapshots into one data directory. All clones share the limit of one snapshot at a
+/// time.
 #[derive(Clone)]
 pub struct Spools(Arc<Shared>);
 
@@ -25,7 +31,8 @@ struct Shared {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     cancelled: Arc<AtomicBool>,
-    /// Whether a snapshot is being received or installed.
+    /// Whether a snapshot is being received or installed. Cleared only when its temporary file has been
+    /// renamed or removed.
     is_taken: AtomicBool,
     jobs: SnapshotJobs,
 }
@@ -40,8 +47,8 @@ impl Spools {
         Spools(Arc::new(Shared { fs, dir, cancelled, is_taken: AtomicBool::new(false), jobs }))
     }
 
-    /// Starts to receive a content of `size` bytes. Fails with [`io::ErrorKind::WouldBlock`] while another
-    /// one is being received or installed.
+    /// Starts to receive a snapshot whose uncompressed content has `size` bytes. Fails with
+    /// [`io::ErrorKind::WouldBlock`] while another snapshot is being received or installed.
     pub fn begin(&self, size: u64, compression: Compression) -> io::Result<Spool> {
         if self.0.is_taken.swap(true, Ordering::AcqRel) {
             return Err(io::ErrorKind::WouldBlock.into());
@@ -54,19 +61,20 @@ impl Spools {
     }
 }
 
-/// Content that is being received.
+/// The temporary file of a snapshot that is still being received.
 pub struct Spool {
     writer: ContentWriter,
     file: TemporaryFile,
 }
 
 impl Spool {
-    /// Appends a part of the content.
+    /// Appends the next part of the uncompressed content.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.writer.write_all(bytes).map_err(|e| self.file.failed(&e))
     }
 
-    /// Completes the file and makes it durable.
+    /// Completes the file and makes it durable. Fails unless exactly the announced number of bytes was
+    /// written.
     pub fn finish(self) -> io::Result<Spooled> {
         let Spool { writer, file } = self;
         let checksum = writer.finish().map_err(|e| file.failed(&e))?;
@@ -75,10 +83,10 @@ impl Spool {
     }
 }
 
-/// Content that was received: a durable temporary file.
+/// A completely received snapshot in a durable temporary file, ready to be installed.
 pub struct Spooled {
     content: StoredContent,
-    /// Checksum of the content, unless it is compressed.
+    /// The checksum of the content, or `None` if the content is compressed and so has its own checksum.
     pub(super) checksum: Option<u64>,
     file: TemporaryFile,
 }
@@ -88,7 +96,8 @@ impl Spooled {
         &self.file.path
     }
 
-    /// Notes that the file was renamed or removed.
+    /// Records that the temporary file was renamed or removed, so that dropping `self` does not try to remove
+    /// it.
     pub(super) fn note_moved(&self) {
         self.file.is_there.store(false, Ordering::Release);
     }
@@ -127,7 +136,7 @@ impl Drop for TemporaryFile {
     }
 }
 
-/// Temporary file that is removed when this is dropped.
+/// Removes a temporary file when it is dropped, and then allows the next snapshot to be received.
 pub(super) struct FileToRemove {
     shared: Arc<Shared>,
     path: PathBuf,

@@ -1,23 +1,37 @@
-//! Truncation of the log on disk. The disk thread does it when no open segment contains entries.
+//! Removes the end of the Raft log from the disk, when a follower's entries conflict with those of its
+//! leader.
 //!
-//! Segments are truncated from the last one backwards, so that the log only becomes shorter at its end. A
-//! segment that keeps some of its entries is first renamed to an open segment. Its name then does not tell
-//! the last index any more, so a shorter file can replace it. Each step is durable before the next:
+//! The log is split into files called *segments*. A truncation may have to delete several segments and
+//! shorten another, and a crash at any point must leave a valid log. So the segments are processed from the
+//! last to the first, which means that the log only ever gets shorter at its end. Each step is durable before
+//! the next. The thread that writes the log calls this module after it has closed all segments that have
+//! entries.
+//!
+//! # Shortening a segment
+//!
+//! The name of a closed segment gives its first and last index, so its content and its name cannot be changed
+//! in one atomic step. The segment is therefore first renamed to an *open* segment, whose name implies no
+//! indexes. A shorter file then replaces the open segment, and is renamed to its final name. For example, to
+//! remove the entries from 7 on:
 //!
 //! ```text
-//! 0000000000000004-0000000000000009      as it was
-//! open-7                                 with entries 4 to 9, then with 4 to 6
-//! 0000000000000004-0000000000000006
+//! 0000000000000004-0000000000000009      before
+//! open-7                                 first with the entries 4 to 9, then with 4 to 6
+//! 0000000000000004-0000000000000006      after
 //! ```
 //!
-//! The name of an open segment does not tell its first index either. Start-up derives that from the closed
-//! segment before it, or else from the snapshot. If neither tells it, because the segment is longer than the
-//! log kept before a snapshot, the shorter segment is closed while the longer one still exists.
-//! [`super::load`] knows that the shorter one is valid. The C library uses either of them; after such a
-//! start, the other one may cause an error later.
+//! The shorter content is written under a temporary name into a *spare* segment, an empty file whose disk
+//! space was reserved earlier. So a truncation needs no further space on a full disk. If no spare segment is
+//! available, the segment stays as it is, and the caller tries again later.
 //!
-//! The shorter content is written into a spare segment under a temporary name, which needs no further space
-//! on a full disk. If no spare segment is available, nothing is changed, and the disk thread tries again.
+//! # If a restart could not tell the first index
+//!
+//! A restart derives the first index of an open segment from the closed segment before it, or else from the
+//! snapshot. Neither works for the oldest segment if that segment starts before the end of the snapshot. In
+//! that case, the shorter segment gets its final name while the longer segment still exists, and the longer
+//! segment is removed afterwards. If a crash leaves both, [`super::load`] knows that the shorter segment is
+//! the valid one. C dqlite (Canonical's original C implementation) may pick either segment, and the other
+//! segment may then cause an error later.
 
 use super::error::{Error, describe, synced};
 use super::fs::{File, Fs, temporary_path};
@@ -28,7 +42,8 @@ use crate::raft::{Entry, Index};
 use std::io;
 use std::path::Path;
 
-/// Removes all entries from `from` on from the closed segments.
+/// Removes the entry `from` and all later entries from the closed segments. No open segment may contain
+/// entries.
 pub(super) fn truncate(fs: &dyn Fs, dir: &Path, from: Index, segments: &SegmentPool) -> Result<(), Error> {
     let failed = |e: io::Error| Error::disk("truncate the log in", dir, &e);
     let listing = Listing::scan(fs, dir).map_err(failed)?;
@@ -63,20 +78,23 @@ pub(super) fn truncate(fs: &dyn Fs, dir: &Path, from: Index, segments: &SegmentP
             [_] => fs.remove(&path).and_then(|()| fs.sync_dir(dir)),
             _ => Ok(()),
         });
-        // After a part of the steps the truncation cannot be retried.
+        // Once some of the renames are done, the truncation cannot be retried. So report every error as
+        // fatal, even a lack of space.
         removed.map_err(|e| Error::Disk(describe("truncate the log in", dir, &e)))?;
     }
     Ok(())
 }
 
-/// Writes the whole content of a spare segment, whose disk space is reserved already unless it is small.
+/// Writes `content` as the whole content of a spare segment, and syncs it. The disk space is already
+/// reserved, unless the spare segment is a small one and `content` is larger.
 fn write(file: &dyn File, content: &[u8]) -> io::Result<()> {
     file.write_at(content, 0)?;
     file.set_len(content.len() as u64)?;
     synced(file.sync())
 }
 
-/// Whether start-up can derive the first index of this segment when it is an open one.
+/// Returns whether a restart could derive the first index of the segment at `position` if that segment were
+/// renamed to `open-N`.
 fn known_by_its_place(listing: &Listing, position: usize) -> bool {
     let first = listing.closed[position].first;
     match (position.checked_sub(1), listing.snapshots.last()) {
@@ -86,7 +104,7 @@ fn known_by_its_place(listing: &Listing, position: usize) -> bool {
     }
 }
 
-/// Reads the first `count` entries of a closed segment.
+/// Reads the first `count` entries of a closed segment. Fails if the segment is damaged.
 fn read(fs: &dyn Fs, path: &Path, count: usize) -> Result<Vec<Entry>, Error> {
     let bytes = fs.read(path).map_err(|e| Error::disk("read", path, &e))?;
     let segment = Segment::parse(bytes.into());

@@ -1,31 +1,44 @@
-//! The disk thread `dqlite/disk`, which carries out appends, votes and truncations in order.
+//! Runs the thread `dqlite/disk`, which carries out Raft's appends, votes and log truncations on the disk, in
+//! the order in which they were requested.
 //!
-//! **Group commit.** All appends that were queued during the last sync are written and synced together.
+//! Every commit waits for a sync on this thread, and a sync costs about the same for one entry as for many.
+//! So the thread uses *group commit*: all appends that were queued during the previous sync are written and
+//! synced together. A request is acknowledged only when it is durable.
 //!
-//! **One batch at a time.** A group is written as one batch of the segment format, or as several if it does
-//! not fit in the current segment. The next batch is written only when the previous one is durable. So a
-//! valid batch after a damaged one proves that the damaged one was durable. If several batches were written
-//! at once, a power failure could leave the same picture with entries that were never acknowledged, and
-//! start-up could not distinguish damage from a torn write.
+//! # One batch at a time
 //!
-//! **Large entries.** An entry that is larger than a segment is a batch and a segment of its own. It is
-//! copied and written one piece after the other. A crash between two pieces leaves a torn batch, as a crash
-//! within one write does.
+//! The log is split into files called *segments*, and a group is written as one *batch* (entries with common
+//! checksums), or as several batches if the group does not fit in the current segment. The next batch is
+//! written only when the previous batch is durable.
 //!
-//! **Direct I/O.** Whole blocks are written without the page cache (`O_DIRECT`, `RWF_DSYNC`). The first one
-//! contains the last durable bytes, which are written again with the same values; a kernel does the same with
-//! the blocks of its page cache. This is safe because a disk may tear a sector, but does not change bytes
-//! that are overwritten with the same value. After the new bytes the segment contains zeros, as readers
-//! expect. On ext4, an append of two blocks into zeros takes 175 us, 66 us of them processor time; with the
-//! page cache and `fdatasync` it takes 208 us and 86 us (medians of interleaved runs on a virtual disk). File
-//! systems without direct I/O get ordinary writes of the same blocks.
+//! This lets a restart tell a harmless torn write from real damage. Only the last batch can be torn by a
+//! crash. So if batch 5 is invalid and batch 6 is valid, batch 5 was once durable and has been damaged since.
+//! If both had been written at once, a power failure could leave the same picture with entries that were
+//! never acknowledged.
 //!
-//! **Failures are final.** After a failed write or sync the content of the disk is unknown. Nothing is
-//! retried or written after that, and all later requests are refused.
+//! An entry that is larger than a segment gets a batch and a segment of its own, and is copied and written
+//! piece by piece. A crash between two pieces leaves a torn batch, just as a crash within one write does.
 //!
-//! **Shortages are not failures.** If a write fails for lack of space, file descriptors or memory, the
-//! durable content is known. The rest of the segment is filled with zeros again, and appends are dropped
-//! until the owner knows about it: [`Event::Full`].
+//! # Direct I/O
+//!
+//! The log is written in whole blocks, bypassing the page cache (`O_DIRECT` and `RWF_DSYNC`). On ext4, an
+//! append of two blocks into a zeroed part of the file takes 175 us, of which 66 us are processor time. With
+//! the page cache and `fdatasync`, it takes 208 us and 86 us (medians of interleaved runs on a virtual disk).
+//! File systems without direct I/O get ordinary writes of the same blocks.
+//!
+//! The first block of a write usually contains the end of the previous batch, which is rewritten with the
+//! same bytes. The kernel does the same with the blocks of its page cache. This is safe because a disk may
+//! tear a sector, but does not change bytes that are overwritten with the same value. The last block is
+//! padded with zeros, which is what readers expect after the last batch.
+//!
+//! # Errors
+//!
+//! After a failed write or sync, the content of the disk is unknown. Nothing is retried or written from then
+//! on, and all later requests are refused.
+//!
+//! A *shortage* of disk space, file descriptors or memory is different, because the durable content is still
+//! known. The partly written blocks are zeroed again, and [`Event::Full`] is sent. Further appends are
+//! dropped until the caller has handled that event and calls `Store::resume`.
 
 use super::blocks::{BLOCK_SIZE, Blocks};
 use super::directory::set_amnesia_mark;
@@ -56,12 +69,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
-/// Segment that is being written. It contains entries, unless there was no space for the first batch.
+/// The segment that is being appended to. It contains entries, unless the write of its first batch failed
+/// because of a shortage.
 struct CurrentSegment {
     spare: SpareSegment,
-    /// Number of durable bytes.
+    /// The number of durable bytes, including the format number.
     used: u64,
-    /// Index of the first entry.
+    /// Index of the segment's first entry.
     first_index: Index,
 }
 
@@ -71,16 +85,16 @@ impl CurrentSegment {
     }
 }
 
-/// Appends that are written together.
+/// The appends that are collected for the next group commit.
 #[derive(Default)]
 struct Group {
     entries: Vec<Entry>,
-    /// Requests: the number of entries in the group up to the end of the request, its number, and its size in
-    /// bytes.
+    /// One element for each append request: the number of `entries` up to the end of that request, the
+    /// request's sequence number, and its size in bytes.
     requests: Vec<(usize, Seq, usize)>,
 }
 
-/// State of the disk thread.
+/// The state of the disk thread.
 pub(super) struct Writer {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
@@ -91,34 +105,35 @@ pub(super) struct Writer {
     metadata: Metadata,
     segments: SegmentPool,
     current: Option<CurrentSegment>,
-    /// Index of the next entry to write.
+    /// Index of the next entry to be written.
     next_index: Index,
     group: Group,
-    /// Blocks to be written. Between two writes, this is the content of the last block if it is not full
-    /// and the segment has room for more.
+    /// The buffer for the next write. Between two writes, it holds the used part of the segment's last block,
+    /// which the next write must repeat. That applies only while the segment has room for more entries.
     blocks: Blocks,
     queue: Arc<Queue>,
     on_event: Arc<OnEvent>,
-    /// Highest request that was reported as durable.
+    /// The highest sequence number that was reported as durable.
     acknowledged: Seq,
-    /// Whether appends are dropped after a lack of space, until [`DiskRequest::Resume`].
+    /// Whether appends are dropped because of a shortage. [`DiskRequest::Resume`] clears this.
     dropping: bool,
-    /// Lacks of space since the last successful write.
+    /// The number of shortages since the last successful write, for rate-limiting log messages.
     shortages: Shortages,
 }
 
-/// Environment and initial state of the disk thread.
+/// The settings, the shared handles and the initial state of the disk thread.
 pub(super) struct WriterContext {
     pub(super) fs: Arc<dyn Fs>,
     pub(super) dir: PathBuf,
-    /// Lock for renaming and removing files of the log and the snapshots. The position of an open segment
-    /// follows from the files before it, so the threads must not change them at the same time.
+    /// The lock that a thread must hold while it renames or removes segments or snapshots. An open segment
+    /// gets its indexes from the files before it, so two threads must not change those files at the same
+    /// time.
     pub(super) names: Arc<Mutex<()>>,
     pub(super) metadata: Metadata,
     pub(super) next_index: Index,
     pub(super) segment_size: usize,
-    /// Set when the node stops, or a change of the log has failed halfway. Nothing waits for space then, no
-    /// snapshot gets its name, and no old segment is removed.
+    /// Set when the node stops, or when a change to the log has failed halfway. From then on, no thread waits
+    /// for disk space, no snapshot gets its final name, and no old segment is removed.
     pub(super) cancelled: Arc<AtomicBool>,
     pub(super) jobs: SnapshotJobs,
 }
@@ -162,7 +177,8 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Carries out requests until the queue is closed, then closes the log. A failure is reported once, here.
+    /// Carries out requests until the queue is closed, and then closes the log. This is the only place that
+    /// sends [`Event::Failed`].
     pub(super) fn run(mut self) -> Result<(), Error> {
         let served = catch_unwind(AssertUnwindSafe(|| self.serve_all()))
             .unwrap_or_else(|_| Err(Error::Disk("the disk thread panicked".into())));
@@ -170,7 +186,7 @@ impl Writer {
             self.queue.abandon();
             tracing::error!(%error, "writing to the data directory failed, nothing more is written");
             let failed = Event::Failed { seq: self.acknowledged.next(), error: error.clone() };
-            // The callback may be the cause of the panic.
+            // The callback itself may have caused the panic, so guard against a second panic.
             let _ = catch_unwind(AssertUnwindSafe(|| (self.on_event)(failed)));
         }
         served
@@ -191,12 +207,13 @@ impl Writer {
             for request in requests.drain(..) {
                 let was_lent = matches!(request, DiskRequest::Lend { .. });
                 match self.serve(request) {
-                    // The node stops. This request and all later ones were not acknowledged.
+                    // A shortage gets here only if the node stopped while `retry` was waiting. Neither this
+                    // request nor any later request was acknowledged, so they can be dropped.
                     Err(error) if error.is_shortage() => return self.finish(),
                     served => served?,
                 }
-                // If the node stops, the installation may have been abandoned. Nothing may be written after
-                // it then.
+                // If the store was dropped meanwhile, the installation of the snapshot may have been aborted.
+                // The later requests assume that it succeeded, so they must not be written.
                 if was_lent && self.queue.is_abandoned() {
                     return Ok(());
                 }
@@ -269,8 +286,7 @@ impl Writer {
         Ok(Survey { closed, next_index: self.next_index })
     }
 
-    /// Makes sure that both metadata files exist, so that a vote can overwrite the older one if the disk is
-    /// full.
+    /// Makes sure that both metadata files exist, so that a vote on a full disk can overwrite the older file.
     fn complete_metadata(&mut self) -> Result<(), Error> {
         match self.metadata.complete(&*self.fs, &self.dir) {
             Err(error) if error.is_shortage() => {
@@ -281,7 +297,8 @@ impl Writer {
         }
     }
 
-    /// Retries a request that must not be dropped until there is enough space, descriptors and memory.
+    /// Runs `action` for a request that must not be dropped, and retries it during a shortage of space, file
+    /// descriptors or memory. Returns the shortage as an error only if the node stops.
     fn retry(&mut self, mut action: impl FnMut(&mut Writer) -> Result<(), Error>) -> Result<(), Error> {
         let delay = Duration::from_millis(DISK_FULL_RETRY_MS);
         let mut shortages = Shortages::default();
@@ -300,7 +317,8 @@ impl Writer {
         }
     }
 
-    /// Adds an append to the group.
+    /// Adds an append request to the group, or drops the request while `dropping` is set. Fails if
+    /// `first_index` does not continue the log.
     fn collect(&mut self, first_index: Index, mut entries: Vec<Entry>, seq: Seq) -> Result<(), Error> {
         if self.dropping {
             self.queue.release(queued_size(&entries));
@@ -318,7 +336,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the group durably, and reports each request as soon as it is durable.
+    /// Writes the group durably, and acknowledges each request as soon as all its entries are durable.
     fn flush(&mut self) -> Result<(), Error> {
         let group = std::mem::take(&mut self.group);
         let mut written = 0;
@@ -350,14 +368,15 @@ impl Writer {
                 self.acknowledge(seq);
             }
         }
-        // The vectors are kept to reuse their memory.
+        // Put the vectors back to reuse their memory.
         self.group = group;
         self.group.entries.clear();
         self.group.requests.clear();
         Ok(())
     }
 
-    /// Reports that there was no space for the first of these requests. All of them are dropped.
+    /// Drops `requests` after a shortage has prevented the first of them from being written, and sends
+    /// [`Event::Full`].
     fn drop_appends(&mut self, requests: &[(usize, Seq, usize)], error: Error) {
         self.dropping = true;
         self.queue.release(requests.iter().map(|(.., size)| size).sum());
@@ -370,7 +389,7 @@ impl Writer {
         }
     }
 
-    /// Writes as many of these entries as fit in the current segment, durably. Returns their number.
+    /// Durably writes one batch with as many of `entries` as fit in a segment, and returns their number.
     fn write_batch(&mut self, entries: &[Entry]) -> Result<usize, Error> {
         let (mut current, count) = self.make_room(entries)?;
         let entries = &entries[..count];
@@ -407,8 +426,8 @@ impl Writer {
         Ok(count)
     }
 
-    /// Appends a batch to the blocks, up to the size of a segment. Returns the bytes beyond that, which only
-    /// an entry with a segment of its own has.
+    /// Encodes a batch into `blocks`, but buffers no more than the size of a segment. Returns the payload
+    /// bytes that did not fit, which is empty unless a single entry is larger than a segment.
     fn buffer_batch<'a>(&mut self, entries: &'a [Entry]) -> io::Result<&'a [u8]> {
         let size = batch_size(entries);
         let room = self.segment_size.next_multiple_of(BLOCK_SIZE) - self.blocks.len();
@@ -419,10 +438,12 @@ impl Writer {
         Ok(&[])
     }
 
-    /// Removes the traces of a write that found no space, so that the segment contains only its durable
-    /// entries. Overwriting with zeros needs no space, because the blocks exist. But if the file system
-    /// copies overwritten blocks, it may fail. Then the segment is closed before another one is written,
-    /// because only the last segment may have a torn end.
+    /// Removes the traces of a write that failed because of a shortage, so that the segment contains only its
+    /// durable entries.
+    ///
+    /// Overwriting the traces with zeros normally needs no space, because the blocks exist. On a
+    /// copy-on-write file system, it may fail. The segment is then closed, or removed if it has no entries,
+    /// before another segment is written, because only the last segment may have a torn end.
     fn undo_write(&mut self, mut current: CurrentSegment) -> Result<(), Error> {
         current.spare.filled = current.spare.filled.min(self.segment_size as u64);
         let CurrentSegment { spare, used, .. } = &current;
@@ -458,8 +479,8 @@ impl Writer {
         self.dir.join(spare.name.to_string())
     }
 
-    /// Returns a segment with room for at least one of these entries, and the number that fits. An entry that
-    /// is larger than a segment gets a segment of its own, which grows.
+    /// Returns a segment with room for at least the first of `entries`, and the number of entries that fit.
+    /// An entry that is larger than a segment gets a fresh segment, which then grows beyond its usual size.
     fn make_room(&mut self, entries: &[Entry]) -> Result<(CurrentSegment, usize), Error> {
         if let Some(current) = &self.current {
             let count = self.count_that_fits(current.used, entries);
@@ -473,7 +494,8 @@ impl Writer {
         let header = self.blocks.extend(HEADER_SIZE).map_err(|e| Error::disk("write", &self.dir, &e))?;
         header.copy_from_slice(&FORMAT.to_le_bytes());
         let mut spare = self.segments.take()?;
-        // Only the spare segments that were ready can have been deleted.
+        // Skip spare segments that somebody has deleted. Only those that were already prepared can be
+        // affected, so `SPARE_SEGMENTS` retries are enough.
         for _ in 0..SPARE_SEGMENTS {
             if self.fs.size(&self.path_of(&spare)).is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
                 spare = self.segments.take()?;
@@ -481,7 +503,8 @@ impl Writer {
         }
         self.segment_size = spare.size;
         let used = HEADER_SIZE as u64;
-        // The name does not tell the index, by which start-up notices that a file before this one is missing.
+        // The name `open-N` gives no index. Record the first index, so that a restart notices if the file
+        // before this segment is missing.
         spare.file.note_first_index(self.next_index);
         let current = CurrentSegment { spare, used, first_index: self.next_index };
         let count = self.count_that_fits(used, entries);
@@ -501,7 +524,7 @@ impl Writer {
         entries.iter().take(BATCH_ENTRIES_MAX as usize).take_while(fits).count()
     }
 
-    /// Lets the current segment be closed in the background.
+    /// Passes the current segment, if any, to the segment thread to be closed. Does not wait.
     fn close_current(&mut self) {
         if let Some(current) = self.current.take() {
             let closed = ClosedName::new(current.first_index, Index(self.next_index.0 - 1));
@@ -519,7 +542,8 @@ impl Writer {
         let _names = self.names.lock();
         if let Err(error) = truncate(&*self.fs, &self.dir, from, &self.segments) {
             if !error.is_shortage() {
-                // A segment may have stayed open, and a start would place it after a newer snapshot.
+                // The failure may have left a segment under the name `open-N`. Allow no further snapshot,
+                // because a restart would take that segment for the continuation of the newer snapshot.
                 self.cancelled.store(true, Ordering::Relaxed);
             }
             return Err(error);
@@ -535,7 +559,8 @@ impl Writer {
         keep_aside(&*self.fs, &self.dir, path, self.metadata.term)
     }
 
-    /// Gives the log to the snapshot thread, and waits until it is returned.
+    /// Closes all segments, lends the log to the snapshot thread for an installation, and waits until the log
+    /// is handed back.
     fn lend(
         &mut self,
         granted: &Sender<()>,
@@ -543,7 +568,7 @@ impl Writer {
     ) -> Result<(), Error> {
         self.close_current();
         self.segments.wait_until_closed()?;
-        // If the snapshot thread has ended, `recv` fails next.
+        // If the snapshot thread has exited, the following `recv` fails.
         let _ = granted.send(());
         let lost = |_| Error::Disk("the snapshot thread ended while it was changing the log".into());
         match returned.recv().map_err(lost)?? {
@@ -558,7 +583,7 @@ impl Writer {
         (self.on_event)(Event::Persisted { seq });
     }
 
-    /// Closes the log at a regular end. No open segments are left.
+    /// Closes the log at a clean stop, and removes the spare segments, so that no open segment is left.
     fn finish(&mut self) -> Result<(), Error> {
         self.close_current();
         let spares = self.segments.stop();
@@ -571,7 +596,7 @@ impl Writer {
     }
 }
 
-/// Returns the position of the block that contains the last used bytes of a segment.
+/// Returns the offset of the block in which the next write starts, given the `used` bytes of the segment.
 fn first_block(used: u64) -> u64 {
     used - used % BLOCK_SIZE as u64
 }

@@ -1,23 +1,36 @@
-//! File system in memory with power failures: it computes which directories a restart may find.
+//! Simulates a file system in memory, so that tests can check what a restart finds after a power failure.
 //!
-//! It guarantees only what the store may rely on:
+//! Killing a test process does not reveal a missing sync, because the page cache survives. So [`CrashFs`]
+//! keeps the durable state of each file apart from its *pending* changes, which have not been synced. At any
+//! moment, a test can take a copy of this state (a [`Model`]), choose which pending changes survive, and load
+//! the resulting files.
 //!
-//! * `sync_data` makes the bytes of a file and its growth durable, `sync` also its truncation, and `sync_dir`
-//!   the names. Nothing else becomes durable, whatever the order of operations.
-//! * Of all other changes, **any subset** survives: each sector of a write, each change of a size, and each
-//!   creation, renaming and removal on its own. Bytes that were never written are 0.
-//! * A sector may be torn at any byte. The other bytes are the old ones or zeros. Bytes that are overwritten
-//!   with the same value do not change. (A kernel writes whole blocks anyway, even if a program wrote only a
-//!   part.)
-//! * Renaming is atomic. A file that is renamed into another folder is durable when either folder is synced.
-//!   Changes of the same name survive in order: a later one only with all earlier ones.
+//! # What survives a power failure
 //!
-//! A disk with a [`Fault`] lets operations fail, with or without an effect. After a failed sync, the kernel
-//! may treat the changes as clean: they can be read, but later syncs do not write them unless the program
-//! writes them again. This concerns bytes and sizes.
+//! The simulation guarantees only what the storage code is allowed to rely on:
 //!
-//! Killing a process loses nothing: the next process continues with a [`Model`] and all its pending changes,
-//! and the power may fail later.
+//! * `sync_data` makes the bytes of a file and its growth durable. `sync` also makes a truncation durable,
+//!   and `sync_dir` makes the names in a directory durable. Nothing else becomes durable, whatever the order
+//!   of the operations.
+//! * **Any subset** of the pending changes may survive. Each sector of a write, each change of a size, and
+//!   each creation, renaming and removal counts as a separate change. Bytes that were never written are 0.
+//! * A sector may be torn at any byte. The rest of the sector then has the old bytes or zeros. Bytes that are
+//!   overwritten with the same value do not change. (This is realistic, because a kernel writes whole blocks
+//!   even if a program wrote only a part of a block.)
+//! * Renaming is atomic. A rename into another directory is durable when either directory is synced. Changes
+//!   to the same name survive in order: a later change survives only together with all earlier changes.
+//!
+//! For example, a test writes a file and renames it without a sync in between. One of the simulated outcomes
+//! has the new name with empty content.
+//!
+//! # Failing operations and killed processes
+//!
+//! A [`Fault`] makes operations fail, with or without an effect. After a failed sync, a real kernel may mark
+//! the changed bytes and sizes as clean. The simulation can do so too: the changes can still be read, but
+//! later syncs do not make them durable unless the program writes them again.
+//!
+//! Killing a process loses nothing. The next process continues with the same `Model` and all its pending
+//! changes, and the power may still fail later.
 
 use crate::store::directory::REMOVED_PREFIX;
 use crate::store::fs::{Existing, File, Fs};
@@ -30,7 +43,7 @@ use std::sync::Arc;
 
 const SECTOR: usize = 512;
 
-/// Random number generator (SplitMix64). Equal seeds give equal numbers.
+/// A deterministic random number generator (SplitMix64), so that a seed reproduces a test.
 pub(in crate::store) struct Random(pub(in crate::store) u64);
 
 impl Random {
@@ -45,6 +58,7 @@ impl Random {
         self.next() % limit
     }
 
+    /// Returns a number from `first` to `last`, inclusive.
     pub(in crate::store) fn between(&mut self, first: u64, last: u64) -> u64 {
         first + self.below(last + 1 - first)
     }
@@ -55,13 +69,13 @@ impl Random {
     }
 }
 
-/// Contents of files by name.
+/// The contents of all files in a directory, by name.
 pub(in crate::store) type Files = BTreeMap<String, Arc<Vec<u8>>>;
 
-/// Change of a file that is not durable.
+/// A pending change to the content or the size of a file.
 #[derive(Debug, Clone)]
 enum Change {
-    /// New bytes in a single sector.
+    /// New bytes that lie within a single sector.
     Bytes {
         offset: usize,
         bytes: Arc<[u8]>,
@@ -70,7 +84,7 @@ enum Change {
     Cut(usize),
 }
 
-/// Change of the directory that is not durable, with the number of the file.
+/// A pending change to the names in the directory. The `usize` is the number of the file's inode.
 #[derive(Debug, Clone)]
 enum NameChange {
     Create(String, usize),
@@ -111,12 +125,13 @@ struct Inode {
     durable: Arc<Vec<u8>>,
     pending: Vec<Change>,
     now: Arc<Vec<u8>>,
-    /// Whether a part of `now` is neither durable nor pending, because a sync failed.
+    /// Whether a failed sync has left a part of `now` that is neither durable nor pending.
     is_forgotten: bool,
 }
 
 impl Inode {
-    /// Returns the content after the next sync, if it differs from what can be read now.
+    /// If a failed sync has made this file forget changes, returns the content that would be durable after
+    /// the next sync. Returns `None` otherwise, because that content then equals `now`.
     fn synced(&self) -> Option<Vec<u8>> {
         let synced = |durable: &Arc<Vec<u8>>| {
             let mut content = durable.to_vec();
@@ -142,7 +157,8 @@ impl Inode {
             let start = offset + done;
             let end = bytes.len().min(done + SECTOR - start % SECTOR);
             let piece = &bytes[done..end];
-            // Bytes that are overwritten with the same value are not at risk.
+            // Bytes that are overwritten with the same value cannot be torn, so leave them out at both ends
+            // of the piece.
             let is_there = |(position, byte): (usize, &u8)| {
                 let place = start + position;
                 let synced = synced.as_ref().unwrap_or(&self.now);
@@ -169,7 +185,7 @@ impl Inode {
         }
     }
 
-    /// Handles a failed sync: the pending changes do not become durable by later syncs.
+    /// Simulates a failed sync: the pending changes stay readable, but later syncs do not make them durable.
     fn forget(&mut self) {
         self.is_forgotten |= !self.pending.is_empty();
         self.pending.clear();
@@ -186,13 +202,14 @@ impl Inode {
     }
 }
 
-/// Result of a pending change after a power failure.
+/// The outcome of one pending change in a power failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum Fate {
     Lost,
     Kept,
-    /// The new bytes survive only before (or from) this position. The others are the old ones or zeros.
-    /// Changes without bytes survive as a whole.
+    /// Only the new bytes before the position `at` survive if `is_head` is set, and otherwise only those from
+    /// `at` on. The other bytes become zeros if `zeros` is set, and otherwise keep their old values. A change
+    /// without bytes survives as a whole.
     Torn {
         at: usize,
         is_head: bool,
@@ -203,7 +220,7 @@ pub(in crate::store) enum Fate {
 fn apply(content: &mut Vec<u8>, change: &Change, fate: Fate) {
     match (change, fate) {
         (_, Fate::Lost) => {}
-        // This is faster than `resize` in a debug build.
+        // In a debug build, this is faster than `resize`.
         (Change::Grow(size), _) => content.extend_from_slice(&vec![0; size.saturating_sub(content.len())]),
         (Change::Cut(size), _) => content.truncate(*size),
         (Change::Bytes { offset, bytes }, fate) => {
@@ -222,14 +239,14 @@ fn apply(content: &mut Vec<u8>, change: &Change, fate: Fate) {
     }
 }
 
-/// Pending change.
+/// Identifies a pending change: by its position in `Model::pending`, or by its inode and its position there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Unit {
     Name(usize),
     File(usize, usize),
 }
 
-/// State of the file system at a moment.
+/// The state of the file system at one moment: the durable files, and the changes that are still pending.
 #[derive(Debug, Clone, Default)]
 pub(in crate::store) struct Model {
     inodes: Vec<Inode>,
@@ -239,7 +256,7 @@ pub(in crate::store) struct Model {
 }
 
 impl Model {
-    /// Creates a directory in which everything is durable.
+    /// Creates a directory with `files`, in which everything is durable.
     pub(in crate::store) fn new(files: &Files) -> Model {
         let inode = |content: &Arc<Vec<u8>>| Inode {
             durable: Arc::clone(content),
@@ -252,7 +269,8 @@ impl Model {
         Model { inodes, durable: names.clone(), pending: Vec::new(), now: names }
     }
 
-    /// Returns the pending changes of names, and those of all files that can be found after a crash.
+    /// Returns the pending changes that a crash can affect: all changes to names, and the changes to every
+    /// file that could have a name afterwards.
     fn units(&self) -> Vec<Unit> {
         let mut reachable: BTreeSet<usize> = self.durable.values().copied().collect();
         reachable.extend(self.pending.iter().filter_map(|change| match change {
@@ -264,7 +282,8 @@ impl Model {
         names.chain(reachable.into_iter().flat_map(of_file)).collect()
     }
 
-    /// Returns for each pending change its number of bytes if it can be torn.
+    /// Returns one element for each of [`Model::units`]: the number of bytes if the change can be torn, and
+    /// otherwise `None`.
     fn writes(&self) -> Vec<Option<usize>> {
         let len = |unit| match unit {
             Unit::File(file, at) => match &self.inodes[file].pending[at] {
@@ -276,9 +295,12 @@ impl Model {
         self.units().into_iter().map(len).collect()
     }
 
-    /// Returns crashes to test: no pending change survives, all do, each single change does or does not, each
-    /// write is torn, and random subsets. If `is_brief` is set, single changes and torn writes occur only by
-    /// chance.
+    /// Returns the crashes that a test should try, each as the fates of all pending changes.
+    ///
+    /// The list has the crashes in which nothing survives and in which everything survives. For each change,
+    /// it has a crash in which only that change survives, one in which only that change is lost, and one in
+    /// which that change is torn. A few random subsets follow. If `is_brief` is set, the crashes for single
+    /// changes are left out.
     pub(in crate::store) fn crashes(&self, random: &mut Random, is_brief: bool) -> Vec<Vec<Fate>> {
         let writes = self.writes();
         let count = writes.len();
@@ -302,7 +324,7 @@ impl Model {
         all
     }
 
-    /// Returns a crash with a random subset of the pending changes.
+    /// Returns a crash in which each pending change gets a random fate.
     pub(in crate::store) fn any_crash(&self, random: &mut Random) -> Vec<Fate> {
         let fate = |write: Option<usize>| match random.below(5) {
             0 | 1 => Fate::Lost,
@@ -312,7 +334,7 @@ impl Model {
         self.writes().into_iter().map(fate).collect()
     }
 
-    /// Returns the files after a crash with these results of the pending changes.
+    /// Returns the files that a restart finds after a crash in which the pending changes have these `fates`.
     pub(in crate::store) fn after_crash(&self, fates: &[Fate]) -> Files {
         let mut names = self.durable.clone();
         let mut contents: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
@@ -342,12 +364,12 @@ impl Model {
         names.map(|(name, file)| (name.clone(), Arc::clone(content(*file)))).collect()
     }
 
-    /// Returns the files after a crash in which no pending change survives.
+    /// Returns the files that a restart finds after a crash in which no pending change survives.
     pub(in crate::store) fn at_worst(&self) -> Files {
         self.after_crash(&vec![Fate::Lost; self.units().len()])
     }
 
-    /// Describes the pending changes and their results.
+    /// Lists the pending changes with their `fates`, for the message of a failed test.
     pub(in crate::store) fn describe(&self, fates: &[Fate]) -> String {
         let name_of = |file| self.now.iter().find(|(_, now)| **now == file).map_or("?", |(name, _)| name);
         let what = |unit| match unit {
@@ -390,26 +412,26 @@ impl Model {
     }
 }
 
-/// Reads the files of a real directory.
+/// Reads all files of a real directory.
 pub(in crate::store) fn files(dir: &Path) -> Files {
     let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     entries.map(|path| (name(&path), Arc::new(std::fs::read(&path).unwrap()))).collect()
 }
 
-/// Effect of an operation that fails.
+/// The effect that an operation has although it reports an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum Effect {
-    /// The operation has no effect. Changes that a sync should have made durable stay pending.
+    /// The operation has no effect. After a failed sync, the changes stay pending.
     None,
-    /// A write stores half of its bytes. Changes that a sync should have made durable can be read until the
-    /// power fails, and become durable only if they are written again.
+    /// A write stores the first half of its bytes. After a failed sync, the changes can be read until the
+    /// power fails, but become durable only if they are written again.
     Half,
     /// The operation has its full effect.
     All,
 }
 
-/// Selects operations that fail: the one with this number, counted from 0, and also all later ones if the
-/// fault lasts. Reading operations may be included.
+/// Makes the operation number `at` (counted from 0) fail with `errno`, and also all later operations if
+/// `lasts` is set. Reads are counted and fail too, unless `errno` is `EROFS`.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct Fault {
     pub(in crate::store) at: usize,
@@ -424,17 +446,17 @@ type Hook = Box<dyn FnMut(&str, &Model) + Send>;
 struct State {
     model: Model,
     hook: Option<Hook>,
-    /// Prefix of the syncs that have no effect.
+    /// Syncs whose description starts with this prefix report success but have no effect.
     lie: Option<&'static str>,
     fault: Option<Fault>,
-    /// Number of operations so far.
+    /// The number of operations so far.
     count: usize,
-    /// Operations that failed.
+    /// Descriptions of the operations that have failed.
     failed: Vec<String>,
 }
 
 impl State {
-    /// Counts an operation. Returns a fault if it must fail.
+    /// Counts an operation, and returns the fault if the operation must fail.
     fn fault(&mut self, operation: &str, reads: bool) -> Option<Fault> {
         let number = self.count;
         self.count += 1;
@@ -448,55 +470,58 @@ impl State {
     }
 }
 
-/// File system on top of a [`Model`]. It has one directory, whatever its path, with the folders that repairs
-/// create.
+/// An implementation of [`Fs`] on top of a [`Model`]. It has a single data directory, whatever path is given,
+/// plus the subdirectories `removed-N` that repairs create.
 #[derive(Clone, Default)]
 pub(in crate::store) struct CrashFs(Arc<Mutex<State>>);
 
 impl CrashFs {
-    /// Creates a file system that continues from a model with its pending changes.
+    /// Creates a file system that continues from `model`, including its pending changes.
     pub(in crate::store) fn new(model: Model) -> CrashFs {
         CrashFs(Arc::new(Mutex::new(State { model, ..State::default() })))
     }
 
-    /// Sets a function that is called with the current state before each change and each sync.
+    /// Sets a hook that is called before each change and each sync, with a description of the operation and
+    /// the current state.
     pub(in crate::store) fn before_each(&self, hook: impl FnMut(&str, &Model) + Send + 'static) {
         self.0.lock().hook = Some(Box::new(hook));
     }
 
-    /// Lets syncs whose description has this prefix report success without an effect, for example "sync_data
-    /// open" or "sync_dir after rename tmp-snapshot".
+    /// Makes the syncs whose description starts with the prefix `sync` report success without any effect.
+    /// Examples of prefixes are "sync_data open" and "sync_dir after rename tmp-snapshot".
     pub(in crate::store) fn lie_about(&self, sync: Option<&'static str>) {
         self.0.lock().lie = sync;
     }
 
-    /// Sets or clears a fault.
+    /// Sets or clears the fault that makes operations fail.
     pub(in crate::store) fn fail(&self, fault: Option<Fault>) {
         self.0.lock().fault = fault;
     }
 
-    /// Lets every operation fail. The changes that a failed sync concerns count as clean.
+    /// Makes every operation fail with `EIO`. A sync that fails in this way forgets its changes, as in
+    /// [`Effect::Half`].
     pub(in crate::store) fn fail_and_forget(&self) {
         let errno = rustix::io::Errno::IO;
         self.fail(Some(Fault { at: 0, lasts: true, errno, effect: Effect::Half }));
     }
 
-    /// Whether a fault is set.
+    /// Returns whether a fault is set.
     pub(in crate::store) fn may_fail(&self) -> bool {
         self.0.lock().fault.is_some()
     }
 
-    /// Returns the operations that failed.
+    /// Returns descriptions of the operations that have failed.
     pub(in crate::store) fn failed(&self) -> Vec<String> {
         self.0.lock().failed.clone()
     }
 
-    /// Returns the current state.
+    /// Returns a copy of the current state.
     pub(in crate::store) fn model(&self) -> Model {
         self.0.lock().model.clone()
     }
 
-    /// Executes an operation. `half` is the effect that a fault may have instead.
+    /// Executes `action`, unless a fault makes the operation fail. `half` is executed instead for
+    /// [`Effect::Half`].
     fn run<T>(
         &self,
         operation: &str,
@@ -547,7 +572,8 @@ impl CrashFs {
     }
 }
 
-/// Returns the folder of a path inside the directory, or an empty text for the directory itself.
+/// Returns the name of the subdirectory `removed-N` that `dir` refers to, or an empty string for the data
+/// directory itself.
 fn sub_folder(dir: &Path) -> &str {
     let last = dir.file_name().and_then(|name| name.to_str()).unwrap_or("");
     if last.starts_with(REMOVED_PREFIX) { last } else { "" }

@@ -1,5 +1,11 @@
-//! Real file system for tests that records operations, blocks them, or lets them fail. [`super::crash_fs`]
-//! simulates crashes.
+//! Wraps the real file system so that tests can observe and disturb the file operations of the Raft log's
+//! storage.
+//!
+//! Tests need to check that a sync precedes an acknowledgement, to pause a thread in the middle of its work,
+//! and to provoke errors such as a full disk. [`TestFs`] describes each operation with a string such as
+//! `"sync_data open-1"`. It records these strings, and can block the operations that match a pattern or make
+//! them fail. Syncs of files are only recorded and not executed, to keep the tests fast. To simulate power
+//! failures, use [`super::crash_fs`] instead.
 
 use crate::raft::Index;
 use crate::store::fs::{Disk, Existing, File, Fs, ReadAt};
@@ -12,7 +18,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Time limit for an event that must happen.
+/// How long a test waits for something that must happen.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 type Shortage = (Vec<&'static str>, usize, Errno);
@@ -22,18 +28,19 @@ struct State {
     operations: Vec<String>,
     held: Option<&'static str>,
     failing: Option<&'static str>,
-    /// Prefix of an operation, and the prefix of operations that fail once it is done.
+    /// Once an operation with the first prefix is done, operations with the second prefix fail.
     failing_after: Option<(&'static str, &'static str)>,
     is_holding: bool,
-    /// Shortage: prefixes of the operations that fail, the number of failures left, and the error.
+    /// The current shortage: the prefixes of the operations that fail, the number of failures left, and the
+    /// error.
     full: Option<Shortage>,
-    /// Prefix of an operation, and the shortage that begins once it is done.
+    /// A prefix, and the shortage that starts once an operation with that prefix is done.
     short_after: Option<(&'static str, Shortage)>,
     space: Option<u64>,
 }
 
-/// File system that records its operations. They are named "sync_data open-1" or "rename open-1
-/// 0000000000000001-0000000000000009", for example.
+/// A file system that records its operations, and can block them or make them fail. An operation is named,
+/// for example, "sync_data open-1" or "rename open-1 0000000000000001-0000000000000009".
 #[derive(Clone, Default)]
 pub(in crate::store) struct TestFs {
     shared: Arc<(Mutex<State>, Condvar)>,
@@ -44,12 +51,13 @@ impl TestFs {
         TestFs::default()
     }
 
-    /// Blocks the next operation with this name and all later ones. One `*` may stand for a part of it.
+    /// Blocks every operation that matches `operation`, until [`TestFs::release`] is called. The pattern may
+    /// contain one `*` as a wildcard.
     pub(in crate::store) fn hold(&self, operation: &'static str) {
         self.shared.0.lock().held = Some(operation);
     }
 
-    /// Waits until the operation is blocked.
+    /// Waits until a thread is blocked in the operation that [`TestFs::hold`] has named.
     pub(in crate::store) fn wait_until_held(&self) {
         let mut state = self.shared.0.lock();
         while !state.is_holding {
@@ -58,6 +66,7 @@ impl TestFs {
         }
     }
 
+    /// Lets the operations continue that [`TestFs::hold`] has blocked.
     pub(in crate::store) fn release(&self) {
         let mut state = self.shared.0.lock();
         state.held = None;
@@ -65,33 +74,36 @@ impl TestFs {
         self.shared.1.notify_all();
     }
 
-    /// Lets all operations with this prefix fail.
+    /// Makes all operations with this prefix fail with `EIO`.
     pub(in crate::store) fn fail(&self, operation: &'static str) {
         self.shared.0.lock().failing = Some(operation);
     }
 
-    /// Lets all operations with the prefix `operation` fail once one with the prefix `done` is complete.
+    /// Makes all operations with the prefix `operation` fail, once an operation with the prefix `done` is
+    /// complete.
     pub(in crate::store) fn fail_after(&self, done: &'static str, operation: &'static str) {
         self.shared.0.lock().failing_after = Some((done, operation));
     }
 
-    /// Lets operations with these prefixes fail for lack of space, `times` times. A write stores half of its
-    /// bytes.
+    /// Makes the next `times` operations with these prefixes fail with `ENOSPC`. A write that fails in this
+    /// way stores half of its bytes.
     pub(in crate::store) fn no_space(&self, operations: &[&'static str], times: usize) {
         self.shared.0.lock().full = Some((operations.to_vec(), times, Errno::NOSPC));
     }
 
-    /// Lets operations with these prefixes fail with this error, such as a lack of file descriptors.
+    /// Makes the operations with these prefixes fail with `error`, such as a lack of file descriptors, until
+    /// [`TestFs::free`] is called.
     pub(in crate::store) fn short(&self, error: Errno, operations: &[&'static str]) {
         self.shared.0.lock().full = Some((operations.to_vec(), usize::MAX, error));
     }
 
-    /// Sets the free space that is reported.
+    /// Sets the free space that the file system reports, in bytes.
     pub(in crate::store) fn set_space(&self, space: u64) {
         self.shared.0.lock().space = Some(space);
     }
 
-    /// Begins a [`TestFs::short`] once an operation with the prefix `done` is complete.
+    /// Like [`TestFs::short`], but the shortage starts only once an operation with the prefix `done` is
+    /// complete.
     pub(in crate::store) fn short_after(
         &self,
         done: &'static str,
@@ -101,7 +113,7 @@ impl TestFs {
         self.shared.0.lock().short_after = Some((done, (operations.to_vec(), usize::MAX, error)));
     }
 
-    /// Ends a shortage.
+    /// Ends the current shortage.
     pub(in crate::store) fn free(&self) {
         self.shared.0.lock().full = None;
     }
@@ -117,11 +129,12 @@ impl TestFs {
         Err((*error).into())
     }
 
+    /// Returns the names of all recorded operations, in order.
     pub(in crate::store) fn operations(&self) -> Vec<String> {
         self.shared.0.lock().operations.clone()
     }
 
-    /// Returns how often an operation was done.
+    /// Returns how often an operation with exactly this name was recorded.
     pub(in crate::store) fn count(&self, operation: &str) -> usize {
         self.operations().iter().filter(|done| *done == operation).count()
     }
@@ -162,7 +175,7 @@ fn name(path: &Path) -> String {
     path.file_name().unwrap().to_str().unwrap().into()
 }
 
-/// File open for reading. Its reads may fail, and are not recorded.
+/// A file that is open for reading. A shortage can make its reads fail, but the reads are not recorded.
 struct TestReader {
     fs: TestFs,
     operation: String,
@@ -255,7 +268,7 @@ impl File for TestFile {
     fn set_len(&self, size: u64) -> io::Result<()> {
         self.run("set_len", |file| file.set_len(size))
     }
-    // Tests check the order of operations. Real syncs would only make them slow.
+    // Tests check only the order of the operations, so real syncs would just make them slow.
     fn sync_data(&self) -> io::Result<()> {
         self.run("sync_data", |_| Ok(()))
     }
@@ -264,7 +277,8 @@ impl File for TestFile {
     }
 }
 
-/// Starts to receive a snapshot, as soon as the previous one is removed.
+/// Starts to receive a snapshot, and first waits until the temporary file of the previous snapshot is
+/// removed.
 pub(in crate::store) fn begin(spools: &Spools, size: u64, compression: Compression) -> io::Result<Spool> {
     let since = Instant::now();
     loop {
@@ -277,7 +291,8 @@ pub(in crate::store) fn begin(spools: &Spools, size: u64, compression: Compressi
     }
 }
 
-/// Receives a snapshot of a leader.
+/// Passes `content` to the store as if it were a snapshot from a leader, and returns the finished temporary
+/// file.
 pub(in crate::store) fn receive(
     store: &Store,
     content: &[u8],
