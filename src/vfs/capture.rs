@@ -1,4 +1,14 @@
-//! Images of whole databases: captured by reference for a snapshot, restored from one.
+//! Captures the committed content of an in-memory database as an [`Image`], and replaces databases by such
+//! images.
+//!
+//! Raft snapshots and dumps for clients need a consistent copy of a whole database. Writing that copy takes
+//! long, and must not block transactions. Pages are immutable and reference-counted, so a capture copies only
+//! references, and later transactions leave the image unchanged. When the image is written, each page is
+//! checked against its hash, so that a page that was corrupted in memory does not get into a snapshot.
+//!
+//! In the other direction, a follower that receives a snapshot from its leader calls [`replace_all`]. That
+//! function locks all affected databases at once and replaces either all or none of them, so that no reader
+//! sees a partly installed snapshot.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -12,32 +22,37 @@ use super::pages::{PageNumber, deleted_database, is_wal_page1, note_freed_pages}
 use super::scratch::Page;
 use super::{DatabaseDefect, Error, View};
 
-/// Committed state of a database: all its pages, page 1 first.
+/// An immutable copy of the committed content of a database.
 #[derive(Debug, Clone)]
 pub struct Image {
-    /// Pages of the database. The first one is in memory.
+    /// All pages of the database, starting with page 1. Page 1 is always in memory.
     pub pages: PageTable,
-    /// Record of the database from which the image was captured.
+    /// Shared with the database from which the image was captured, so that `write_to` can report a damaged
+    /// page to that database.
     damage: Arc<Damage>,
 }
 
-/// Page that has changed in memory without a transaction.
+/// The error for a page whose bytes no longer match its hash, for example because of faulty memory.
 #[derive(Debug, thiserror::Error)]
 #[error("page {0} has changed in memory without a transaction")]
 pub struct DamagedPage(PageNumber);
 
-/// Number of such a page that an image of a database had; 0 if there was none.
+/// The number of the damaged page that the last written image of a database contained, or 0 if that image was
+/// intact.
 #[derive(Debug, Default)]
 pub(super) struct Damage(AtomicU32);
 
 impl Image {
-    /// Creates an image that was not captured here.
+    /// Creates an image from `pages` that come from elsewhere, such as a snapshot file.
     pub fn new(pages: Vec<Page>) -> Image {
         Image { pages: pages.into_iter().collect(), damage: Arc::default() }
     }
 
-    /// Writes all pages. Fails with [`DamagedPage`] if one has changed in memory without a transaction.
-    /// [`VfsDatabase::damaged_page`] then returns it until an image is written without this error.
+    /// Writes all pages to `out` in order.
+    ///
+    /// Fails with [`DamagedPage`] if a page in memory no longer matches its hash.
+    /// [`VfsDatabase::damaged_page`] then returns the number of that page, until an image of the database is
+    /// written without this error.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut room = [0; PAGE_SIZE];
         for (number, page) in (1..).zip(self.pages.iter()) {
@@ -54,8 +69,8 @@ impl Image {
         Ok(())
     }
 
-    /// Whether this image can be restored: its first page must be that of a database in WAL mode with pages
-    /// of [`PAGE_SIZE`].
+    /// Returns whether this image can be restored. Its first page must describe a database in WAL mode with
+    /// pages of [`PAGE_SIZE`] bytes.
     pub fn is_database(&self) -> bool {
         self.pages.get(0).and_then(Page::in_memory).is_some_and(|page| is_wal_page1(page))
             && u32::try_from(self.pages.len()).is_ok()
@@ -63,8 +78,8 @@ impl Image {
 }
 
 impl VfsDatabase {
-    /// Returns the current committed state. Copies references, no pages. Later writes do not change the
-    /// image.
+    /// Returns an image of the committed view. Only references are copied, not pages. Later writes do not
+    /// change the image.
     pub fn capture(&self) -> Image {
         let state = self.state.read();
         let speculative = self.has(DatabaseDefect::CaptureIsSpeculative) && state.writer.is_none();
@@ -80,15 +95,17 @@ impl VfsDatabase {
         Image { pages, damage: Arc::clone(&self.damage) }
     }
 
-    /// Returns the number of a page that has changed in memory without a transaction, if the last image that
-    /// was written had one.
+    /// Returns the number of the page that failed its hash check when an image of this database was last
+    /// written, or `None` if that image was intact.
     pub fn damaged_page(&self) -> Option<PageNumber> {
         Some(self.damage.0.load(Ordering::Relaxed)).filter(|number| *number != 0)
     }
 
-    /// Captures the committed state for a client that may take it slowly. Everything that is written
-    /// meanwhile stays in memory twice. So the image must be dropped when [`VfsDatabase::written_pages`]
-    /// exceeds the second value.
+    /// Captures the committed view for a client that may download the image slowly. Returns the image and a
+    /// limit.
+    ///
+    /// Every page that is overwritten while the image exists stays in memory twice. To bound that memory, the
+    /// caller must drop the image once [`VfsDatabase::written_pages`] exceeds the returned limit.
     pub fn capture_for_client(&self) -> (Image, u64) {
         let written = self.written_pages();
         let image = self.capture();
@@ -96,42 +113,45 @@ impl VfsDatabase {
         (image, written_max)
     }
 
-    /// Lets snapshots take the view from open readers from now on. Readers on a follower could otherwise keep
-    /// it from following its leader.
+    /// From now on, lets [`replace_all`] cancel the open read transactions of this database instead of
+    /// failing. Otherwise a long read on a follower could keep that follower from installing its leader's
+    /// snapshot.
     pub fn let_readers_yield(&self) {
         self.state.write().readers_yield = true;
     }
 
-    /// Replaces the whole content by an image and drops all speculative transactions. Fails if a connection
-    /// holds a WAL lock.
+    /// Replaces the whole content by `image`, and drops all speculative transactions. Fails if a connection
+    /// has a transaction open.
     #[cfg(feature = "internals")]
     pub fn restore(&self, image: Image) -> Result<(), Error> {
         replace_all(&[(self, Replacement::Image(image))]).map_err(|(_, error)| error)
     }
 }
 
-/// New content of a database.
+/// The new content of a database in [`replace_all`].
 #[derive(Debug, Clone)]
 pub enum Replacement {
-    /// Content of an image.
+    /// The database gets the content of the image.
     Image(Image),
-    /// Deleted database, as after `PRAGMA delete_database`.
+    /// The database becomes a deleted database, as after `PRAGMA delete_database`.
     Deleted,
 }
 
-/// Replaces the content of several databases in one step. All must be different. Speculative transactions are
-/// dropped. Open connections stay open and see the new content in their next statement. Images that were
-/// captured earlier do not change.
+/// Replaces the content of several databases atomically. No database may occur twice in `changes`.
 ///
-/// Fails without a change if an image is invalid or a connection holds a WAL lock of one of the databases.
-/// The error contains the position of that database in `changes`.
+/// Speculative transactions are dropped. Open connections stay open, and see the new content in their next
+/// statement. Images that were captured earlier do not change.
+///
+/// Fails without changing any content if an image is invalid, or if a connection has a transaction open on
+/// one of the databases. (Read transactions are cancelled instead after [`VfsDatabase::let_readers_yield`].)
+/// The error contains the position of the offending database in `changes`.
 pub fn replace_all(changes: &[(&VfsDatabase, Replacement)]) -> Result<(), (usize, Error)> {
     for (position, (_, replacement)) in changes.iter().enumerate() {
         check(replacement).map_err(|error| (position, error))?;
     }
-    // Declared first, so that the pages are freed after the locks were released.
+    // Declared first, so that these pages are freed only after the locks are released.
     let mut evicted = Vec::new();
-    // No other code locks the state of two databases at the same time, so the order does not matter.
+    // No other code locks two databases at the same time, so the order of locking cannot cause a deadlock.
     let mut states: Vec<_> =
         changes.iter().map(|(database, _)| database.state.write_beside_others()).collect();
     for state in states.iter_mut().filter(|state| state.readers_yield) {

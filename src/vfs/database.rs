@@ -1,6 +1,18 @@
-//! Replicated database: its pages, WAL frames, locks and pipeline. One lock protects them and is
-//! held for microseconds. Every thread may call the methods. Transactions are in `txn`, checkpoints in
-//! `checkpoint`, images in `capture`.
+//! Holds the in-memory state of one replicated SQLite database, which is shared by all its connections and by
+//! the thread that runs Raft.
+//!
+//! The state consists of the pages of the main file, the frames of the write-ahead log (WAL), the locks of
+//! the open transactions, and the *pipeline*: the queue of transactions that SQLite has executed and Raft has
+//! not committed yet. Readers must see only committed data, while the next writer must build on the whole
+//! pipeline. So each transaction works on a [`Revision`], which is the main file plus the WAL up to a certain
+//! frame. Readers get the revision after the last committed transaction, and a writer gets the revision after
+//! the last transaction in the pipeline.
+//!
+//! One `RwLock` protects all of this state. The lock is held only for microseconds, so any thread may call
+//! the methods of [`VfsDatabase`], including the thread that runs Raft, which must not block.
+//!
+//! This file has the data and the simple queries. The operations are in `txn` (transactions), `checkpoint`
+//! (emptying the WAL) and `capture` (snapshots).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,108 +38,116 @@ use super::txn::{OpenWrite, Speculative};
 use super::wal::Wal;
 use super::{Fault, TransactionLimits, View};
 
-/// Database of a [`Vfs`](super::Vfs).
+/// One database of a [`Vfs`](super::Vfs). All methods may be called from any thread.
 #[derive(Debug)]
 pub struct VfsDatabase {
     name: Vec<u8>,
-    /// Number of databases that were created before this one.
+    /// The number of databases that this VFS had created before this one, which makes it a unique id.
     pub(super) serial: u64,
     pub(super) checkpoint_threshold: u32,
     pub(super) pinned_pages_max: u32,
-    /// Scratch file of disk mode.
+    /// The scratch file, which exists only in disk mode.
     pub(super) file: Option<Arc<ScratchFile>>,
     pub(super) fault: Arc<Fault>,
-    /// Number of times that states were dropped which connections may have seen. Changed under the lock of
-    /// `state`.
+    /// Counts the events that invalidate what connections may have cached, such as an abort of speculative
+    /// transactions or a restore. A connection reloads its schema when this number changes. Changed only
+    /// under the lock of `state`.
     pub(super) history: Arc<AtomicU64>,
-    /// Index of the log entry or snapshot whose content the Raft thread applies.
+    /// The index of the log entry or snapshot that the Raft thread is applying. Shared by all databases.
     pub(super) index: Arc<AtomicU64>,
-    /// Index of the last entry that has deleted any database, or of the last snapshot.
+    /// The index of the last entry that deleted any database, or of the last restored snapshot. Shared by all
+    /// databases.
     pub(super) last_deletion: Arc<AtomicU64>,
     pub(super) histories: Arc<Histories>,
     pub(super) damage: Arc<Damage>,
     pub(super) budget: Arc<MemoryBudget>,
     pub(super) transaction_limits: Arc<TransactionLimits>,
-    /// Schema cookie of the committed state. Changed under the lock of `state`.
+    /// SQLite's schema cookie in the committed view. Changed only under the lock of `state`.
     schema_cookie: AtomicU32,
     pub(super) state: Ordered<RwLock<DatabaseState>, PAGES>,
     pub(super) planted: Planted,
 }
 
-/// Limits for the growth of a database.
+/// The limits for the memory that a database's old page versions may take.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
-    /// Number of committed frames after which the database is checkpointed.
+    /// The number of committed frames at which a checkpoint is due.
     pub(super) checkpoint_threshold: u32,
-    /// Number of pages that may be written during a DUMP.
+    /// The number of pages that may be written while a client is still downloading a dump, unless the
+    /// database is larger than that.
     pub(super) pinned_pages_max: u32,
 }
 
-/// Mutable state of a database.
+/// The mutable state of a database, which is protected by the lock `VfsDatabase::state`.
 #[derive(Debug)]
 pub(super) struct DatabaseState {
     pub(super) locks: Locks,
-    /// Pages of the main file, which has the committed state as of the last checkpoint.
+    /// The pages of the main file, which hold the committed content as of the last checkpoint.
     pub(super) pages: PageTable,
-    /// Record of the pages that can leave memory. Exists in disk mode only.
+    /// Tracks the pages that can be moved to the scratch file. Exists only in disk mode.
     pub(super) movable: Option<Movable>,
-    /// Whether no transaction was ever committed.
+    /// Whether no transaction has ever been committed to this database.
     pub(super) is_new: bool,
     pub(super) digest: Digest,
     pub(super) wal: Wal,
-    /// Number of frames in the committed view.
+    /// The number of committed frames, which are the first frames of `wal`.
     pub(super) committed: u32,
-    /// Size of the committed database in pages.
+    /// The size of the database in the committed view, in pages.
     pub(super) size: u32,
-    /// Id of the committed revision.
+    /// The id of the revision that the committed view shows.
     pub(super) revision: RevisionId,
-    /// Number of pages that transactions have written since the database was created.
+    /// The number of pages that committed transactions and restores have replaced or added since the database
+    /// was created.
     pub(super) written: u64,
-    /// Speculative transactions, oldest first.
+    /// The transactions that SQLite has executed and Raft has not committed yet, oldest first.
     pub(super) pipeline: VecDeque<Speculative>,
-    /// Number of open files that hold a lock in the speculative view.
+    /// The number of connections that have a transaction open in the speculative view.
     pub(super) speculative_holders: u32,
-    /// Open write transaction. Set while a connection holds the WRITE lock.
+    /// The open write transaction. This is set exactly while a connection holds SQLite's WRITE lock.
     pub(super) writer: Option<OpenWrite>,
-    /// Buffer for the command that will contain the open write transaction, if that is large.
+    /// An empty buffer that is allocated in advance for the log entry of the open write transaction, once
+    /// that transaction has written many pages.
     pub(super) room: Vec<u8>,
-    /// Charge for that buffer and for the pages of the transaction.
+    /// The charge against the memory budget for `room` and for the pages of the open write transaction.
     pub(super) charge: Option<Charge>,
-    /// Frames of a large open transaction whose pages were written since its limits were last checked.
+    /// The frames that a large open transaction has written since its limits were last checked.
     pub(super) fresh_frames: Vec<u32>,
     pub(super) next_transaction: u64,
-    /// Highest id that a revision has got.
+    /// The highest revision id that has been assigned.
     last_revision: RevisionId,
     pub(super) checkpoints: u64,
-    /// Whether a snapshot takes the view from readers instead of waiting for them.
+    /// Whether the installation of a snapshot cancels open read transactions instead of waiting for them.
     pub(super) readers_yield: bool,
     pub(super) planted: Planted,
 }
 
-/// Number of a revision. No other revision of the database ever has it, not even after an abort.
+/// Identifies a [`Revision`]. Ids increase, and are never reused within a database, not even after an abort.
 pub(super) type RevisionId = u64;
 
-/// Content of a database between two transactions: the main file, and the WAL up to a frame.
+/// The content of a database between two transactions: the main file, overlaid with the WAL frames up to
+/// `last_frame`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Revision {
     pub(super) id: RevisionId,
-    /// Number of the last frame, which a checkpoint changes.
+    /// The number of the last frame that belongs to the revision. A checkpoint renumbers the frames, and so
+    /// changes this number.
     pub(super) last_frame: u32,
-    /// Size of the database in pages.
+    /// The size of the database in pages.
     pub(super) size: u32,
 }
 
-/// Transactions that were executed and are not committed.
+/// The size of a database's pipeline: the transactions that SQLite has executed and Raft has not committed
+/// yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pipeline {
-    /// Number of transactions.
+    /// The number of transactions.
     pub count: usize,
-    /// Size of their pages in bytes.
+    /// The total size of their pages in bytes.
     pub bytes: usize,
 }
 
 impl VfsDatabase {
-    /// Creates an empty database, with the content that SQLite would give it.
+    /// Creates an empty database, with the same page 1 that SQLite would write.
     pub(super) fn create(
         name: &[u8],
         serial: u64,
@@ -181,55 +201,57 @@ impl VfsDatabase {
         }
     }
 
-    /// Returns the name that was passed when the database was created.
+    /// Returns the name under which the database was created.
     pub fn name(&self) -> &[u8] {
         &self.name
     }
 
-    /// Returns the number of frames in the WAL: committed, speculative, and those that an open write
-    /// transaction has already written.
+    /// Returns the number of all frames in the WAL: committed frames, speculative frames, and the frames that
+    /// an open write transaction has written so far.
     #[cfg(feature = "internals")]
     pub fn frame_count(&self) -> u32 {
         self.state.read().wal.frame_count()
     }
 
-    /// Returns the size of the committed database in pages.
+    /// Returns the size of the database in the committed view, in pages.
     #[cfg(feature = "internals")]
     pub fn committed_size(&self) -> u32 {
         self.state.read().size
     }
 
-    /// Returns the number of pages of the committed database, and how many committed frames are in the WAL.
+    /// Returns the size of the database in the committed view in pages, and the number of committed frames in
+    /// the WAL.
     pub fn committed_pages(&self) -> (u32, u32) {
         let state = self.state.read();
         (state.size, state.committed)
     }
 
-    /// Returns the size of the pipeline.
+    /// Returns the number and the size of the transactions that are waiting for Raft to commit them.
     pub fn pipeline(&self) -> Pipeline {
         let state = self.state.read();
         let frames = state.pipeline.back().map_or(0, |newest| newest.result.last_frame - state.committed);
         Pipeline { count: state.pipeline.len(), bytes: (frames as usize).saturating_mul(PAGE_SIZE) }
     }
 
-    /// Whether the pipeline is empty, so that both views are equal.
+    /// Returns whether no transaction is waiting for Raft, so that the committed and the speculative view are
+    /// equal.
     pub fn drained(&self) -> bool {
         self.state.read().pipeline.is_empty()
     }
 
-    /// Returns the number of pages that committed transactions have written since the database was created.
+    /// Returns a counter that grows by one for each page that a committed transaction writes.
     pub fn written_pages(&self) -> u64 {
         self.state.read().written
     }
 
-    /// Returns a number that changes with the schema of the committed state.
+    /// Returns a number that changes whenever the schema in the committed view may have changed.
     pub fn schema_version(&self) -> u64 {
         let cookie = self.schema_cookie.load(Ordering::Acquire);
         self.history.load(Ordering::Acquire) << 32 | u64::from(cookie)
     }
 
-    /// Must be called after the frames from `first` on were committed, or all pages were replaced. `existed`
-    /// says whether the database existed before.
+    /// Updates `schema_cookie`. Must be called after the frames from `first` on were committed, or after all
+    /// pages were replaced. `existed` says whether the database existed before that change.
     pub(super) fn note_schema(&self, state: &DatabaseState, first: u32, existed: bool) {
         let mut frames = state.wal.range(first, state.committed);
         if state.committed == 0 || frames.any(|(number, _)| number == 1) {
@@ -239,9 +261,11 @@ impl VfsDatabase {
         }
     }
 
-    /// Makes all connections read the schema again if its cookie begins anew, as in a deleted database that
-    /// is created again. It could otherwise have a value for which a connection has another schema in its
-    /// cache.
+    /// Forces all connections to reload their schema if the next `cookie` shows that the schema cookie has
+    /// restarted, as happens when a database is deleted and created again.
+    ///
+    /// SQLite notices a changed schema only by its cookie. Without the reload, the new database could reach a
+    /// cookie value for which a connection has cached the schema of the old database.
     pub(super) fn note_next_cookie(&self, cookie: u32, existed: bool) {
         let before = self.schema_cookie.load(Ordering::Acquire);
         if cookie < before || cookie == before && cookie > 0 && !existed {
@@ -249,19 +273,20 @@ impl VfsDatabase {
         }
     }
 
-    /// Whether the committed state is that of a deleted database.
+    /// Returns whether the committed view shows a deleted database.
     #[cfg(feature = "internals")]
     pub fn is_deleted(&self) -> bool {
         self.state.read().is_deleted()
     }
 
-    /// Whether a transaction was committed, and the database was not deleted since.
+    /// Returns whether the database exists for clients: a transaction has been committed, and the database
+    /// has not been deleted since.
     pub fn exists(&self) -> bool {
         let state = self.state.read();
         !state.is_new && !state.is_deleted()
     }
 
-    /// Whether no transaction was ever committed. Such a database need not be replicated.
+    /// Returns whether no transaction has ever been committed. Such a database need not be replicated.
     #[cfg(feature = "internals")]
     pub fn is_new(&self) -> bool {
         self.state.read().is_new
@@ -275,7 +300,7 @@ impl VfsDatabase {
 }
 
 impl DatabaseState {
-    /// Returns the revision that a view shows.
+    /// Returns the revision that a new transaction in `view` would see.
     pub(super) fn revision_of(&self, view: View) -> Revision {
         match self.pipeline.back() {
             Some(newest) if view == View::Speculative => newest.result,
@@ -283,13 +308,13 @@ impl DatabaseState {
         }
     }
 
-    /// Returns a revision with a new id.
+    /// Creates a revision with a fresh id.
     pub(super) fn new_revision(&mut self, last_frame: u32, size: u32) -> Revision {
         self.last_revision += 1;
         Revision { id: self.last_revision, last_frame, size }
     }
 
-    /// Lets the committed view show a revision.
+    /// Makes the committed view show `revision`.
     pub(super) fn commit(&mut self, revision: Revision) {
         self.revision = revision.id;
         self.committed = revision.last_frame;
@@ -297,7 +322,8 @@ impl DatabaseState {
         self.is_new = false;
     }
 
-    /// Returns the newest image of a page in the frames up to `last_frame`, or in the main file.
+    /// Returns the page `number` from the newest frame up to `last_frame` that contains it, or else from the
+    /// main file.
     pub(super) fn page(&self, number: PageNumber, last_frame: u32) -> Option<&Page> {
         match self.wal.find(number, last_frame) {
             Some(frame) => Some(self.wal.frame(frame).1),
@@ -305,17 +331,18 @@ impl DatabaseState {
         }
     }
 
-    /// Whether no write transaction is open, so that the speculative state may change.
+    /// Returns whether no write transaction is open. Only then may other code change the speculative view.
     pub(super) fn write_is_free(&self) -> bool {
         self.writer.is_none()
     }
 
-    /// Whether the committed state is that of a deleted database.
+    /// Returns whether the committed view shows a deleted database, which has a single page that declares the
+    /// size 0.
     pub(super) fn is_deleted(&self) -> bool {
         self.size == 1 && declared_size(self.newest_page1(self.committed)) == 0
     }
 
-    /// Returns the newest image of page 1 in the frames up to `last_frame`, or in the main file.
+    /// Returns page 1 from the newest frame up to `last_frame` that contains it, or else from the main file.
     pub(super) fn newest_page1(&self, last_frame: u32) -> &PageRef {
         self.page(1, last_frame).and_then(Page::in_memory).expect("page 1 never leaves memory")
     }

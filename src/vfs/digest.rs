@@ -1,9 +1,18 @@
-//! Digest of the committed content of a database. Servers with the same data have the same digest at the same
-//! log entry, so a difference shows that a defect or broken memory has changed one of them. It is no
-//! protection against intent.
+//! Maintains a *digest* for each database: a 64-bit checksum of its committed content that is updated with
+//! every transaction.
 //!
-//! A transaction changes the digest by its own pages only. The way in which the pages came to this server, as
-//! transactions or as a snapshot, makes no difference.
+//! After the same Raft log entry, all servers must have identical databases. A bug or faulty memory could
+//! break this silently, and comparing whole databases would be far too slow. So servers compare their digests
+//! instead. The digest detects accidents; it is no protection against an attacker.
+//!
+//! The digest is the sum of `hash(page) * (2 * page number + 1)` over all pages, modulo 2^64. A transaction
+//! therefore updates the digest by looking only at its own pages. For example, if page 3 changes, the digest
+//! grows by `(new hash - old hash) * 7`. The result depends only on the content, and not on whether the pages
+//! arrived as transactions or in a snapshot.
+//!
+//! Servers are queried one after another, and a busy database changes in between. So each database also
+//! remembers some earlier digests, with the range of log indexes for which each was valid. Two servers can
+//! then be compared at any index for which both know a digest.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -20,60 +29,63 @@ use super::scratch::Page;
 #[cfg(feature = "internals")]
 use super::{capture::Image, pages::PageRef, scratch::Content};
 
-/// Number of log entries from which a database keeps one earlier digest for the table `dqlite_digests`.
+/// For the status table `dqlite_digests`, a database keeps one earlier digest for each period of this many
+/// log entries.
 const DIGEST_PERIOD_ENTRIES: u64 = 4096;
-/// Largest number of earlier digests of a database. At 16,000 transactions a second they reach back for eight
-/// seconds. Servers are compared by them that are asked one after the other.
+/// The maximum number of such earlier digests for each database. At 16,000 transactions a second, they reach
+/// back eight seconds, which is the time available to query the servers that are to be compared.
 const DIGESTS_KEPT: usize = 32;
 
-/// Number of log entries for which a database keeps the digest after each of its transactions. A backup asks
-/// for the one at its position, from which it can continue only while the log reaches back there: twice the
-/// usual length of the log.
+/// A database remembers its digest after each transaction among this many most recent log entries. A backup
+/// asks for the digest at its own position, and can continue from that position only while the log reaches
+/// back that far. So this is twice the usual length of the log.
 const RECENT_ENTRIES: u64 = 16_384;
 
-/// Digest that a database had from one log entry to another.
+/// A digest, with the range of log entries after each of which the database had that digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DigestPeriod {
-    /// Index of the first of these entries.
+    /// Index of the first entry of the range.
     pub first_index: u64,
-    /// Index of the last of these entries.
+    /// Index of the last entry of the range.
     pub last_index: u64,
-    /// Digest of the database.
+    /// The digest of the database in this range.
     pub digest: u64,
 }
 
-/// Digest of a database, with earlier ones, so that servers can be compared that are asked one after the
-/// other.
+/// The current digest of a database, the page hashes from which it is computed, and some earlier digests.
 #[derive(Debug, Default)]
 pub(super) struct Digest {
-    /// Hash of each page.
+    /// The hash of each committed page, starting with page 1.
     hashes: Vec<u64>,
-    /// Low 32 bits of the index of the entry that has last written each page; 0 if that is unknown.
+    /// For each page, the low 32 bits of the index of the entry that last wrote the page, or 0 if that entry
+    /// is unknown.
     written_by: Vec<u32>,
     sum: u64,
-    /// Index of the entry that has caused the current content. `None` while other servers may have another
-    /// content, because the database is new or deleted.
+    /// The index of the entry that produced the current content. `None` while the database is new or deleted,
+    /// because other servers may then legitimately have different content.
     since: Option<u64>,
-    /// Earlier digests, oldest first. Of all changes between two multiples of [`DIGEST_PERIOD_ENTRIES`] it
-    /// has the last one. So all servers keep the same ones.
+    /// A sample of earlier digests, oldest first. Of all changes between two multiples of
+    /// [`DIGEST_PERIOD_ENTRIES`], the last change is kept. This rule depends only on the log, so all servers
+    /// keep the same sample.
     earlier: VecDeque<DigestPeriod>,
-    /// All digests before the current one, each with the index from which it was valid, oldest first. Reaches
-    /// back for [`RECENT_ENTRIES`].
+    /// Every digest before the current digest, as pairs of the first index at which it was valid and the
+    /// digest, oldest first. Reaches back [`RECENT_ENTRIES`] entries.
     recent: VecDeque<(u64, u64)>,
 }
 
-/// Returns the digest of a database that has only this page.
+/// Returns the digest of a database that consists only of `page`.
 pub(super) fn digest_of_first_page(page: &Page) -> u64 {
     part(0, page.hash)
 }
 
 impl Digest {
-    /// Returns the index of the last change and the digest, unless the database is new or deleted.
+    /// Returns the index of the last change and the current digest, or `None` if the database is new or
+    /// deleted.
     pub(super) fn current(&self) -> Option<(u64, u64)> {
         self.since.map(|since| (since, self.sum))
     }
 
-    /// Sets the digest to that of these pages.
+    /// Recomputes the digest from scratch, for a database that consists of `pages`.
     pub(super) fn replace(&mut self, pages: &PageTable) {
         self.hashes = pages.iter().map(|page| page.hash).collect();
         self.written_by = vec![0; self.hashes.len()];
@@ -81,7 +93,7 @@ impl Digest {
         self.sum = parts.fold(0, u64::wrapping_add);
     }
 
-    /// Adds or removes pages at the end. Pages that no transaction writes are zeros.
+    /// Changes the number of pages to `size`. Added pages count as zeros until a transaction writes them.
     fn resize(&mut self, size: usize) {
         self.written_by.resize(size, 0);
         while self.hashes.len() > size {
@@ -99,7 +111,7 @@ impl Digest {
 
     fn set_page(&mut self, number: PageNumber, hash: u64) {
         let position = number as usize - 1;
-        // Pages beyond the end may be in a transaction that has written them before it removed them.
+        // Ignore a page beyond the end. A transaction may write a page and then shrink the database.
         if let Some(old) = self.hashes.get_mut(position) {
             let change = hash.wrapping_sub(std::mem::replace(old, hash));
             self.sum = self.sum.wrapping_add(part(position, change));
@@ -107,7 +119,8 @@ impl Digest {
         }
     }
 
-    /// Must be called before the entry `index` changes the content.
+    /// Moves the current digest into `recent`, and possibly into `earlier`. Must be called before the entry
+    /// `index` changes the content.
     fn begin_change(&mut self, index: u64) {
         let Some(first_index) = self.since.replace(index) else { return self.recent.clear() };
         while self.recent.get(1).is_some_and(|(next, _)| next + RECENT_ENTRIES < index) {
@@ -126,7 +139,8 @@ impl Digest {
 }
 
 impl DatabaseState {
-    /// Must be called after the frames from `first` on were committed by the entry `index`.
+    /// Updates the digest. Must be called after the log entry `index` has committed the frames from `first`
+    /// on.
     pub(super) fn update_digest(&mut self, first: u32, index: u64) {
         let size = self.size;
         self.digest.begin_change(index);
@@ -139,8 +153,8 @@ impl DatabaseState {
         }
     }
 
-    /// Must be called after the content was replaced by that of a snapshot, which ends with the entry
-    /// `index`.
+    /// Recomputes the digest and forgets the earlier digests. Must be called after the content was replaced
+    /// by a snapshot whose last entry is `index`.
     pub(super) fn restart_digest(&mut self, index: u64) {
         self.digest.replace(&self.pages);
         self.digest.earlier.clear();
@@ -151,7 +165,7 @@ impl DatabaseState {
 
 #[cfg(feature = "internals")]
 impl Image {
-    /// Returns the digest of a database with this content.
+    /// Returns the digest that a database with this content has.
     pub fn digest(&self) -> u64 {
         let mut digest = Digest::default();
         digest.replace(&self.pages);
@@ -160,14 +174,15 @@ impl Image {
 }
 
 impl VfsDatabase {
-    /// Returns a committed entry after which the database has not changed so far.
+    /// Returns the index of a committed entry after which the database has not changed. If the database
+    /// exists, this is the entry or the snapshot that last changed it.
     pub fn changed_by(&self) -> u64 {
         let since = self.state.read().digest.since;
         since.unwrap_or_else(|| self.index.load(Ordering::Relaxed))
     }
 
-    /// Estimates the number of pages that the entries after `index` have written. Those in a snapshot that
-    /// was restored do not count.
+    /// Estimates how many distinct pages the entries after `index` have written. Pages that came from a
+    /// restored snapshot are not counted.
     pub fn pages_written_after(&self, index: u64) -> u64 {
         let state = self.state.read();
         let Some(last) = state.digest.since.filter(|last| *last > index) else { return 0 };
@@ -181,7 +196,8 @@ impl VfsDatabase {
         self.state.read().digest.sum
     }
 
-    /// Changes a bit of a committed page in memory without a transaction, as broken memory does. For tests.
+    /// Flips one bit of a committed page in memory without updating its hash, as faulty memory would. For
+    /// tests.
     #[cfg(feature = "internals")]
     pub fn damage(&self, number: PageNumber) {
         let state = &mut *self.state.write();
@@ -195,8 +211,8 @@ impl VfsDatabase {
         }
     }
 
-    /// Returns the digest that this database had after the entry `index`, if it has changed since and the
-    /// digest is still known.
+    /// Returns the digest that the database had after the entry `index`. Returns `None` if the database has
+    /// not changed since that entry, or if the digest is no longer known.
     pub fn past_digest(&self, index: u64) -> Option<u64> {
         let state = self.state.read();
         let Digest { since, recent, .. } = &state.digest;
@@ -204,8 +220,8 @@ impl VfsDatabase {
         (index < (*since)?).then(|| recent[place].1)
     }
 
-    /// Returns the digests that this database had and has, oldest first. `applied` is an index up to which
-    /// all entries were applied before this call.
+    /// Returns the sampled earlier digests and the current digest, oldest first. All entries up to `applied`
+    /// must have been applied before this call, so that the current digest is valid up to that index.
     pub fn digests(&self, applied: u64) -> Vec<DigestPeriod> {
         let state = self.state.read();
         let Digest { sum: digest, since, earlier, .. } = &state.digest;

@@ -1,8 +1,17 @@
-//! `sqlite3_io_methods` of main databases and their WALs, the two kinds of file that the VFS opens, and the
-//! function that keeps panics out of SQLite.
+//! Implements the C callbacks (`sqlite3_io_methods`) through which SQLite reads and writes a node's in-memory
+//! databases.
 //!
-//! SQLite never writes the main file, because `checkpoint` replaces SQLite's checkpoints. File locks do
-//! nothing; the WAL locks are sufficient.
+//! SQLite expects a database file and a write-ahead log (WAL) file on disk. Here neither file exists. The
+//! callbacks convert SQLite's raw pointers and byte offsets, and pass each call to [`MainHandle`], the safe
+//! Rust object that represents one connection's open database. Reads of the main file return pages from
+//! memory, if possible without a copy (`xFetch`). Writes to the WAL are collected in memory, so that they can
+//! be replicated.
+//!
+//! SQLite never writes to the main file, because the VFS performs all checkpoints itself (see `checkpoint`).
+//! File locks and syncs do nothing: the WAL locks are sufficient, and durability comes from the Raft log.
+//!
+//! A panic must not unwind into SQLite's C code. So the callbacks run their work in [`guarded`], which
+//! returns an error code to SQLite and records the panic, after which the node halts.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ops::Range;
@@ -24,15 +33,16 @@ use super::scratch::{Content, FilePage};
 use super::wal::{ReadError, frame_of_page, implied_size};
 use super::{Fault, Limit, View};
 
-/// Memory layout of an open file: the `sqlite3_file` for SQLite, followed by a pointer.
+/// The memory layout of an open file: the `sqlite3_file` that SQLite sees, followed by a pointer to our own
+/// state.
 #[repr(C)]
 pub(super) struct File {
     methods: *const ffi::sqlite3_io_methods,
-    /// `Arc<MainHandle>` of the main file. The file of a WAL refers to that of its main file.
+    /// An `Arc<MainHandle>` from `Arc::into_raw`. A WAL shares the handle of its main file.
     object: *const c_void,
 }
 
-/// Runs the body of a callback. If it panics, records the panic and returns `failure`.
+/// Runs the `body` of a callback. If the body panics, records the panic in `fault` and returns `failure`.
 pub(super) fn guarded<T>(fault: &Fault, failure: T, body: impl FnOnce() -> T) -> T {
     catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|payload| {
         fault.record_panic(payload.as_ref());
@@ -40,7 +50,7 @@ pub(super) fn guarded<T>(fault: &Fault, failure: T, body: impl FnOnce() -> T) ->
     })
 }
 
-/// Marks a file as not open, so that SQLite does not close it.
+/// Marks a file as not open, so that SQLite does not call `xClose` for it.
 ///
 /// # Safety
 /// `file` must point to the memory that SQLite passed to `xOpen`.
@@ -87,7 +97,7 @@ pub(super) unsafe fn main_handle(file: *mut ffi::sqlite3_file) -> Option<Arc<Mai
     Some(unsafe { Arc::from_raw(object) })
 }
 
-/// Returns the handle of a main file, which its WAL shares.
+/// Returns the handle of a main file, or for a WAL the handle of its main file.
 ///
 /// # Safety
 /// `file` must come from [`open_main`] or [`open_wal`], and must stay open while the result is used.
@@ -96,7 +106,8 @@ unsafe fn handle_of<'a>(file: *mut ffi::sqlite3_file) -> &'a MainHandle {
     unsafe { &*(*file.cast::<File>()).object.cast::<MainHandle>() }
 }
 
-/// Returns the buffer of a read, filled with zeros, and the offset. Returns `None` if a number is negative.
+/// Converts the arguments of `xRead` into a slice, which is filled with zeros, and an unsigned offset.
+/// Returns `None` if `amount` or `offset` is negative.
 ///
 /// # Safety
 /// `buffer` must be valid for writes of `amount` bytes.
@@ -149,7 +160,8 @@ unsafe extern "C" fn main_read(
     })
 }
 
-/// Returns the page and the part of it that an access means, unless that is not within one page.
+/// Converts an access of `amount` bytes at `offset` into a page number and a byte range within that page.
+/// Returns `None` if the access does not lie within a single page.
 fn part_of_page(amount: c_int, offset: i64) -> Option<(PageNumber, Range<usize>)> {
     let amount = usize::try_from(amount).ok()?;
     let offset = u64::try_from(offset).ok()?;
@@ -158,7 +170,8 @@ fn part_of_page(amount: c_int, offset: i64) -> Option<(PageNumber, Range<usize>)
     (amount <= PAGE_SIZE - start).then_some((number, start..start + amount))
 }
 
-/// Lends SQLite a page until [`main_unfetch`], or returns NULL. SQLite takes it for a read-only mapping.
+/// Implements `xFetch`: lends SQLite a page until [`main_unfetch`] is called. SQLite treats the page as part
+/// of a read-only memory mapping. If the result is NULL, SQLite falls back to `xRead`.
 unsafe extern "C" fn main_fetch(
     file: *mut ffi::sqlite3_file,
     offset: i64,
@@ -175,8 +188,9 @@ unsafe extern "C" fn main_fetch(
     ffi::SQLITE_OK
 }
 
-/// Whether the bytes after the page at this address are certain to be mapped. SQLite may read some of them
-/// if the page is corrupt.
+/// Returns whether the bytes just after the database page at `address` are certain to be mapped, because they
+/// lie in the same page of virtual memory as the page's last byte. SQLite may read a little beyond the end of
+/// a corrupt page.
 fn has_slack(address: usize) -> bool {
     const SLACK_BYTES: usize = 256;
     const MEMORY_PAGE_BYTES_MIN: usize = 4096;
@@ -184,15 +198,16 @@ fn has_slack(address: usize) -> bool {
 }
 
 unsafe extern "C" fn main_unfetch(_: *mut ffi::sqlite3_file, _: i64, page: *mut c_void) -> c_int {
-    // NULL only says that the database has changed.
+    // SQLite passes NULL only to say that the database has changed. There is nothing to release then.
     if !page.is_null() {
-        // SAFETY: SQLite returns each address of `main_fetch` once.
+        // SAFETY: the address came from `PageRef::into_raw` in `main_fetch`, and SQLite returns each such
+        // address exactly once.
         drop(unsafe { PageRef::from_raw(page.cast_const().cast()) });
     }
     ffi::SQLITE_OK
 }
 
-/// Reads a part of a page in the scratch file. Must be called without a lock, because the disk may be slow.
+/// Reads a part of a page from the scratch file. The caller must hold no lock, because the disk may be slow.
 fn read_from_disk(page: &FilePage, out: &mut [u8], start: usize) -> c_int {
     page.read_part(out, start).map_or(ffi::SQLITE_IOERR_READ, |()| ffi::SQLITE_OK)
 }
@@ -225,7 +240,7 @@ unsafe extern "C" fn main_control(
     let handle = unsafe { handle_of(file) };
     guarded(&handle.database.fault, ffi::SQLITE_IOERR, || match operation {
         ffi::SQLITE_FCNTL_PRAGMA => {
-            // SAFETY: the argument of this operation is an array of three or more texts.
+            // SAFETY: the argument of this operation is an array of at least three string pointers.
             unsafe { pragma(handle, argument.cast()) }
         }
         ffi::SQLITE_FCNTL_PERSIST_WAL => {
@@ -241,7 +256,8 @@ unsafe extern "C" fn main_control(
     })
 }
 
-/// Handles `PRAGMA delete_database`, and returns `SQLITE_NOTFOUND` for all other pragmas.
+/// Handles `PRAGMA delete_database`. Returns `SQLITE_NOTFOUND` for all other pragmas, so that SQLite handles
+/// them itself.
 ///
 /// # Safety
 /// `texts` must have three elements: space for an error message, the name, and the value or NULL.
@@ -254,7 +270,8 @@ unsafe fn pragma(handle: &MainHandle, texts: *mut *mut c_char) -> c_int {
     match handle.request_deletion() {
         Ok(()) => ffi::SQLITE_OK,
         Err(text) => {
-            // SAFETY: the format consumes a length and a text. SQLite frees the result.
+            // SAFETY: the format consumes a length and a string pointer, which are both given. SQLite frees
+            // the result.
             let message =
                 unsafe { ffi::sqlite3_mprintf(c"%.*s".as_ptr(), text.len() as c_int, text.as_ptr()) };
             // SAFETY: the first element is the space for the message.
@@ -294,7 +311,7 @@ unsafe extern "C" fn main_shm_lock(
     guarded(&handle.database.fault, ffi::SQLITE_IOERR_SHMLOCK, || handle.lock(first, count, flags))
 }
 
-/// Does nothing, because no other connection uses the WAL-index.
+/// Does nothing. No memory barrier is needed, because each connection has a private WAL-index.
 unsafe extern "C" fn main_shm_barrier(_: *mut ffi::sqlite3_file) {}
 
 unsafe extern "C" fn main_shm_unmap(file: *mut ffi::sqlite3_file, _delete: c_int) -> c_int {
@@ -329,7 +346,9 @@ unsafe extern "C" fn wal_read(
     let request = unsafe { read_request(buffer, amount, offset) };
     guarded(&database.fault, ffi::SQLITE_IOERR_READ, || {
         let Some((out, offset)) = request else { return ffi::SQLITE_IOERR_READ };
-        // Of earlier frames, SQLite reads only the last checksum, and nobody checks the result.
+        // The frames of the connection's earlier transactions are gone (`at` is `None`), so they read as
+        // zeros. That is harmless: SQLite reads only the checksum of the last such frame, to continue its
+        // chain of checksums, and nothing ever verifies those checksums.
         let read = handle.access_wal(offset, |state, at| at.map_or(Ok(()), |at| state.wal.read(out, at)));
         let Ok(read) = read else { return ffi::SQLITE_BUSY_SNAPSHOT };
         match read {
@@ -372,15 +391,17 @@ unsafe extern "C" fn wal_write(
     })
 }
 
-/// Whether a transaction with this number of frames may write another one.
+/// Returns whether a transaction that has `frames` frames may write another frame without its log entry
+/// exceeding the file size limit of the process.
 fn may_grow(frames: u32) -> bool {
-    /// Number of frames between two system calls for the limit of files.
+    /// The limit is queried once for this many frames, because each query is a system call.
     const CHECK_FRAMES: u32 = 64;
     let is_checked = frames > 0 && frames % CHECK_FRAMES == 0;
     !is_checked || fits_in_file((frames + CHECK_FRAMES) as usize)
 }
 
-/// Writes a part of a frame of the open write transaction.
+/// Performs one of SQLite's writes to the WAL for the open write transaction, and enforces the limits on the
+/// size of the database and of the transaction. `offset` is the offset in the database's shared WAL.
 fn write_frame(handle: &MainHandle, state: &mut DatabaseState, bytes: &[u8], offset: Option<u64>) -> c_int {
     let database = &handle.database;
     let (Some(writer), Some(offset)) = (state.writer, offset) else {
@@ -414,13 +435,14 @@ fn write_frame(handle: &MainHandle, state: &mut DatabaseState, bytes: &[u8], off
     }
 }
 
-/// Does nothing. SQLite may truncate the WAL after its last commit (`journal_size_limit`), but the frames
-/// there are dropped anyway when the write transaction ends.
+/// Does nothing. SQLite may truncate the WAL after its last commit (`journal_size_limit`), but any frames
+/// beyond that commit are dropped anyway when the write transaction ends.
 unsafe extern "C" fn wal_truncate(_: *mut ffi::sqlite3_file, _: i64) -> c_int {
     ffi::SQLITE_OK
 }
 
-/// Returns 0. SQLite asks only for a recovery, which never happens, and before it truncates the WAL.
+/// Reports the size 0. SQLite asks for the size only during a WAL recovery, which never happens here, and
+/// before it truncates the WAL.
 unsafe extern "C" fn wal_size(_: *mut ffi::sqlite3_file, size: *mut i64) -> c_int {
     // SAFETY: SQLite passes the address of its own variable.
     unsafe { size.write(0) };
@@ -433,7 +455,7 @@ unsafe extern "C" fn wal_control(_: *mut ffi::sqlite3_file, _: c_int, _: *mut c_
 
 // ---- both ----
 
-/// Serves as sync, lock and unlock, which have nothing to do.
+/// Implements `xSync`, `xLock` and `xUnlock`, which have nothing to do.
 unsafe extern "C" fn succeed(_: *mut ffi::sqlite3_file, _: c_int) -> c_int {
     ffi::SQLITE_OK
 }

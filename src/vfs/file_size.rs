@@ -1,42 +1,52 @@
-//! Limit of the process for the size of files (`ulimit -f`).
+//! Keeps a limit on the size of files (`ulimit -f`, `RLIMIT_FSIZE`) from killing the process or making a
+//! leader step down.
 //!
-//! A write beyond it fails, which counts as a full disk. But the kernel also sends SIGXFSZ to the writing
-//! thread, which by default ends the process. The disposition of a signal belongs to the host, so the threads
-//! that write block it instead.
+//! A write beyond that limit fails with `EFBIG`, which the node handles like a full disk. But the kernel also
+//! sends SIGXFSZ to the writing thread, and by default that signal terminates the process. We are a library,
+//! and the signal's disposition belongs to the application that embeds us. So instead of ignoring the signal
+//! for the whole process, the threads that write files block the signal with [`FileSizeSignalBlock`].
+//!
+//! In addition, [`fits_in_file`] lets a transaction fail early if its Raft log entry could never be written
+//! under the limit.
 
 use std::marker::PhantomData;
 
 use crate::config::PAGE_SIZE;
 
-/// Room in a segment for all that surrounds the pages of a transaction and their numbers, in bytes.
+/// An upper bound, in bytes, for everything in a log file besides the pages of a transaction and their
+/// numbers.
 const ENTRY_OVERHEAD_MAX: u64 = 16 << 10;
 
-/// Whether the log entry of a transaction with this number of pages fits into a file. A leader that proposed
-/// a larger one would have to step down, and its client could not be told that nothing is committed.
+/// Returns whether the log entry of a transaction with this number of `pages` fits within the file size
+/// limit.
+///
+/// A larger transaction must be refused before it is proposed. Otherwise the leader would fail to write the
+/// entry and would have to step down, and the client could not be assured that nothing was committed.
 pub fn fits_in_file(pages: usize) -> bool {
     let size = pages as u64 * (PAGE_SIZE as u64 + 8) + ENTRY_OVERHEAD_MAX;
     limit_bytes().is_none_or(|limit| size <= limit)
 }
 
-/// Returns the limit, if there is one. `rustix` would panic if a seccomp filter denies the call.
+/// Returns the file size limit in bytes, or `None` if there is none. Uses `libc`, because `rustix` would
+/// panic if a seccomp filter denied the call.
 #[allow(clippy::useless_conversion, reason = "the type of a limit depends on the processor")]
 fn limit_bytes() -> Option<u64> {
     let mut limit = libc::rlimit { rlim_cur: libc::RLIM_INFINITY, rlim_max: libc::RLIM_INFINITY };
-    // SAFETY: the structure is writable. It stays as it is if the call fails.
+    // SAFETY: the structure is writable. If the call fails, the structure keeps its initial value.
     unsafe { libc::getrlimit(libc::RLIMIT_FSIZE, &mut limit) };
     (limit.rlim_cur != libc::RLIM_INFINITY).then_some(limit.rlim_cur.into())
 }
 
-/// Blocks SIGXFSZ on this thread while it exists. Threads that are started meanwhile block it for ever, and
-/// so do those that they start.
+/// A guard that blocks SIGXFSZ on the current thread until the guard is dropped. Threads that are spawned
+/// meanwhile inherit the blocked signal for good, and pass it on to the threads that they spawn.
 pub struct FileSizeSignalBlock {
     was_blocked: bool,
-    /// Keeps the object on its thread.
+    /// Makes the guard `!Send`, because it must be dropped on the thread whose signal mask it has changed.
     _thread: PhantomData<*const ()>,
 }
 
 impl FileSizeSignalBlock {
-    /// Blocks the signal.
+    /// Blocks SIGXFSZ on the current thread.
     pub fn begin() -> FileSizeSignalBlock {
         let mut before = signal_set();
         // SAFETY: both sets are initialised, and the second one is writable.
@@ -52,19 +62,21 @@ impl Drop for FileSizeSignalBlock {
         if self.was_blocked {
             return;
         }
-        // A signal that a write has raised meanwhile would arrive as soon as it is unblocked.
+        // Discard a pending SIGXFSZ from a failed write. It would otherwise be delivered as soon as it is
+        // unblocked.
         if limit_bytes().is_some() {
-            // SAFETY: a time is plain data, for which zeros are a valid value.
+            // SAFETY: `timespec` is plain data, for which all zeros are a valid value.
             let no_wait: libc::timespec = unsafe { std::mem::zeroed() };
-            // SAFETY: the set and the time are initialised, and the details of the signal are not asked for.
+            // SAFETY: the set and the timeout are initialised, and the pointer for the signal's details may
+            // be NULL.
             unsafe { libc::sigtimedwait(&signal_set(), std::ptr::null_mut(), &no_wait) };
         }
-        // SAFETY: the set is initialised, and the old mask is not asked for.
+        // SAFETY: the set is initialised, and the pointer for the old mask may be NULL.
         unsafe { libc::pthread_sigmask(libc::SIG_UNBLOCK, &signal_set(), std::ptr::null_mut()) };
     }
 }
 
-/// Returns the set that has only SIGXFSZ.
+/// Returns a signal set that contains only SIGXFSZ.
 fn signal_set() -> libc::sigset_t {
     // SAFETY: a signal set is plain data, and on Linux zeros are the empty set.
     let mut set: libc::sigset_t = unsafe { std::mem::zeroed() };

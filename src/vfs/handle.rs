@@ -1,19 +1,44 @@
-//! Open main file: the revision that it shows, its locks, and whether it may write. SQLite calls it in the
-//! thread that executes a statement; the owner of the connection calls it between statements.
+//! Gives each SQLite connection its own consistent view of an in-memory database that many connections share.
 //!
-//! SQLite believes that it shares a WAL and a WAL-index with other connections. In fact each connection has a
-//! WAL-index of its own, which contains only the frames that it has written itself. The read lock fixes a
-//! revision of the database, and the main file shows all pages of that revision. So a change of the view
-//! costs nothing, and SQLite can read every page in place.
+//! The connections of one database must see different states. A reader may see only what Raft has committed
+//! (the *committed view*). A writer must also see the transactions that have been executed and are still
+//! being replicated (the *speculative view*). SQLite's shared WAL-index cannot express this, because it has a
+//! single "last commit" for all connections. SQLite would also copy every page that it finds in the
+//! write-ahead log (WAL).
+//!
+//! So SQLite only believes that it shares a WAL and a WAL-index. In fact each connection has a [`MainHandle`]
+//! with a private WAL-index, which lists only the frames that this connection has written itself. When SQLite
+//! takes its read lock, the handle picks a *revision*: the state of the database after one particular
+//! transaction. Until the lock is released, the handle presents all pages of that revision as if they were in
+//! the main file. Switching between the views therefore costs nothing, and SQLite can read every page in
+//! place.
+//!
+//! SQLite calls the handle on the thread that executes a statement. The owner of the connection calls the
+//! handle between statements, to choose the view and to permit writing.
+//!
+//! # Writes
+//!
+//! The frames that a connection writes go to the end of the database's real WAL, under different frame
+//! numbers:
 //!
 //! ```text
 //! WAL of the connection    1 ... checkpointed | frames written under the current read lock
 //! WAL of the database   1 ... revision's last | the same frames
 //! ```
 //!
-//! SQLite keeps its page cache as long as the header of its WAL-index stays the same. It reads the header,
-//! takes the read lock, and begins again if the header has changed meanwhile. So if the cache belongs to
-//! another revision, the first request for the lock changes the header, and the second one gets the revision.
+//! For example, the connection's earlier transactions have written 5 frames, which its WAL-index marks as
+//! checkpointed. Its current revision ends at frame 12 of the database's WAL. When SQLite writes its frame 6,
+//! the handle stores frame 13.
+//!
+//! # Invalidating SQLite's page cache
+//!
+//! SQLite keeps its page cache as long as the header of its WAL-index is unchanged, and commits by other
+//! connections never touch a private WAL-index. The handle therefore uses SQLite's locking protocol: SQLite
+//! reads the header, takes the read lock, and starts over if the header has changed in between.
+//!
+//! For example, a connection has cached pages of revision 7, and revision 8 is now current. At SQLite's first
+//! request for the read lock, the handle only changes the header. SQLite notices the change, starts over and
+//! drops its cache. The second request gets revision 8.
 
 use std::ffi::{c_int, c_void};
 use std::sync::Arc;
@@ -32,34 +57,38 @@ use crate::lock_order::{OPEN_FILE, Ordered};
 use crate::sqlite::{DELETE_MUST_BE_ALONE, SchemaEpoch, ffi};
 use crate::wal_index::WalIndex;
 
-/// Number of pages that a transaction reads in place. Each access takes the lock of the database, and a large
-/// join visits its pages many times, so later ones go through SQLite's page cache.
+/// The maximum number of pages that one transaction reads in place. Each such access takes the lock of the
+/// database, and a large join visits its pages many times. So further pages are copied into SQLite's page
+/// cache.
 const FETCHES_MAX: u32 = 256;
-/// Number of frames from which SQLite may begin the WAL of a connection again. It then clears 32 KiB of the
-/// WAL-index, which is too much for every transaction.
+/// SQLite may restart the WAL of a connection only when that WAL has at least this many frames. A restart
+/// clears 32 KiB of the WAL-index, which would be too expensive for every transaction.
 const RESTART_FRAMES_MIN: u32 = 256;
 
-/// Numbers of SQLite's locks for writing and, up to 7, for reading. Those between are for checkpoints and for
-/// the recovery.
+/// The numbers of SQLite's WAL-index locks. Lock 0 is the write lock, and the locks 3 to 7 are read locks.
+/// The locks 1 and 2 are for checkpoints and for WAL recovery.
 const WRITE: c_int = 0;
 const READ_FIRST: c_int = 3;
 
 const DELETE_NEEDS_WRITE: &str =
     "PRAGMA delete_database must be run in a write transaction. Use BEGIN IMMEDIATE to start one.";
 
-/// State of an open main file.
+/// The VFS's state for the main database file of one connection.
 #[derive(Debug)]
 pub(super) struct MainHandle {
     pub(super) database: Arc<VfsDatabase>,
-    /// Registration of the VFS that opened this file, which must not be freed earlier.
+    /// Keeps the registration of the VFS alive for as long as this file is open.
     _registration: Arc<Registration>,
-    /// State of the database that the schema in the connection's cache belongs to.
+    /// Tells whether the schema that the connection has cached belongs to a state of the database that has
+    /// since been dropped.
     pub(super) schema_epoch: Arc<SchemaEpoch>,
-    /// Whether SQLite was refused an access because its lock was released; see [`Self::take_lost_view`].
+    /// Whether an access was refused because the database has revoked the transaction's lock; see
+    /// [`Self::take_lost_view`].
     lost_view: AtomicBool,
-    /// Limit for which a write of SQLite was refused, until the client is told.
+    /// The limit because of which a write was refused. Kept until the session fetches it for its error
+    /// message.
     pub(super) exceeded: Mutex<Option<Limit>>,
-    /// Number of pages to which the connection may let the database grow.
+    /// The size in pages beyond which this connection may not grow the database.
     pub(super) size_limit: AtomicU32,
     state: Ordered<Mutex<HandleState>, OPEN_FILE>,
 }
@@ -67,31 +96,37 @@ pub(super) struct MainHandle {
 #[derive(Debug, Default)]
 struct HandleState {
     view: View,
-    /// Whether SQLite may take the WRITE lock. Only the statement that owns the write lane may.
+    /// Whether SQLite may take the WRITE lock. This is true only while the session holds the write lane, the
+    /// per-database FIFO lock for writers.
     permit: bool,
-    /// Whether the WRITE lock switched the view, so that it must switch back when the last lock is released.
+    /// Whether taking the WRITE lock has switched from the committed to the speculative view. If so, the view
+    /// switches back when the transaction ends.
     reverts: bool,
     reading: Option<Reading>,
     writing: Writing,
-    /// Revision whose pages are in SQLite's cache; `None` if SQLite drops them before it reads.
+    /// The revision to which the pages in SQLite's cache belong, or `None` if SQLite will drop its cache
+    /// before it reads again.
     cached: Option<RevisionId>,
     index: WalIndex,
 }
 
-/// Open read transaction, which every write transaction also has.
+/// The state of an open read transaction. A write transaction has this state too.
 #[derive(Debug)]
 struct Reading {
-    /// Revision that the main file shows.
+    /// The revision that the main file shows to this transaction.
     revision: Revision,
     lock: Lock,
-    /// Whether it has continued in the committed view with frames of its own, which no old state has.
+    /// Whether the transaction has written frames and has then moved to the committed view. The pages that a
+    /// checkpoint saves for `revision` do not include those frames, so the transaction loses its view if a
+    /// checkpoint passes it.
     has_own_frames: bool,
-    /// Number of pages that were read in place.
+    /// The number of pages that were read in place so far; see `FETCHES_MAX`.
     fetches: u32,
 }
 
 impl Reading {
-    /// Returns the place of its pages, or `None` if its view is lost.
+    /// Returns where this transaction finds the pages that differ from the main file, or `None` if it has
+    /// lost its view.
     fn place(&self, state: &DatabaseState) -> Option<Place> {
         state.locks.place(self.lock).filter(|place| *place == Place::Wal || !self.has_own_frames)
     }
@@ -106,15 +141,15 @@ impl Reading {
     }
 }
 
-/// State of the write transaction.
+/// The state of a connection's write transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Writing {
     #[default]
     No,
     /// SQLite holds the WRITE lock.
     Open,
-    /// SQLite has released the WRITE lock of a transaction that deletes the database, and this handle keeps
-    /// it until it knows whether the transaction was committed.
+    /// SQLite has released the WRITE lock of a transaction that deletes the database. The handle keeps the
+    /// lock until it knows whether SQLite has committed or rolled back that transaction.
     Undecided,
 }
 
@@ -131,8 +166,9 @@ impl MainHandle {
         }
     }
 
-    /// Returns the place of the pages of a transaction. Fails if its view is lost: every access must then be
-    /// refused until the transaction ends, because newer pages have replaced those of the view.
+    /// Returns where the transaction `reading` finds its pages. Fails if the transaction has lost its view.
+    /// Every access must then be refused until the transaction ends, because newer pages have replaced the
+    /// pages of that view.
     fn check_view(&self, reading: &Reading, state: &DatabaseState) -> Result<Place, Error> {
         reading.place(state).ok_or_else(|| {
             self.lost_view.store(true, Ordering::Relaxed);
@@ -140,12 +176,14 @@ impl MainHandle {
         })
     }
 
-    /// Whether an access was refused because the view was lost, since the last call.
+    /// Returns whether an access has been refused since the last call because the transaction had lost its
+    /// view.
     pub(super) fn take_lost_view(&self) -> bool {
         self.lost_view.swap(false, Ordering::Relaxed)
     }
 
-    /// Switches to a view. Writing is permitted exactly in the speculative view. Fails inside a transaction.
+    /// Switches to `view`, and permits writing if and only if that is the speculative view. Fails inside a
+    /// transaction.
     pub(super) fn set_view(&self, view: View) -> Result<(), Error> {
         let mut handle = self.state.lock();
         if handle.reading.is_some() {
@@ -158,9 +196,11 @@ impl MainHandle {
         Ok(())
     }
 
-    /// Continues a read transaction of the speculative view in the committed one, which must contain
-    /// everything that the transaction sees. The speculative view can then be dropped, and the lock can be
-    /// taken as that of any other reader.
+    /// Moves an open read transaction from the speculative view to the committed view, which must already
+    /// contain everything that the transaction sees.
+    ///
+    /// The transaction then counts as an ordinary reader: it no longer prevents an abort of the speculative
+    /// transactions, and a checkpoint can pass it or revoke its lock.
     pub(super) fn continue_committed(&self) -> Result<(), Error> {
         let mut handle = self.state.lock();
         if handle.view == View::Committed {
@@ -186,12 +226,13 @@ impl MainHandle {
         self.state.lock().view
     }
 
+    /// Allows or forbids SQLite to take the WRITE lock, without changing the view.
     pub(super) fn set_permit(&self, permit: bool) {
         self.state.lock().permit = permit;
     }
 
-    /// Returns a page of the main file, or `None` beyond its end. Without a transaction, SQLite reads only
-    /// the header of the database.
+    /// Returns the page `number` of the main file as this connection sees it, or `None` if the file has no
+    /// such page. Outside a transaction, SQLite reads only the database header in page 1.
     pub(super) fn page(&self, number: PageNumber) -> Result<Option<Content>, Error> {
         let handle = self.state.lock();
         let state = self.database.state.read();
@@ -203,7 +244,7 @@ impl MainHandle {
         Ok(page.map(|page| page.content.clone()))
     }
 
-    /// Returns a page that SQLite may read in place, or `None` if it must ask for a copy.
+    /// Returns a page that SQLite may read in place, or `None` if SQLite must request a copy with `xRead`.
     pub(super) fn fetch(&self, number: PageNumber) -> Option<PageRef> {
         let mut handle = self.state.lock();
         let reading = handle.reading.as_mut().filter(|reading| reading.fetches < FETCHES_MAX)?;
@@ -215,15 +256,16 @@ impl MainHandle {
         reading.page(number, reading.place(&state)?, &state)?.in_memory().cloned()
     }
 
-    /// Returns the size of the main file in pages.
+    /// Returns the size of the main file in pages, as this connection sees it.
     pub(super) fn size(&self) -> u32 {
         let handle = self.state.lock();
         let committed = || self.database.state.read().size;
         handle.reading.as_ref().map_or_else(committed, |reading| reading.revision.size)
     }
 
-    /// Calls `access` with the offset in the WAL of the database that belongs to an offset in that of the
-    /// connection. Passes `None` for the frames of earlier transactions, which are gone.
+    /// Translates `offset` from the connection's WAL to the database's WAL, and calls `access` with the
+    /// result under the lock of the database. The offset is `None` for frames of the connection's earlier
+    /// transactions, which are no longer accessible.
     pub(super) fn access_wal<T>(
         &self,
         offset: u64,
@@ -239,13 +281,13 @@ impl MainHandle {
         ))
     }
 
-    /// Returns the address of a region of the WAL-index for SQLite.
+    /// Returns the address of a region of the connection's private WAL-index, for `xShmMap`.
     pub(super) fn map_region(&self, region: usize) -> *mut c_void {
         self.state.lock().index.map(region)
     }
 
-    /// Releases all locks and the WAL-index, whose address SQLite no longer uses. Rolls an open write
-    /// transaction back unless SQLite has committed it.
+    /// Releases all locks, and frees the WAL-index, whose address SQLite no longer uses. An open write
+    /// transaction is rolled back unless SQLite has already committed it.
     pub(super) fn close_wal(&self) {
         self.unlock_write();
         self.unlock_read();
@@ -254,7 +296,7 @@ impl MainHandle {
         handle.cached = None;
     }
 
-    /// Executes a call of `xShmLock`.
+    /// Implements `xShmLock`, through which SQLite starts and ends its read and write transactions.
     pub(super) fn lock(&self, first: c_int, count: c_int, flags: c_int) -> c_int {
         const LOCK_SHARED: c_int = ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_SHARED;
         const LOCK_EXCLUSIVE: c_int = ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_EXCLUSIVE;
@@ -266,11 +308,13 @@ impl MainHandle {
             (UNLOCK_SHARED, READ_FIRST..) => self.unlock_read(),
             (LOCK_EXCLUSIVE, WRITE) => granted = self.lock_write(),
             (UNLOCK_EXCLUSIVE, WRITE) => self.unlock_write(),
-            // With one lock for reading, SQLite sets a read mark. With several, it begins the WAL again.
+            // SQLite locks a single read lock exclusively to set a read mark, which is always allowed. It
+            // locks several read locks at once to restart the WAL, which is allowed only for a long WAL.
             (LOCK_EXCLUSIVE, READ_FIRST..) if count == 1 => {}
             (LOCK_EXCLUSIVE, READ_FIRST..) if self.state.lock().index.frames() >= RESTART_FRAMES_MIN => {}
             (UNLOCK_EXCLUSIVE, READ_FIRST..) => {}
-            // This includes the lock for checkpoints, because the database checkpoints itself.
+            // Refuse everything else. This includes SQLite's checkpoint lock, because the VFS checkpoints by
+            // itself.
             (LOCK_EXCLUSIVE, _) => granted = Err(Error::Busy),
             _ => return ffi::SQLITE_IOERR_SHMLOCK,
         }
@@ -282,15 +326,19 @@ impl MainHandle {
         }
     }
 
+    /// Starts a read transaction on the current revision of the connection's view. If SQLite's cache belongs
+    /// to another revision, only changes the WAL-index header, so that SQLite tries again.
     fn lock_read(&self) -> Result<(), Error> {
         let mut handle = self.state.lock();
         if handle.reading.is_some() {
-            // A writer changes its read mark before its first frame.
+            // The transaction already has its revision. SQLite locks again when a writer changes its read
+            // mark before its first frame.
             return Ok(());
         }
         let mut state = self.database.state.write();
         if self.schema_epoch.is_stale() {
-            // The state was dropped after the check that precedes every statement.
+            // The state for which the statement was compiled was dropped just now, after the check that
+            // precedes every statement.
             return Err(Error::HistoryAbandoned);
         }
         let peeks = self.database.has(DatabaseDefect::ReaderIsSpeculative);
@@ -315,10 +363,12 @@ impl MainHandle {
             return;
         }
         let Some(reading) = handle.reading.take() else { return };
-        // The next transaction finds the pages of these frames in the main file.
+        // Tell SQLite that the frames of this transaction are checkpointed, so that the next transaction
+        // looks for their pages in the main file.
         handle.index.mark_checkpointed();
         let mut state = self.database.state.write();
-        // Without a call of `commit_announced`, the transaction was rolled back.
+        // If a deletion is still undecided here, `commit_announced` was not called, so SQLite has rolled the
+        // deletion back.
         let mut unused = handle.end_undecided(&mut state);
         state.locks.release(reading.lock, &mut unused);
         state.speculative_holders -= u32::from(handle.view == View::Speculative);
@@ -333,7 +383,7 @@ impl MainHandle {
     }
 
     fn lock_write(&self) -> Result<(), Error> {
-        // Declared first, so that the pages are freed after the locks were released.
+        // Declared first, so that these pages are freed only after the locks are released.
         let mut unused: Vec<Page>;
         let mut handle = self.state.lock();
         let handle = &mut *handle;
@@ -341,7 +391,7 @@ impl MainHandle {
         unused = handle.end_undecided(&mut state);
         let reading = handle.reading.as_mut().ok_or(Error::Busy)?;
         let place = self.check_view(reading, &state)?;
-        // A reader of the committed view may write when both views are equal.
+        // A reader of the committed view may start to write only while both views are equal.
         let is_reader = handle.view == View::Committed;
         if !handle.permit || !state.write_is_free() || is_reader && !state.pipeline.is_empty() {
             return Err(Error::Busy);
@@ -355,10 +405,12 @@ impl MainHandle {
             state.speculative_holders += 1;
         }
         if place == Place::OldStates {
-            // The revision is still the newest one, so the checkpoint has put it into the main file.
+            // A checkpoint has passed this reader. Its revision is still the newest one, so the main file now
+            // holds exactly that revision.
             reading.revision.last_frame = 0;
         }
-        // Only this connection can write now, so its view cannot prevent a checkpoint of other writes.
+        // Exchange the reader's lock for a lock that no checkpoint can pass. Only this connection can write
+        // now, so the lock does not hold back a checkpoint of other connections' later writes.
         state.locks.release(reading.lock, &mut unused);
         reading.lock = state.locks.acquire_firm();
         state.begin_write();
@@ -381,8 +433,8 @@ impl MainHandle {
         drop((state, handle, unused));
     }
 
-    /// Handles `SQLITE_FCNTL_COMMIT_PHASETWO`, which SQLite sends after it has committed and released the
-    /// WRITE lock.
+    /// Handles `SQLITE_FCNTL_COMMIT_PHASETWO`, which SQLite sends after it has committed a transaction and
+    /// released the WRITE lock. If that transaction deletes the database, the deletion is written now.
     pub(super) fn commit_announced(&self) {
         let mut handle = self.state.lock();
         if handle.writing == Writing::Undecided {
@@ -392,7 +444,8 @@ impl MainHandle {
         }
     }
 
-    /// Handles `PRAGMA delete_database`, which runs while the statement is compiled.
+    /// Handles `PRAGMA delete_database`, which SQLite passes to the VFS while it compiles the statement.
+    /// Fails unless a write transaction is open and has written no frames yet.
     pub(super) fn request_deletion(&self) -> Result<(), &'static str> {
         let handle = self.state.lock();
         let mut state = self.database.state.write();
@@ -411,8 +464,8 @@ impl MainHandle {
 }
 
 impl HandleState {
-    /// Ends the write transaction if it is undecided. Returns pages, which the caller must drop after it has
-    /// released all locks.
+    /// Ends the write transaction if it is in the state `Writing::Undecided`. Returns unused pages, which the
+    /// caller must drop only after it has released all locks.
     fn end_undecided(&mut self, state: &mut DatabaseState) -> Vec<Page> {
         if self.writing != Writing::Undecided {
             return Vec::new();

@@ -1,15 +1,33 @@
-//! Histories of the databases that have page clients: for each transaction the digest before it, the numbers
-//! of its pages, and by reference the pages that it has replaced or cut off. They answer which pages have
-//! changed since a version, and what a page was at a version.
+//! Records the recent transactions of each database, so that clients with their own page cache can refresh
+//! that cache or keep reading an older state.
 //!
-//! A history has no gaps, and ends with the committed state of its database. All histories of a node share
-//! one limit, at which the largest one loses its oldest transaction. So a database keeps its equal share,
-//! however much is written to others. Their lock is taken after that of a database.
+//! A *page client* runs its own SQLite and fetches database pages from the cluster. It names the state that
+//! it has cached by a *version*: a Raft log index together with the *digest* (a checksum of the content) at
+//! that index. The client has two questions. Which pages have changed since my version? And what did a page
+//! contain at my version, on which my transaction is still running? The current database alone answers
+//! neither.
 //!
-//! The versions that slow readers see are kept beyond that: see `kept_versions`.
+//! So while a database has page clients, the node keeps a *history*. For each transaction, the history holds
+//! the digest before the transaction, the numbers of the pages that the transaction wrote or cut off, and
+//! references to the old contents of those pages. A history has no gaps, and always ends with the committed
+//! state.
 //!
-//! Followers record the databases that have page clients on the leader, so that transactions can go on
-//! reading after a change of the leader.
+//! For example, log entry 41 writes the pages 2 and 7, and entry 45 writes the pages 7 and 9. A client at
+//! index 40 learns that the pages 2, 7 and 9 have changed. If that client asks for its version of page 7, it
+//! gets the content that was saved for entry 41. Page 9 comes from entry 45, and page 4 from the current
+//! database.
+//!
+//! # Memory
+//!
+//! All histories of a node share one limit of at most 64 MiB. At the limit, the largest history loses its
+//! oldest transaction, so each database keeps its equal share however much is written to other databases.
+//! Versions that slow readers are still using outlive their place in the history: see `kept_versions`.
+//!
+//! Followers also record the history of a database that has page clients on the leader, so that open
+//! transactions can continue to read after a change of leader.
+//!
+//! One lock protects all histories. A thread that also needs the lock of a database must take the database's
+//! lock first.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -26,27 +44,30 @@ use super::old_states::OldPages;
 use super::pages::PageNumber;
 use super::scratch::Page;
 
-/// Largest size of all histories of a node, in bytes.
+/// The maximum total size of a node's histories, in bytes.
 const HISTORY_SIZE_MAX: usize = 64 << 20;
-/// Largest share that they take of the budget for requests, rows and transactions: a quarter.
+/// The histories take at most a quarter of the node's memory budget for requests, rows and transactions.
 const BUDGET_DIVISOR: u64 = 4;
-/// Multiple of the limit of the histories up to which old pages are kept for readers that may not exist.
+/// Versions that no client has claimed, but that a client might still be reading, are kept only up to this
+/// multiple of the histories' size limit.
 const UNCLAIMED_FACTOR: u64 = 4;
-/// Number of calls of [`Histories::expire`] for which a history outlives its last client, so that a client
-/// whose connection breaks can continue its transaction.
+/// A history outlives its last client by this many calls of [`Histories::expire`], so that a client whose
+/// connection has broken can reconnect and continue its transaction.
 const IDLE_CHECKS_MAX: u32 = 5;
-/// Number of such calls for which a history outlives the last transaction at which the leader had page
-/// clients. A follower does not learn when they leave.
+/// On a follower, a history stays for this many calls of [`Histories::expire`] after the last transaction at
+/// which the leader had page clients. A timeout is needed because a follower does not learn when those
+/// clients leave.
 const FOLLOWED_CHECKS_MAX: u32 = 300;
 
-/// Transaction in a history.
+/// One committed transaction in a history.
 #[derive(Debug)]
 pub(super) struct PastTransaction {
-    /// State of the database before it.
+    /// The version of the database just before the transaction.
     pub(super) before: PastVersion,
-    /// Pages that it has written or cut off, in ascending order. They begin with those of `replaced`.
+    /// The numbers of the pages that the transaction wrote or cut off, in ascending order. The first numbers
+    /// belong to the elements of `replaced`, and the remaining numbers are those of new pages.
     pub(super) numbers: Vec<PageNumber>,
-    /// Earlier images of those pages that existed before.
+    /// The previous contents of those pages in `numbers` that existed before the transaction.
     pub(super) replaced: Vec<Page>,
 }
 
@@ -56,24 +77,25 @@ impl PastTransaction {
     }
 }
 
-/// History of one database.
+/// The history of one database.
 #[derive(Debug)]
 struct History {
     transactions: VecDeque<PastTransaction>,
-    /// Size of the transactions in bytes.
+    /// The total size of `transactions` in bytes.
     memory: usize,
     clients: usize,
-    /// Number of calls of [`Histories::expire`] for which the history stays without a client.
+    /// The number of further calls of [`Histories::expire`] that the history survives without a client.
     checks_left: u32,
     kept: KeptVersions,
-    /// Index of the last transaction; 0 if it is not known.
+    /// The log index of the last recorded transaction, or 0 if that index is unknown.
     last_index: u64,
-    /// Last time at which a client was shown the current version.
+    /// The last time at which the current version was reported to a client.
     shown_at: Mutex<Option<Instant>>,
 }
 
 impl History {
-    /// Removes the oldest transaction, and keeps what readers need of it.
+    /// Removes the oldest transaction, and passes its old pages to `kept`, in case slow readers still need
+    /// them.
     fn retire_oldest(&mut self, unclaimed_limit: u64, unused: &mut Vec<Page>) {
         let Some(oldest) = self.transactions.pop_front() else { return };
         self.memory -= oldest.memory();
@@ -85,7 +107,7 @@ impl History {
         );
     }
 
-    /// Forgets all versions.
+    /// Forgets all transactions and all kept versions.
     fn clear(&mut self, unused: &mut Vec<Page>) {
         unused.extend(std::mem::take(&mut self.transactions).into_iter().flat_map(|past| past.replaced));
         self.kept.states.clear(unused);
@@ -93,7 +115,8 @@ impl History {
         self.last_index = 0;
     }
 
-    /// Returns the position of the transaction that follows a version.
+    /// Returns the position in `transactions` of the first transaction after the given version, or `None` if
+    /// the history does not contain that version.
     fn position_after(&self, (index, digest): (u64, u64)) -> Option<usize> {
         let position = self.transactions.partition_point(|past| past.before.indexes.end <= index);
         (self.transactions.get(position)?.before.digest == digest).then_some(position)
@@ -102,16 +125,17 @@ impl History {
 
 #[derive(Debug, Default)]
 struct Recorded {
-    /// Histories by the serial numbers of their databases.
+    /// The histories, keyed by the `serial` of their databases.
     databases: HashMap<u64, History>,
-    /// Size and database of each history that has transactions.
+    /// The size and the database of each history that has transactions, so that the largest history is easy
+    /// to find.
     by_size: BTreeSet<(usize, u64)>,
-    /// Size of all transactions in bytes.
+    /// The total size of all histories in bytes.
     memory: usize,
 }
 
 impl Recorded {
-    /// Changes a history if it exists, and keeps the sizes up to date.
+    /// Applies `change` to the history of `database`, if it has one, and updates `by_size` and `memory`.
     fn change<T>(&mut self, database: u64, change: impl FnOnce(&mut History) -> T) -> Option<T> {
         let history = self.databases.get_mut(&database)?;
         self.by_size.remove(&(history.memory, database));
@@ -124,7 +148,7 @@ impl Recorded {
         Some(result)
     }
 
-    /// Returns a history, which begins now unless it exists.
+    /// Returns the history of `database`, and starts an empty history if there is none.
     fn open(&mut self, database: u64, old_pages: &Arc<OldPages>) -> &mut History {
         self.databases.entry(database).or_insert_with(|| History {
             transactions: VecDeque::new(),
@@ -138,16 +162,17 @@ impl Recorded {
     }
 }
 
-/// Histories of all databases of a node.
+/// The histories of all databases of a node. Methods identify a database by its `serial`.
 #[derive(Debug, Default)]
 pub struct Histories {
     recorded: RwLock<Recorded>,
-    /// Whether any database has a history. Otherwise transactions take no lock.
+    /// Whether any database has a history. If not, commits skip the lock of `recorded`.
     is_used: AtomicBool,
     old_pages: Arc<OldPages>,
 }
 
-/// Page client of a database, whose history is recorded while this object exists.
+/// Represents one page client of a database. The database's history is recorded for as long as this value
+/// exists.
 #[derive(Debug)]
 pub struct HistoryClient {
     histories: Arc<Histories>,
@@ -163,8 +188,11 @@ impl Drop for HistoryClient {
     }
 }
 
-/// Versions that a page client reads, by index and digest. If this object is dropped and not released, they
-/// stay for a while, because the client may connect again.
+/// A page client's claim on the versions that its transactions are reading, each given as an index and a
+/// digest. The pages of these versions are kept.
+///
+/// If the value is dropped without a call of [`release`](VersionClaim::release), the versions are kept for a
+/// little longer, because the client may reconnect.
 #[derive(Debug)]
 pub struct VersionClaim {
     client: HistoryClient,
@@ -172,7 +200,7 @@ pub struct VersionClaim {
 }
 
 impl VersionClaim {
-    /// Ends the claim at once.
+    /// Ends the claim at once, without the grace period for a reconnection.
     pub fn release(mut self) {
         self.end(None);
     }
@@ -191,24 +219,25 @@ impl Drop for VersionClaim {
     }
 }
 
-/// Returns the largest size of all histories of a node with this budget, in bytes.
+/// Returns the maximum total size of the histories, in bytes, for a node with this memory `budget`.
 pub(super) fn size_limit(budget: &MemoryBudget) -> usize {
     (budget.limit() / BUDGET_DIVISOR).min(HISTORY_SIZE_MAX as u64) as usize
 }
 
 impl Histories {
-    /// Returns the size of all histories in bytes.
+    /// Returns the total size of all histories in bytes.
     pub fn memory(&self) -> usize {
         self.recorded.read().memory
     }
 
-    /// Returns the size and the limit of the pages that are kept for slow readers, also for SQL sessions.
+    /// Returns the node-wide size and limit of the old pages that are kept for slow readers, both page
+    /// clients and SQL sessions.
     pub fn old_pages(&self) -> &Arc<OldPages> {
         &self.old_pages
     }
 
-    /// Ends the histories that have had no client for a while, and the versions that nobody reads any more.
-    /// Must be called about once a second.
+    /// Drops the histories that have had no client for a while, and the kept versions that no client reads
+    /// any more. Must be called about once a second.
     pub fn expire(&self, now: Instant) {
         if !self.is_used.load(Ordering::Acquire) {
             return;
@@ -235,6 +264,7 @@ impl Histories {
         drop(unused);
     }
 
+    /// Registers a page client of `database`, and starts the database's history if it has none.
     pub(super) fn add_client(self: &Arc<Histories>, database: u64) -> HistoryClient {
         let mut recorded = self.recorded.write();
         recorded.open(database, &self.old_pages).clients += 1;
@@ -242,7 +272,8 @@ impl Histories {
         HistoryClient { histories: Arc::clone(self), database }
     }
 
-    /// Keeps these versions of a database, as far as it has them or gets them.
+    /// Claims `versions` of a database for a page client. A version need not be in the history yet; it is
+    /// kept if it gets there later. Versions beyond the limit on the number of claims are ignored.
     pub(super) fn claim(self: &Arc<Histories>, database: u64, mut versions: Vec<(u64, u64)>) -> VersionClaim {
         let client = self.add_client(database);
         let mut recorded = self.recorded.write();
@@ -251,14 +282,15 @@ impl Histories {
         VersionClaim { client, versions }
     }
 
-    /// Notes that a client learns the current version of a database.
+    /// Records that the current version of `database` is being reported to a client, which may then start a
+    /// transaction on that version.
     pub(super) fn note_shown(&self, database: u64) {
         if let Some(history) = self.recorded.read().databases.get(&database) {
             *history.shown_at.lock() = Some(Instant::now());
         }
     }
 
-    /// Whether a page client may be reading any version of a database.
+    /// Returns whether a page client may currently be reading any version of `database`.
     pub(super) fn may_have_readers(&self, database: u64) -> bool {
         self.recorded.read().databases.get(&database).is_some_and(|history| {
             let earlier = || history.transactions.iter().rev().find_map(|past| past.before.shown_at);
@@ -267,36 +299,39 @@ impl Histories {
         })
     }
 
-    /// Returns the size of the versions of a database that are kept beyond its history, in bytes.
+    /// Returns the size in bytes of the pages that are kept for versions older than the history of
+    /// `database`.
     pub(super) fn kept_size(&self, database: u64) -> u64 {
         self.recorded.read().databases.get(&database).map_or(0, |history| history.kept.states.size())
     }
 
-    /// Begins or continues to record a database that has page clients on the leader.
+    /// On a follower, starts or extends the recording of a database that has page clients on the leader.
     pub(super) fn follow(&self, database: u64) {
         let mut recorded = self.recorded.write();
         recorded.open(database, &self.old_pages).checks_left = FOLLOWED_CHECKS_MAX;
         self.is_used.store(true, Ordering::Release);
     }
 
-    /// Whether a database has clients on this node.
+    /// Returns whether `database` has page clients on this node.
     pub(super) fn has_clients(&self, database: u64) -> bool {
         self.is_used.load(Ordering::Acquire) && self.usage(database).0 > 0
     }
 
-    /// Returns the number of clients of a database, and the size of its history in bytes.
+    /// Returns the number of page clients of `database`, and the size of its history in bytes.
     pub(super) fn usage(&self, database: u64) -> (usize, usize) {
         self.recorded.read().databases.get(&database).map_or((0, 0), |found| (found.clients, found.memory))
     }
 
-    /// Whether the transactions of a database must be recorded.
+    /// Returns whether `database` has a history, to which its transactions must be added.
     pub(super) fn records(&self, database: u64) -> bool {
         self.is_used.load(Ordering::Acquire) && self.recorded.read().databases.contains_key(&database)
     }
 
-    /// Adds a transaction, and completes its version by the first index and the time at which it was shown.
-    /// Returns the pages that do not fit into `limit` bytes, which the caller must drop after it has released
-    /// all locks.
+    /// Appends `transaction` to the history of `database`, and fills in the first index and the `shown_at` of
+    /// its version. Then shrinks the histories to `limit` bytes.
+    ///
+    /// Returns the pages that are no longer needed, which the caller must drop only after it has released all
+    /// locks.
     #[must_use]
     pub(super) fn add(
         &self,
@@ -320,8 +355,8 @@ impl Histories {
         unused.into()
     }
 
-    /// Empties a history, because its database has changed in a way that is not recorded. The caller must
-    /// drop the result after it has released all locks.
+    /// Empties the history of `database`, because the database has changed in a way that is not recorded, and
+    /// a history must have no gaps. The caller must drop the result only after it has released all locks.
     #[must_use]
     pub(super) fn interrupt(&self, database: u64) -> VecDeque<Page> {
         let mut unused = Vec::new();
@@ -331,8 +366,9 @@ impl Histories {
         unused.into()
     }
 
-    /// Calls `visit` for each transaction after a version, oldest first, until it returns false. Returns
-    /// whether it never did, or `None` if the history does not have the version.
+    /// Calls `visit` for each transaction after `version`, oldest first, and stops if `visit` returns false.
+    /// Returns whether all transactions were visited successfully, or `None` if the history does not contain
+    /// `version`.
     pub(super) fn visit_since(
         &self,
         database: u64,
@@ -344,8 +380,12 @@ impl Histories {
         Some(history.transactions.range(history.position_after(version)?..).all(visit))
     }
 
-    /// Fills in those pages from `first` on that have changed since a version. Returns the size of the
-    /// database at that version, or `None` if it is neither in the history nor kept.
+    /// Looks up the old contents of consecutive pages at the version `(index, digest)`. `pages[0]` stands for
+    /// the page `first`. A slot is filled if its page has changed since that version, and otherwise stays
+    /// `None`.
+    ///
+    /// Returns the size of the database at that version in pages, or `None` if the version is neither in the
+    /// history nor kept for a slow reader.
     pub(super) fn find_pages(
         &self,
         database: u64,

@@ -1,8 +1,21 @@
-//! Versions that page clients still read when they leave the history of their database.
+//! Keeps old versions of a database alive for clients whose read transactions outlast the database's history
+//! of recent changes.
 //!
-//! A transaction may begin and end without a message. Its client names its version with KEEP only when it has
-//! lasted for a moment. Until then every version may be in use that a client was shown, so that is kept for
-//! [`ANNOUNCEMENT_WAIT`] as well.
+//! A *page client* runs its own SQLite and fetches pages from the cluster on demand. Each of its transactions
+//! reads one fixed *version*, which is named by a Raft log index and a checksum of the content. The node
+//! serves old pages from a history of recent transactions (see `history`), but that history has a size limit.
+//! Without this module, a long read would fail as soon as other clients had written enough. So when a version
+//! drops out of the history, its pages are kept if a client may still be reading them.
+//!
+//! The difficulty is that the node does not know which transactions are open, because a client can start and
+//! end a transaction without sending a message. Only when a transaction has lasted for a moment does the
+//! client *claim* its version, with the request KEEP. Until then, any version that was reported to a client
+//! may be in use. So such a version is kept for [`ANNOUNCEMENT_WAIT`] (3 s) even without a claim.
+//!
+//! For example, a client learns the version at index 40 at time 0 and starts to read. At 0.2 s, heavy writes
+//! push that version out of the history, and it is kept without a claim. If the client's KEEP arrives by 3 s,
+//! the version stays until the client releases it, or until the memory limit for old pages is exceeded.
+//! Otherwise the version is dropped.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,30 +26,33 @@ use super::old_states::{OldPages, OldStates};
 use super::pages::PageNumber;
 use super::scratch::Page;
 
-/// Time after a client was shown a version in which its KEEP may arrive. It is sent within half a second.
+/// How long after a version was reported to a client a KEEP request for that version may still arrive.
+/// Clients send the request within half a second.
 const ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(3);
-/// Time for which a client whose connection has ended can name its versions again.
+/// How long a claim outlives the connection of its client, so that the client can reconnect and claim the
+/// version again.
 const RECONNECTION_WAIT: Duration = Duration::from_secs(10);
-/// Largest number of versions of one database that clients may claim.
+/// The maximum number of distinct versions of one database that clients may claim.
 const CLAIMS_MAX: usize = 4096;
 
-/// State of a database that a transaction has ended.
+/// A former state of a database, which a later transaction has superseded.
 #[derive(Debug, Clone)]
 pub(super) struct PastVersion {
-    /// Indexes of the log entries after which the database had it. The end is that of the transaction.
+    /// The indexes of the log entries after which the database was in this state. `indexes.end` is the index
+    /// of the transaction that superseded the state.
     pub(super) indexes: Range<u64>,
     pub(super) digest: u64,
-    /// Size of the database in pages.
+    /// The size of the database in pages.
     pub(super) size: u32,
-    /// Last time at which a client was told that it is the current one.
+    /// The last time at which this version was reported to a client as the current version.
     pub(super) shown_at: Option<Instant>,
 }
 
-/// Demand for one version.
+/// The claims of all clients on one version.
 #[derive(Debug, Default)]
 struct Claim {
     clients: usize,
-    /// Last time at which the connection of a client has ended.
+    /// The last time at which a client lost its connection while it held this claim.
     lost_at: Option<Instant>,
 }
 
@@ -46,15 +62,18 @@ impl Claim {
     }
 }
 
-/// Versions of one database that are older than its history. The methods add pages to `unused`, which the
-/// caller must drop after it has released all locks.
+/// The versions of one database that are older than its history and may still have readers.
+///
+/// Methods put the pages that are no longer needed into `unused`, which the caller must drop only after it
+/// has released all locks.
 #[derive(Debug)]
 pub(super) struct KeptVersions {
-    /// States by the index of the entry that has ended them.
+    /// The pages of the kept versions, each keyed by the index of the entry that superseded the version.
     pub(super) states: OldStates<PastVersion>,
-    /// Claims by digest and index.
+    /// The claims, keyed by digest and index.
     claims: BTreeMap<(u64, u64), Claim>,
-    /// Key before which all states were claimed at the last look. It spares each commit a walk over them.
+    /// All states with a key below this value were claimed when they were last checked. This saves each
+    /// commit from walking over those states again.
     claimed_before: u64,
 }
 
@@ -63,7 +82,8 @@ impl KeptVersions {
         KeptVersions { states: OldStates::new(total), claims: BTreeMap::new(), claimed_before: 0 }
     }
 
-    /// Adds a client to the claim on a version. Returns false if there are too many claims.
+    /// Adds one client's claim on a version. Returns false, and adds nothing, if too many versions are
+    /// claimed.
     pub(super) fn claim(&mut self, (index, digest): (u64, u64)) -> bool {
         let fits = self.claims.len() < CLAIMS_MAX || self.claims.contains_key(&(digest, index));
         if fits {
@@ -72,7 +92,8 @@ impl KeptVersions {
         fits
     }
 
-    /// Removes such a client. If its connection was `lost_at` some time, it may come back.
+    /// Removes one client's claim. If `lost_at` is set, the client lost its connection at that time and may
+    /// come back, so the version stays claimed for `RECONNECTION_WAIT`.
     pub(super) fn release(&mut self, (index, digest): (u64, u64), lost_at: Option<Instant>) {
         let Some(claim) = self.claims.get_mut(&(digest, index)) else { return };
         claim.clients -= 1;
@@ -82,7 +103,7 @@ impl KeptVersions {
         }
     }
 
-    /// Whether any version is claimed or kept.
+    /// Returns whether any version is claimed or kept.
     pub(super) fn are_in_use(&self) -> bool {
         !self.claims.is_empty() || !self.states.is_empty()
     }
@@ -92,7 +113,12 @@ impl KeptVersions {
         next.is_some_and(|((digest, index), _)| *digest == version.digest && *index < version.indexes.end)
     }
 
-    /// Takes the oldest version of the history, with the pages that the transaction after it has replaced.
+    /// Takes over the `version` that is dropping out of the history, together with the pages that the
+    /// following transaction has `replaced`.
+    ///
+    /// The version is kept if it is claimed or may still be claimed. Otherwise its pages are kept only as far
+    /// as older kept versions need them. Unclaimed versions are dropped once the old pages exceed
+    /// `unclaimed_limit` bytes.
     pub(super) fn take(
         &mut self,
         version: PastVersion,
@@ -109,14 +135,15 @@ impl KeptVersions {
         while self.states.evict(unused).is_some() {}
     }
 
-    /// Removes the versions that nobody reads any more.
+    /// Drops the claims that have expired, and then the versions that no client can be reading any more.
     pub(super) fn expire(&mut self, now: Instant, unused: &mut Vec<Page>) {
         self.claims.retain(|_, claim| claim.lasts(now));
         self.claimed_before = 0;
         self.remove_unclaimed(now, u64::MAX, unused);
     }
 
-    /// Removes the oldest versions without a claim, while none can come or the states exceed `limit`.
+    /// Drops unclaimed versions, oldest first. Stops at the first version that may still be claimed, unless
+    /// the old pages exceed `limit` bytes.
     fn remove_unclaimed(&mut self, now: Instant, limit: u64, unused: &mut Vec<Page>) {
         loop {
             let Some((key, version)) = self.states.since(self.claimed_before).next() else { return };
@@ -131,7 +158,8 @@ impl KeptVersions {
     }
 }
 
-/// Whether a transaction that its client has not named yet may read a version that was shown at this time.
+/// Returns whether a client may be reading a version without having claimed it yet, given that the version
+/// was last reported to a client at `shown_at`.
 pub(super) fn may_be_announced(shown_at: Option<Instant>, now: Instant) -> bool {
     shown_at.is_some_and(|at| now < at + ANNOUNCEMENT_WAIT)
 }

@@ -1,8 +1,25 @@
-//! Locks of one database: its read transactions, which keep restores away and delay checkpoints. No method
-//! blocks.
+//! Tracks the open transactions of one in-memory database, so that the pages they read are not replaced under
+//! them.
 //!
-//! Readers of the committed view are counted by revision. A checkpoint may *pass* them: it keeps the pages
-//! that it replaces in [`OldStates`], where they find them from then on. All other holders prevent it.
+//! Two operations overwrite a database's pages: a checkpoint, and the restore of a snapshot. Both must know
+//! whether transactions are open. So each transaction registers a lock here. These locks are plain
+//! bookkeeping under the database's own `RwLock`, and no method blocks.
+//!
+//! There are two kinds of lock. A *firm* lock belongs to a transaction that writes, or that may see data that
+//! Raft has not committed yet. A firm lock always prevents checkpoints and restores. A *reader* lock belongs
+//! to a transaction that reads one committed *revision* (the state after a particular transaction), and these
+//! locks are counted per revision.
+//!
+//! Reader locks normally delay a checkpoint too. But an overdue checkpoint may *pass* the readers: it saves
+//! the pages that it replaces in [`OldStates`], where the readers find them from then on. If those pages take
+//! too much memory, or if a follower must install a snapshot, reader locks are revoked, and the affected
+//! transactions fail at their next page access.
+//!
+//! The holders of the locks are not notified of either event. Instead, each event increases a generation
+//! counter, and a lock remembers the generation in which it was acquired. For example, a lock is acquired in
+//! generation 3. While the counter is 3, its holder reads from the write-ahead log. Once the counter is 4,
+//! the holder reads from `OldStates` if its revision is still registered from generation 3 or earlier, and
+//! otherwise has lost its lock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,43 +28,48 @@ use super::database::{Revision, RevisionId};
 use super::old_states::{OldPages, OldStates};
 use super::scratch::Page;
 
-/// Number of times that readers were passed or have lost their locks.
+/// Counts how often a checkpoint has passed the readers, or all reader locks were revoked.
 type Generation = u64;
 
-/// Lock of one transaction.
+/// The lock that one transaction holds. It must be returned with [`Locks::release`].
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Lock {
-    /// Lock in the speculative view, which no checkpoint passes.
+    /// The lock of a transaction in the speculative view. No checkpoint passes such a lock.
     Firm,
-    /// Lock on a committed revision, with the generation in which it was acquired.
+    /// A lock on a committed revision, with the generation in which the lock was acquired.
     Reader(RevisionId, Generation),
 }
 
-/// Place of the pages that a transaction sees, as far as they are not in the main file.
+/// Where a transaction finds those pages of its revision that differ from the main file: in the WAL, or in
+/// the old states after a checkpoint has passed the transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
     Wal,
     OldStates,
 }
 
-/// Readers of one revision.
+/// The reader locks on one revision.
 #[derive(Debug)]
 struct Readers {
     revision: Revision,
     count: u32,
-    /// Generation of the first one. Locks of earlier generations are lost.
+    /// The generation in which the first of these locks was acquired. A lock on the same revision from an
+    /// earlier generation has been revoked, and is not included in `count`.
     since: Generation,
 }
 
-/// Locks of one database. The methods add pages to `unused`, which the caller must drop after it has
-/// released the lock of the database.
+/// The locks of all open transactions of one database.
+///
+/// Methods put the pages that are no longer needed into `unused`, which the caller must drop only after it
+/// has released the lock of the database.
 #[derive(Debug)]
 pub(super) struct Locks {
-    /// Number of firm locks.
+    /// The number of firm locks.
     firm: u32,
     readers: BTreeMap<RevisionId, Readers>,
     generation: Generation,
-    /// States of the revisions that a checkpoint has passed, which are the first ones in `readers`.
+    /// The saved pages of the revisions that a checkpoint has passed. These revisions are always the first
+    /// ones in `readers`.
     pub(super) passed: OldStates<()>,
 }
 
@@ -56,20 +78,21 @@ impl Locks {
         Locks { firm: 0, readers: BTreeMap::new(), generation: 0, passed: OldStates::new(total) }
     }
 
-    /// Acquires a firm lock.
+    /// Acquires a firm lock, which prevents all checkpoints until it is released.
     pub(super) fn acquire_firm(&mut self) -> Lock {
         self.firm += 1;
         Lock::Firm
     }
 
-    /// Acquires a lock on a committed revision.
+    /// Acquires a reader lock on a committed `revision`.
     pub(super) fn acquire(&mut self, revision: Revision) -> Lock {
         let since = self.generation;
         self.readers.entry(revision.id).or_insert(Readers { revision, count: 0, since }).count += 1;
         Lock::Reader(revision.id, since)
     }
 
-    /// Releases a lock, unless it is lost.
+    /// Releases `lock`. Does nothing if the lock has been revoked. The saved pages of a revision are released
+    /// with its last reader.
     pub(super) fn release(&mut self, lock: Lock, unused: &mut Vec<Page>) {
         let Lock::Reader(id, generation) = lock else {
             self.firm = self.firm.checked_sub(1).expect("only the holder of a lock releases it");
@@ -85,7 +108,7 @@ impl Locks {
         }
     }
 
-    /// Returns where the holder of a lock finds its pages, or `None` if the lock is lost.
+    /// Returns where the holder of `lock` finds its pages, or `None` if the lock has been revoked.
     pub(super) fn place(&self, lock: Lock) -> Option<Place> {
         match lock {
             Lock::Reader(id, generation) if generation != self.generation => {
@@ -95,25 +118,29 @@ impl Locks {
         }
     }
 
-    /// Whether no transaction holds a lock.
+    /// Returns whether no transaction holds a lock.
     pub(super) fn are_free(&self) -> bool {
         self.firm == 0 && self.readers.is_empty()
     }
 
-    /// Whether a checkpoint may run. It passes further readers only if it `is_overdue`.
+    /// Returns whether a checkpoint may run now. Readers that were passed earlier never prevent a checkpoint.
+    /// Other readers prevent it unless it `is_overdue`.
     pub(super) fn allow_checkpoint(&self, is_overdue: bool) -> bool {
         self.firm == 0 && (is_overdue || self.readers.len() == self.passed.len())
     }
 
-    /// Sends all readers to the old states. Returns the revisions that the caller must add to those, oldest
-    /// first.
+    /// Redirects all current readers to the old states. Returns the revisions that have no old state yet,
+    /// oldest first; the caller must add them to `passed`.
     pub(super) fn pass_readers(&mut self) -> Vec<Revision> {
         self.generation += 1;
         self.readers.values().skip(self.passed.len()).map(|readers| readers.revision).collect()
     }
 
-    /// Takes the locks from the oldest readers while their states are too large. Returns whether it did.
-    /// Must follow [`Locks::pass_readers`] at once.
+    /// Revokes the locks of the oldest readers for as long as the old states exceed their memory limit.
+    /// Returns whether any lock was revoked.
+    ///
+    /// Must be called under the same hold of the database's lock as [`Locks::pass_readers`], whose new
+    /// generation makes the holders notice the revocation.
     pub(super) fn evict(&mut self, unused: &mut Vec<Page>) -> bool {
         let before = self.readers.len();
         while let Some(oldest) = self.passed.evict(unused) {
@@ -122,7 +149,7 @@ impl Locks {
         self.readers.len() < before
     }
 
-    /// Takes the locks from all readers of the committed view.
+    /// Revokes all reader locks. Firm locks are not affected.
     pub(super) fn evict_all(&mut self, unused: &mut Vec<Page>) {
         self.generation += 1;
         self.readers.clear();

@@ -1,23 +1,60 @@
-//! Replicating VFS. It keeps databases in memory and shows each in two views: the committed state and the
-//! state with all executed transactions. Each node has one [`Vfs`].
+//! Implements the SQLite VFS (file layer) that keeps a node's databases in memory and captures their changed
+//! pages for replication.
 //!
-//! A write has these steps. The owner of the write lane calls [`VfsConnection::set_view`] with
-//! [`View::Speculative`], steps the statement, and takes the closed transaction with
-//! [`VfsDatabase::take_transaction`]. The transaction is now in the pipeline: the next writer sees it,
-//! readers do not. When its log entry is committed, [`VfsDatabase::publish_next`] makes it visible to
-//! readers. When the leadership is lost, [`VfsDatabase::abort`] drops it. Followers call
-//! [`VfsDatabase::append_with`] instead. All these methods hold only locks that are held briefly.
+//! SQLite considers a transaction finished at its COMMIT, but the cluster has committed the transaction only
+//! when a quorum has stored its Raft log entry. Readers must not see the transaction before that, because a
+//! change of leader could still discard it. But if the next writer had to wait as well, a database could
+//! commit only one transaction per network round trip and disk sync. So this VFS shows each database in two
+//! *views*:
 //!
-//! | file | content |
+//! * The **committed view** contains the transactions that Raft has committed. Readers use this view.
+//! * The **speculative view** also contains the transactions that SQLite has executed and Raft has not
+//!   committed yet. These *speculative transactions* form a FIFO queue, the *pipeline*. The next writer uses
+//!   this view.
+//!
+//! Both views share one set of pages and one in-memory write-ahead log (WAL), and differ only in how many WAL
+//! frames they include. Each node has one [`Vfs`] with all its databases.
+//!
+//! # Example
+//!
+//! On the leader, a row holds the value 100, and the WAL has 3 committed frames. The sessions A and B write,
+//! and the session R reads. Writers take turns through the *write lane*, a per-database FIFO lock in the
+//! layer above.
+//!
+//! 1. A takes the write lane, calls [`VfsConnection::set_view`] with [`View::Speculative`], and updates the
+//!    row to 90. SQLite appends frame 4 and commits. A fetches the changed pages with
+//!    [`VfsDatabase::take_transaction`], proposes them as log entry 41, and releases the write lane. A's
+//!    client gets no reply yet.
+//! 2. B does the same at once. B sees 90 and writes 80, which becomes frame 5 and entry 42. Meanwhile R, in
+//!    the committed view, sees only the frames up to 3 and reads 100.
+//! 3. Raft commits entry 41. [`VfsDatabase::publish_next`] extends the committed view to frame 4, and A's
+//!    client gets its reply. New read transactions see 90, while a transaction that R still has open keeps
+//!    seeing 100.
+//! 4. The node loses its leadership before entry 42 is committed. [`VfsDatabase::abort`] drops frame 5, and
+//!    both views show 90. No reader has seen 80.
+//!
+//! A follower executes no SQL to apply an entry. It passes the committed pages to
+//! [`VfsDatabase::append_with`]. All these methods take only locks that are held briefly, so the thread that
+//! runs Raft can call them.
+//!
+//! # Submodules
+//!
+//! | module | purpose |
 //! |---|---|
-//! | `registration`, `file`, `handle` | the callbacks of SQLite: names, files, locks and views |
-//! | `database`, `txn`, `checkpoint`, `capture` | one database and its operations |
-//! | `digest` | comparison of the databases of several servers |
-//! | `versions`, `history` | the committed state and earlier ones, for page clients |
-//! | `old_states`, `kept_versions` | the pages that slow readers need |
-//! | `pages`, `wal`, `locks` | the parts of a database |
-//! | `staged`, `transaction_limits` | large transactions |
-//! | `scratch` | disk mode: the file for pages that need not be in memory |
+//! | `registration`, `file` | the `sqlite3_vfs` and `sqlite3_io_methods` callbacks |
+//! | `handle` | one connection's view of a database, and its SQLite locks |
+//! | `database` | the shared state of one database |
+//! | `txn` | the pipeline: starting, publishing and aborting transactions |
+//! | `checkpoint` | moving committed pages out of the WAL |
+//! | `capture` | copies of whole databases for snapshots, and restoring them |
+//! | `wal`, `locks`, `page_table`, `pages` | the data structures that a database consists of |
+//! | `old_states` | the replaced pages that slow readers still need |
+//! | `versions`, `history`, `kept_versions` | current and past pages for clients that run their own SQLite |
+//! | `digest` | checksums for comparing a database between servers |
+//! | `staged` | large transactions that are replicated as several log entries |
+//! | `transaction_limits`, `file_size` | limits for the size of a transaction |
+//! | `scratch` | a temporary file for databases that are larger than memory |
+//! | `planted` | deliberate bugs that the simulator must detect |
 
 mod capture;
 mod checkpoint;
@@ -76,69 +113,73 @@ use planted::Planted;
 use registration::Registration;
 use scratch::ScratchFile;
 
-/// View of a database that a connection sees.
+/// Selects which transactions a connection sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum View {
-    /// State that Raft has committed, for readers.
+    /// Only the transactions that Raft has committed. Readers use this view.
     #[default]
     Committed,
-    /// State with all executed transactions, for the next writer.
+    /// All executed transactions, including those that Raft has not committed yet. The next writer uses this
+    /// view.
     Speculative,
 }
 
-/// Error of the VFS.
+/// An error of an operation on the VFS or on one of its databases.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// A WAL lock or a speculative transaction prevents the operation.
+    /// An open transaction or a speculative transaction prevents the operation for now.
     #[error("the database is in use")]
     Busy,
-    /// The transaction lost its view, because slow readers kept too many old pages.
+    /// The pages that a read transaction was seeing have been discarded, because slow readers kept too many
+    /// old pages or because a snapshot replaced the database.
     #[error("the view of the transaction was given up")]
     LostView,
-    /// A read transaction cannot become a write transaction, because others have written since it began.
+    /// A read transaction cannot become a write transaction, because the database has been written since the
+    /// read transaction started.
     #[error("the transaction has read an earlier state")]
     Outdated,
-    /// The view of a connection can change only between transactions.
+    /// The view of a connection can be changed only between transactions.
     #[error("the connection is inside a transaction")]
     InTransaction,
-    /// Speculative transactions were dropped while a statement started.
+    /// While a statement was starting, the state for which it was compiled was dropped, for example by an
+    /// abort of the speculative transactions.
     #[error("the state that the statement was compiled for was dropped")]
     HistoryAbandoned,
-    /// The transaction is not the oldest in the pipeline, which must be published first.
+    /// Transactions must be published in order, and the given transaction is not the oldest in the pipeline.
     #[error("transaction {given:?} is not the oldest one, which is {expected:?}")]
     NotOldest {
-        /// Oldest speculative transaction, if there is one.
+        /// The oldest speculative transaction, or `None` if the pipeline is empty.
         expected: Option<TransactionId>,
-        /// Transaction that was to be published.
+        /// The transaction that the caller tried to publish.
         given: TransactionId,
     },
-    /// Page number 0, which does not exist: page numbers begin at 1.
+    /// A transaction contains the page number 0. Page numbers start at 1.
     #[error("a transaction contains page number 0")]
     #[cfg(feature = "internals")]
     PageZero,
-    /// The image is empty, or its first page is not that of a database in WAL mode with the supported page
-    /// size.
+    /// The database image is empty, or its first page does not describe a database in WAL mode with the
+    /// supported page size.
     #[error("the image is not a WAL-mode SQLite database with pages of 4096 bytes")]
     BadImage,
-    /// The name is too long or contains a NUL byte.
+    /// The database name is too long or contains a NUL byte.
     #[error("a database name has at most {max} bytes, none of them NUL", max = DATABASE_NAME_MAX)]
     BadName,
-    /// A database with this name exists.
+    /// A database with this name already exists.
     #[error("the database exists")]
     Exists,
     /// The main database of the connection does not belong to this VFS.
     #[error("the connection does not use this VFS")]
     Foreign,
-    /// SQLite was built without its `unix` VFS.
+    /// SQLite was built without its `unix` VFS, to which this VFS delegates temporary files.
     #[error("SQLite has no VFS named unix")]
     NoUnixVfs,
-    /// Error of SQLite.
+    /// SQLite has returned an error.
     #[error(transparent)]
     Sqlite(#[from] sqlite::Error),
 }
 
-/// First violation of an invariant in a callback, or first failure to read the scratch file. The node must
-/// stop after one.
+/// Remembers the first fatal problem in the VFS: a panic or a violated invariant in an SQLite callback, or a
+/// failure to read the scratch file. The node must halt after such a problem (see [`Vfs::fault`]).
 #[derive(Debug, Default)]
 struct Fault(Mutex<Option<String>>);
 
@@ -155,13 +196,14 @@ impl Fault {
     }
 }
 
-/// Registered VFS with its databases. Unregistered when dropped; open connections continue to work.
+/// A VFS that is registered with SQLite, together with the databases of one node. Dropping the value
+/// unregisters the VFS, but connections that are already open continue to work.
 #[derive(Debug)]
 pub struct Vfs {
     registration: Arc<Registration>,
     checkpoint_threshold: u32,
     pinned_pages_max: AtomicU32,
-    /// Scratch file, in disk mode.
+    /// The scratch file, which exists only in disk mode.
     file: Mutex<Option<Arc<ScratchFile>>>,
     staged: StagedPages,
     planted: Planted,
@@ -170,10 +212,11 @@ pub struct Vfs {
 static REGISTERED: AtomicU64 = AtomicU64::new(0);
 
 impl Vfs {
-    /// Registers a VFS with a unique name. Its databases are checkpointed after `checkpoint_threshold`
-    /// committed frames.
+    /// Registers a new VFS with SQLite, under a name that is unique in the process. A database is
+    /// checkpointed once its WAL has `checkpoint_threshold` committed frames.
     pub fn register(checkpoint_threshold: u32) -> Result<Vfs, Error> {
-        // libdqlite.so and libcowsql.so may be in one process, and each has its own counter.
+        // The counter alone is not enough: libdqlite.so and libcowsql.so may be loaded in one process, and
+        // each library has its own counter.
         let name = loop {
             let number = REGISTERED.fetch_add(1, Ordering::Relaxed) + 1;
             let name = CString::new(format!("dqlite-{number}")).map_err(|_| Error::BadName)?;
@@ -194,8 +237,8 @@ impl Vfs {
         })
     }
 
-    /// Sets the number of pages that dumps and slow readers may keep, instead of
-    /// [`PINNED_PAGES_MAX`]. Applies to databases that are created afterwards. For tests.
+    /// Overrides [`PINNED_PAGES_MAX`], the number of replaced pages that dumps and slow readers may keep in
+    /// memory. The limit for dumps applies only to databases that are created afterwards. For tests.
     #[cfg(feature = "internals")]
     pub fn set_pinned_pages_max(&self, pages: u32) {
         self.pinned_pages_max.store(pages, Ordering::Relaxed);
@@ -208,22 +251,23 @@ impl Vfs {
         self.registration.name().to_str().unwrap_or_default()
     }
 
-    /// Returns the budget to which large transactions are charged.
+    /// Returns the node's memory budget, to which large transactions are charged.
     pub fn memory_budget(&self) -> &Arc<MemoryBudget> {
         &self.registration.budget
     }
 
-    /// Returns the limits for the size of a transaction.
+    /// Returns the limits for the size of a transaction, which apply to all databases of this VFS.
     pub fn transaction_limits(&self) -> &TransactionLimits {
         &self.registration.transaction_limits
     }
 
-    /// Returns the pages of transactions whose last entry is still to come.
+    /// Returns the pages of the staged transactions: large transactions that are replicated as several log
+    /// entries, and whose final entry has not been applied yet.
     pub fn staged(&self) -> &StagedPages {
         &self.staged
     }
 
-    /// Creates an empty database.
+    /// Creates an empty database. Fails if the name is invalid or already in use.
     pub fn create_database(&self, name: impl AsRef<[u8]>) -> Result<Arc<VfsDatabase>, Error> {
         let limits = Limits {
             checkpoint_threshold: self.checkpoint_threshold,
@@ -233,13 +277,14 @@ impl Vfs {
         self.registration.create_database(name.as_ref(), limits, file, self.planted)
     }
 
-    /// Returns the database with this name.
+    /// Returns the database with this name, if it exists.
     #[cfg(feature = "internals")]
     pub fn database(&self, name: impl AsRef<[u8]>) -> Option<Arc<VfsDatabase>> {
         self.registration.database(name.as_ref())
     }
 
-    /// Removes a database. Connections that have it open can use it until they are closed.
+    /// Removes a database from the VFS and returns it. Connections that have the database open can use it
+    /// until they are closed.
     pub fn remove_database(&self, name: impl AsRef<[u8]>) -> Option<Arc<VfsDatabase>> {
         self.registration.remove_database(name.as_ref())
     }
@@ -249,7 +294,7 @@ impl Vfs {
         self.registration.databases()
     }
 
-    /// Opens a connection to an existing database, in the committed view.
+    /// Opens an SQLite connection to an existing database. The connection starts in the committed view.
     pub fn connect(&self, name: impl AsRef<[u8]>) -> Result<VfsConnection, Error> {
         let file = registration::file_name(name.as_ref()).ok_or(Error::BadName)?;
         let keep_alive: Arc<dyn Any + Send + Sync> = Arc::clone(&self.registration) as _;
@@ -257,30 +302,33 @@ impl Vfs {
         VfsConnection::new(connection)
     }
 
-    /// Sets the index of the log entry or snapshot whose content is applied next. It is part of the digests
-    /// of the databases. The Raft thread makes all calls.
+    /// Sets the index of the log entry or the snapshot that is applied next. Databases record this index with
+    /// each change, to label their digests and versions. Only the Raft thread calls this method.
     pub fn set_index(&self, index: u64) {
         self.registration.index.store(index, Ordering::Relaxed);
     }
 
-    /// Returns the index of the last call of [`Vfs::set_index`]. That entry is committed, and no database
-    /// shows a later one.
+    /// Returns the index from the last call of [`Vfs::set_index`]. The entry with that index is committed,
+    /// and no database shows the effect of a later entry.
     pub fn index(&self) -> u64 {
         self.registration.index.load(Ordering::Relaxed)
     }
 
-    /// Must be called after a snapshot has replaced all databases. It does not tell when the others were
-    /// deleted.
+    /// Must be called after a snapshot has replaced all databases. A snapshot does not say when the databases
+    /// that it lacks were deleted, so this method records the snapshot's index as the latest possible
+    /// deletion.
     pub fn note_restored(&self) {
         self.registration.last_deletion.store(self.index(), Ordering::Release);
     }
 
-    /// Returns the histories of the databases that have page clients.
+    /// Returns the recent changes of the databases that have page clients (clients that run their own SQLite
+    /// and fetch pages from this node).
     pub fn histories(&self) -> &Histories {
         &self.registration.histories
     }
 
-    /// Returns the first violation of an invariant in a callback, after which the node must stop.
+    /// Returns the first fatal problem that the VFS has met, if any: a panic or a violated invariant in a
+    /// callback, or a failure to read the scratch file. The node must then halt.
     pub fn fault(&self) -> Option<String> {
         self.registration.fault.0.lock().clone()
     }
@@ -292,7 +340,8 @@ impl Drop for Vfs {
     }
 }
 
-/// SQLite connection to a database of a [`Vfs`], whose view can be changed.
+/// An SQLite connection to a database of a [`Vfs`], with methods to choose which [`View`] the connection
+/// sees.
 #[derive(Debug)]
 pub struct VfsConnection {
     sqlite: sqlite::Connection,
@@ -300,12 +349,12 @@ pub struct VfsConnection {
 }
 
 impl VfsConnection {
-    /// Finds the open file of a connection.
+    /// Wraps `sqlite`, and looks up the VFS's handle for the connection's main file.
     fn new(sqlite: sqlite::Connection) -> Result<VfsConnection, Error> {
         let guard = sqlite.enter();
         let file = sqlite.main_file()?;
-        // SAFETY: the file is open as long as the connection, and the guard keeps other threads from closing
-        // it.
+        // SAFETY: the file stays open as long as the connection does, and the guard keeps other threads from
+        // closing the connection.
         let handle = unsafe { file::main_handle(file) }.ok_or(Error::Foreign)?;
         drop(guard);
         sqlite.follow(Arc::clone(&handle.schema_epoch));
@@ -313,57 +362,61 @@ impl VfsConnection {
         Ok(VfsConnection { sqlite, handle })
     }
 
-    /// Switches to a view, from the next transaction on. The speculative view includes the permission to
-    /// write, the committed view does not. Fails inside a transaction.
+    /// Switches to `view` for the following transactions. The connection may write in the speculative view,
+    /// and may not write in the committed view. Fails if a transaction is open.
     pub fn set_view(&self, view: View) -> Result<(), Error> {
         let _guard = self.sqlite.enter();
         self.handle.set_view(view)
     }
 
-    /// Continues an open read transaction of the speculative view in the committed one. Everything that the
-    /// transaction sees must be published. Fails inside a write transaction.
+    /// Moves an open read transaction from the speculative view to the committed view, without changing what
+    /// the transaction sees. All transactions that it sees must already be published. Fails inside a write
+    /// transaction.
     pub fn continue_committed(&self) -> Result<(), Error> {
         let _guard = self.sqlite.enter();
         self.handle.continue_committed()
     }
 
-    /// Returns the view of the connection.
+    /// Returns the view that the connection currently uses.
     pub fn view(&self) -> View {
         self.handle.view()
     }
 
-    /// Allows a read transaction in the committed view to become a write transaction. This succeeds if the
-    /// pipeline is empty at that moment; otherwise SQLite returns `SQLITE_BUSY`, and the statement can be
-    /// retried when the pipeline is empty. The permission ends with the transaction or with
-    /// [`VfsConnection::revoke_permit`].
+    /// Allows an open read transaction in the committed view to become a write transaction. The caller must
+    /// hold the write lane.
+    ///
+    /// The upgrade succeeds only if no speculative transaction exists at that moment. Otherwise SQLite
+    /// returns `SQLITE_BUSY`, and the statement can be retried once the pipeline is empty. The permission
+    /// ends with the transaction, or with [`VfsConnection::revoke_permit`].
     pub fn grant_permit(&self) {
         let _guard = self.sqlite.enter();
         self.handle.set_permit(true);
     }
 
-    /// Sets the number of pages to which this connection may let the database grow.
+    /// Sets the size in pages beyond which this connection may not grow the database.
     pub fn set_size_limit(&self, pages: u32) {
         self.handle.size_limit.store(pages, Ordering::Relaxed);
     }
 
-    /// Withdraws the permission to write, after a statement that could not use it.
+    /// Withdraws the permission of [`VfsConnection::grant_permit`], after a statement that could not use it.
     pub fn revoke_permit(&self) {
         let _guard = self.sqlite.enter();
         self.handle.set_permit(false);
     }
 
-    /// Whether SQLite was refused an access with `SQLITE_BUSY_SNAPSHOT` since the last call, because the
-    /// transaction had lost its view.
+    /// Returns whether, since the last call, an access has failed with `SQLITE_BUSY_SNAPSHOT` because the
+    /// pages that the transaction was seeing had been discarded ([`Error::LostView`]).
     pub fn take_lost_view(&self) -> bool {
         self.handle.take_lost_view()
     }
 
-    /// Returns the limit for which a write of SQLite was refused since the last call.
+    /// Returns the limit because of which the VFS has refused one of SQLite's writes since the last call, if
+    /// any.
     pub fn take_exceeded_limit(&self) -> Option<Limit> {
         self.handle.exceeded.lock().take()
     }
 
-    /// Returns the database of this connection.
+    /// Returns the database that this connection has open.
     #[cfg(feature = "internals")]
     pub fn database(&self) -> &Arc<VfsDatabase> {
         &self.handle.database

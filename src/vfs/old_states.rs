@@ -1,14 +1,29 @@
-//! Earlier states of a database that slow readers still see. Each has the pages that were replaced between it
-//! and the next one, as they were before the first of these writes:
+//! Stores earlier states of a database compactly, for slow readers that must keep seeing those states.
+//!
+//! A read transaction sees the database as it was when the transaction started, however much is written
+//! meanwhile. Keeping every intermediate version of every page for such a reader would take unbounded memory.
+//! So each old state holds only the pages that were replaced between that state and the next old state, with
+//! the contents that they had in that state. All other pages are shared with newer states, and finally with
+//! the *base*, a complete newer state of the database.
 //!
 //! ```text
 //! oldest state      next state       base
 //! pages 2, 7   ->   pages 2, 9   ->  all pages
 //! ```
 //!
-//! A reader takes a page from the first state, from its own on, that has it. So a state costs at most one
-//! image of each page, however much is written. The base is the main file for SQL sessions (`locks`), and the
-//! begin of the history for page clients (`history`).
+//! To read a page, a reader searches its own state, then each newer state, and then the base. In the drawing,
+//! a reader of the oldest state finds the pages 2 and 7 in its own state, page 9 in the next state, and page
+//! 4 in the base. If the base replaces page 9 again, nothing is saved, because the newest state already has
+//! that page. So a state costs at most one copy of each page. When the last reader of the next state ends,
+//! the oldest state inherits page 9, and the other copy of page 2 is freed.
+//!
+//! The structure has two users. For SQL sessions on this node (see `locks`), the base is the database's main
+//! file. For clients that run their own SQLite (see `kept_versions`), the base is the oldest state in the
+//! history of recent transactions.
+//!
+//! The old states of all databases of a node share a memory limit ([`OldPages`]). Above that limit, the
+//! oldest state of a database is evicted and its readers fail, but only if that database's old states are
+//! more than twice as large as the database.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -20,10 +35,11 @@ use crate::config::PAGE_SIZE;
 use super::pages::{PageNumber, note_freed_pages};
 use super::scratch::Page;
 
-/// Number of copies of its database that old states may always take, whatever other databases have.
+/// The old states of a database may always take this many times the size of the database, regardless of the
+/// node-wide limit.
 const COPIES_GRANTED: u64 = 2;
 
-/// Size of the old states of all databases of a node, and its limit, in bytes.
+/// The total size of the old states of all databases of a node, and the limit for that size.
 #[derive(Debug)]
 pub struct OldPages {
     size: AtomicU64,
@@ -37,17 +53,17 @@ impl Default for OldPages {
 }
 
 impl OldPages {
-    /// Returns the size.
+    /// Returns the total size of the old pages in bytes.
     pub fn size(&self) -> u64 {
         self.size.load(Relaxed)
     }
 
-    /// Returns the limit.
+    /// Returns the limit in bytes.
     pub fn limit(&self) -> u64 {
         self.limit.load(Relaxed)
     }
 
-    /// Sets the limit, unless it is lower already.
+    /// Lowers the limit to `limit` bytes. Does nothing if the limit is already lower.
     pub fn lower_limit(&self, limit: u64) {
         self.limit.fetch_min(limit, Relaxed);
     }
@@ -56,17 +72,21 @@ impl OldPages {
 #[derive(Debug)]
 struct OldState<Label> {
     label: Label,
-    /// Largest size of the database in this state or an older one. No reader asks for a page beyond it.
+    /// The largest size in pages that the database had in this state or in an older state. No reader asks
+    /// this state for a page beyond that size, so such pages are not saved.
     reach: u32,
     pages: BTreeMap<PageNumber, Page>,
 }
 
-/// Old states of one database. Their keys ascend with time. The methods add the pages that they do not need
-/// to `unused`, which the caller must drop after it has released all locks.
+/// The old states of one database. Each state has a numeric key, which is higher for newer states, and a
+/// `Label` that the user chooses.
+///
+/// Methods put the pages that are no longer needed into `unused`, which the caller must drop only after it
+/// has released all locks.
 #[derive(Debug)]
 pub(super) struct OldStates<Label> {
     states: BTreeMap<u64, OldState<Label>>,
-    /// Size of all their pages in bytes.
+    /// The total size of the pages in `states`, in bytes.
     size: u64,
     total: Arc<OldPages>,
 }
@@ -90,22 +110,24 @@ impl<Label> OldStates<Label> {
         self.states.is_empty()
     }
 
-    /// Returns the size of all pages in bytes.
+    /// Returns the total size of the saved pages in bytes.
     pub(super) fn size(&self) -> u64 {
         self.size
     }
 
-    /// Returns the states from a key on, oldest first.
+    /// Returns the keys and the labels of the states whose key is at least `key`, oldest first.
     pub(super) fn since(&self, key: u64) -> impl Iterator<Item = (u64, &Label)> {
         self.states.range(key..).map(|(key, state)| (*key, &state.label))
     }
 
-    /// Returns a page of a state, or `None` if it is that of the base.
+    /// Returns the page `number` as it was in the state `key`, or `None` if the page must be taken from the
+    /// base.
     pub(super) fn page(&self, key: u64, number: PageNumber) -> Option<&Page> {
         self.states.range(key..).find_map(|(_, state)| state.pages.get(&number))
     }
 
-    /// Does the same for consecutive pages, and fills the empty places with them.
+    /// Like [`page`](OldStates::page), for the consecutive pages from `first` on. Fills only those slots of
+    /// `pages` that are still empty.
     pub(super) fn find_pages(&self, key: u64, first: PageNumber, pages: &mut [Option<Page>]) {
         let numbers = first..first.saturating_add(pages.len() as u32);
         for (number, page) in
@@ -115,13 +137,15 @@ impl<Label> OldStates<Label> {
         }
     }
 
-    /// Adds the state that the base has now, which has `size` pages.
+    /// Adds the current state of the base, which has `size` pages, as the newest old state. The new state
+    /// needs no pages of its own until the base changes.
     pub(super) fn push(&mut self, key: u64, size: u32, label: Label) {
         let reach = size.max(self.reach());
         self.states.entry(key).or_insert(OldState { label, reach, pages: BTreeMap::new() });
     }
 
-    /// Must be called with the images of all pages that the base replaces or cuts off.
+    /// Saves the old contents of `pages` in the newest state, where that state needs them. Must be called for
+    /// all pages that the base replaces or cuts off.
     pub(super) fn note_replaced(
         &mut self,
         pages: impl Iterator<Item = (PageNumber, Page)>,
@@ -130,7 +154,8 @@ impl<Label> OldStates<Label> {
         self.add_before(u64::MAX, pages, unused);
     }
 
-    /// Removes a state. The one before it inherits the pages that they have shared.
+    /// Removes the state `key`. The next older state inherits those pages of the removed state that it does
+    /// not have itself.
     pub(super) fn remove(&mut self, key: u64, unused: &mut Vec<Page>) {
         let Some(state) = self.states.remove(&key) else { return };
         let size = state.pages.len() as u64 * PAGE_SIZE as u64;
@@ -147,12 +172,14 @@ impl<Label> OldStates<Label> {
         }
     }
 
-    /// Whether the states take more than is granted to each database, and those of the node exceed `limit`.
+    /// Returns whether states should be evicted: this database's states exceed the share that
+    /// `COPIES_GRANTED` guarantees, and the states of all databases together exceed `limit` bytes.
     pub(super) fn exceed(&self, limit: u64) -> bool {
         self.size > COPIES_GRANTED * u64::from(self.reach()) * PAGE_SIZE as u64 && self.total.size() > limit
     }
 
-    /// Removes the oldest state if the limit of the node demands it, and returns its key.
+    /// Removes the oldest state if the node-wide limit requires that, and returns the key of the removed
+    /// state.
     pub(super) fn evict(&mut self, unused: &mut Vec<Page>) -> Option<u64> {
         let (&oldest, _) = self.states.first_key_value().filter(|_| self.exceed(self.total.limit()))?;
         self.remove(oldest, unused);
@@ -163,7 +190,8 @@ impl<Label> OldStates<Label> {
         self.states.last_key_value().map_or(0, |(_, newest)| newest.reach)
     }
 
-    /// Offers pages to the newest state before a key.
+    /// Adds `pages` to the newest state whose key is below `key`. A page goes to `unused` instead if there is
+    /// no such state, if that state already has the page, or if the page is beyond the state's `reach`.
     fn add_before(
         &mut self,
         key: u64,

@@ -1,8 +1,10 @@
-//! Pages of a main file or of an image, in a table whose copies share their parts.
+//! Stores the pages of an in-memory database in a copy-on-write array that is cheap to clone.
 //!
-//! The Raft thread copies the table of each database for a snapshot. A copy of one reference for each page
-//! would stop it for about 50 ms for each gigabyte. So the table consists of parts, and a copy takes one
-//! reference for each part. A part that is shared is copied when one of its pages is replaced.
+//! To take a snapshot, the thread that runs Raft clones the page array of every database, and must not be
+//! blocked for long. Cloning a plain `Vec` of reference-counted pages would take about 50 ms for each
+//! gigabyte. So a [`PageTable`] is split into reference-counted parts of 32 pages, and a clone copies only
+//! one reference for each part. When a page in a shared part is replaced later, only that part's 32
+//! references are copied, and the clone stays unchanged.
 
 use std::collections::TryReserveError;
 use std::ops::Index;
@@ -13,14 +15,14 @@ use PAGE_TABLE_PART_PAGES as PART;
 use super::pages::zeros;
 use super::scratch::Page;
 
-/// Number of pages in one part of a page table. A copy of the table of 1 GB takes 8192 references, and the
-/// first checkpoint after it at most 32,000.
+/// The number of pages in one part. With this size, cloning the table of a 1 GB database copies 8192
+/// references, and a later checkpoint copies 32 references for each shared part that it changes.
 const PAGE_TABLE_PART_PAGES: usize = 32;
 
-/// Sequence of pages. Page 1 has position 0.
+/// A sequence of pages that is cheap to clone. Positions count from 0, so SQLite's page 1 has the position 0.
 #[derive(Debug, Clone, Default)]
 pub struct PageTable {
-    /// Parts of [`PART`] pages each. Only the last one may have fewer, and none is empty.
+    /// The parts, with [`PART`] pages each. Only the last part may have fewer pages, and no part is empty.
     parts: Vec<Arc<Vec<Page>>>,
 }
 
@@ -30,39 +32,41 @@ impl PageTable {
         self.parts.last().map_or(0, |last| (self.parts.len() - 1) * PART + last.len())
     }
 
-    /// Whether the table has no pages.
+    /// Returns whether the table has no pages.
     #[cfg(feature = "internals")]
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }
 
-    /// Returns the page at a position.
+    /// Returns the page at `position`, or `None` beyond the end of the table.
     pub fn get(&self, position: usize) -> Option<&Page> {
         self.parts.get(position / PART)?.get(position % PART)
     }
 
-    /// Returns the page at a position, so that it can be replaced. Copies of the table do not change.
+    /// Returns the slot at `position`, so that the caller can replace its page. The part is unshared first,
+    /// so clones of the table do not change.
     pub(super) fn get_mut(&mut self, position: usize) -> Option<&mut Page> {
         Arc::make_mut(self.parts.get_mut(position / PART)?).get_mut(position % PART)
     }
 
-    /// Returns all pages in their order.
+    /// Returns all pages in order.
     pub fn iter(&self) -> impl Iterator<Item = &Page> {
         self.parts.iter().flat_map(|part| part.iter())
     }
 
-    /// Returns all pages in their order, and frees the table part by part.
+    /// Returns all pages in order, and frees each part of the table as the iterator passes it.
     pub fn into_pages(self) -> impl Iterator<Item = Page> {
         self.parts.into_iter().flat_map(Arc::unwrap_or_clone)
     }
 
-    /// Allocates the list of parts for `size` pages, which is the only large allocation of a table. Fails if
+    /// Reserves the list of parts for `size` pages, which is the only large allocation of a table. Fails if
     /// there is not enough memory.
     pub(super) fn try_reserve(&mut self, size: usize) -> Result<(), TryReserveError> {
         self.parts.try_reserve(size.div_ceil(PART).saturating_sub(self.parts.len()))
     }
 
-    /// Appends pages of zeros, or removes pages at the end. Returns the removed pages, in any order.
+    /// Changes the number of pages to `size`, by appending pages of zeros or removing pages at the end.
+    /// Returns the removed pages in no particular order.
     pub(super) fn resize(&mut self, size: usize) -> Vec<Page> {
         let parts = self.parts.split_off(size.div_ceil(PART).min(self.parts.len()));
         let mut removed: Vec<Page> = PageTable { parts }.into_pages().collect();

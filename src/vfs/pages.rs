@@ -1,5 +1,12 @@
-//! Database pages: the shared page type, and the two images of page 1 that this module creates instead of
-//! SQLite. See the SQLite file format, sections 1.3 (database header) and 1.6 (b-tree pages).
+//! Defines the type of an in-memory database page, builds and reads SQLite's page 1, and returns the memory
+//! of freed pages to the system.
+//!
+//! Pages are immutable and reference-counted ([`PageRef`]), so that a database, its write-ahead log and its
+//! snapshots can share them without copies.
+//!
+//! Normally SQLite produces all pages. The VFS creates page 1 itself in two cases: for a new, empty database,
+//! and for a deleted database, which all servers recognise by a page 1 that declares the size 0. The relevant
+//! fields follow; see the sections 1.3 (database header) and 1.6 (b-tree pages) of the SQLite file format.
 //!
 //! ```text
 //! page 1, bytes 0..100: the database header (all integers big-endian)
@@ -10,6 +17,11 @@
 //! page 1, bytes 100..: the root of the schema table; empty: 0d, first free block 0000, cells 0000,
 //!   start of the cell area u16 (= page size), fragments 00
 //! ```
+//!
+//! Each page is a separate small allocation, and glibc rarely returns such memory to the system by itself.
+//! After a large table is dropped, the process would stay large. So code that frees many pages sets a flag,
+//! which the node polls with [`take_many_freed`] before it calls [`return_memory`]. Very long lists of pages
+//! are freed on a background thread, so that they do not block the caller.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -18,22 +30,22 @@ use crate::config::{PAGE_SIZE, RETURNED_BYTES_MIN};
 
 use super::scratch::Page;
 
-/// Free memory that glibc may keep at the end of each of its heaps, in bytes (`M_TRIM_THRESHOLD`).
+/// The free memory, in bytes, that glibc may keep at the end of each of its heaps (`M_TRIM_THRESHOLD`).
 #[cfg(target_env = "gnu")]
 const HEAP_END_BYTES_MAX: i32 = 256 << 10;
-/// Size from which glibc gives an allocation a mapping of its own, in bytes (`M_MMAP_THRESHOLD`). On 32-bit
-/// processors it accepts no more than 512 KiB.
+/// The size in bytes from which glibc gives an allocation a mapping of its own (`M_MMAP_THRESHOLD`). On
+/// 32-bit processors, glibc accepts no value above 512 KiB.
 #[cfg(target_env = "gnu")]
 const OWN_MAPPING_BYTES_MIN: i32 = if crate::config::SHORT_ADDRESSES { 512 << 10 } else { 4 << 20 };
 
-/// Page image, shared by reference between main files, WAL frames, commands and snapshots. Shared pages are
-/// never modified; a change creates a new page.
+/// The bytes of one page, shared by reference between main files, WAL frames, transactions and snapshots. A
+/// shared page is never modified; a change creates a new page.
 pub type PageRef = Arc<[u8; PAGE_SIZE]>;
 
-/// Page number. The first page has number 1.
+/// The number of a page in its database. As in SQLite, the first page has the number 1.
 pub type PageNumber = u32;
 
-/// Number of pages from which they are freed in the background: 64 MiB.
+/// A list of at least this many pages (64 MiB) is freed on a background thread.
 const BACKGROUND_PAGES_MIN: usize = 16_384;
 
 const MAGIC: &[u8; 16] = b"SQLite format 3\0";
@@ -44,23 +56,27 @@ const VALID_FOR_OFFSET: usize = 92;
 
 static ZEROS: LazyLock<Page> = LazyLock::new(|| Page::new(Arc::new([0; PAGE_SIZE])));
 
-/// Returns a page of zeros, for pages that no transaction has written, such as the lock-byte page.
+/// Returns the shared page of zeros. It stands for pages that no transaction has written, such as SQLite's
+/// lock-byte page.
 pub(super) fn zeros() -> Page {
     ZEROS.clone()
 }
 
-/// Whether so many pages were freed that the memory should return to the system.
+/// Whether so much memory has been freed that it should be returned to the system.
 static MANY_FREED: AtomicBool = AtomicBool::new(false);
 
-/// Records that `pages` pages are freed at once.
+/// Records that `pages` pages are being freed at once. If these are many, [`take_many_freed`] returns true
+/// next.
 pub(super) fn note_freed_pages(pages: usize) {
     if pages >= RETURNED_BYTES_MIN / PAGE_SIZE {
         MANY_FREED.store(true, Ordering::Relaxed);
     }
 }
 
-/// Drops pages. Many take a thread of their own if the system allows one, because a gigabyte takes about
-/// 100 ms, and the caller may be the Raft thread.
+/// Drops `pages`. A long list is dropped on a new thread, because freeing a gigabyte takes about 100 ms and
+/// the caller may be the Raft thread.
+///
+/// If no thread can be spawned, the pages are dropped on the calling thread.
 pub fn free_in_background<T: Send + 'static>(pages: Vec<T>) {
     if pages.len() >= BACKGROUND_PAGES_MIN {
         let free = move || {
@@ -71,34 +87,37 @@ pub fn free_in_background<T: Send + 'static>(pages: Vec<T>) {
     }
 }
 
-/// Notes that much memory was freed in small pieces that are no pages.
+/// Records that a lot of memory has been freed, so that [`take_many_freed`] returns true next. Also for small
+/// allocations other than pages.
 pub fn note_much_freed() {
     MANY_FREED.store(true, Ordering::Relaxed);
 }
 
-/// Whether [`return_memory`] should be called, because many pages were freed since the last call.
+/// Returns whether a lot of memory has been freed since the last call, so that [`return_memory`] should be
+/// called.
 pub fn take_many_freed() -> bool {
     MANY_FREED.swap(false, Ordering::Relaxed)
 }
 
-/// Returns free memory of this process to the system. `free` of the C library does this only at the end of
-/// its heaps, so a single used page can keep all free pages before it. Takes about ten milliseconds for a
-/// hundred megabytes.
+/// Returns the free memory of this process to the system. This takes about 10 ms for 100 MB.
+///
+/// glibc's `free` returns memory only from the end of a heap, so a single page that is still in use can pin
+/// all free memory before it.
 pub fn return_memory() {
     #[cfg(feature = "mimalloc")]
     mimalloc::collect(true);
     #[cfg(target_env = "gnu")]
-    // SAFETY: does not change allocated memory, and may be called at any time in every thread.
+    // SAFETY: `malloc_trim` does not change allocated memory, and may be called at any time from any thread.
     unsafe {
         libc::malloc_trim(0);
     }
 }
 
-/// Limits the free memory that glibc keeps, for the whole process, unless the environment has settings for
-/// it.
+/// Limits the free memory that glibc keeps. This affects the whole process, so nothing is changed if the
+/// environment already tunes glibc's allocator.
 ///
-/// glibc has up to eight heaps for each processor. After one large allocation it keeps up to 64 MiB at the
-/// end of each, and [`return_memory`] reaches the end of only the first heap.
+/// glibc has up to eight heaps for each processor. After a single large allocation, it keeps up to 64 MiB at
+/// the end of each heap, and [`return_memory`] trims the end of only the first heap.
 pub fn limit_free_memory() {
     #[cfg(target_env = "gnu")]
     {
@@ -109,16 +128,17 @@ pub fn limit_free_memory() {
         if is_tuned {
             return;
         }
-        // SAFETY: the function takes numbers, and locks the allocator. It does not change allocated memory.
+        // SAFETY: `mallopt` takes only numbers, and locks the allocator. It does not change allocated memory.
         ONCE.call_once(|| unsafe {
             libc::mallopt(libc::M_TRIM_THRESHOLD, HEAP_END_BYTES_MAX);
-            // The first call also stops the growth of this threshold, which begins at 128 KiB.
+            // The call above also disables the dynamic growth of this threshold, which would leave it at its
+            // initial 128 KiB.
             libc::mallopt(libc::M_MMAP_THRESHOLD, OWN_MAPPING_BYTES_MIN);
         });
     }
 }
 
-/// Copies bytes into a new page. Returns `None` unless they are exactly one page.
+/// Copies `bytes` into a new page. Returns `None` unless their length is exactly one page.
 pub fn page_from(bytes: &[u8]) -> Option<PageRef> {
     Arc::<[u8]>::from(bytes).try_into().ok()
 }
@@ -137,9 +157,10 @@ pub(super) fn empty_database(sqlite_version: u32) -> PageRef {
     Arc::new(page)
 }
 
-/// Returns page 1 of a deleted database. It has an empty schema and size 0, by which all servers, those of C
-/// included, recognise a deleted database. The schema cookie increases, so that other connections reload the
-/// schema.
+/// Returns page 1 of a deleted database, given the `last` page 1 before the deletion.
+///
+/// The page has an empty schema and declares the size 0, by which all servers, including C dqlite, recognise
+/// a deleted database. The schema cookie is increased, so that other connections reload the schema.
 pub(super) fn deleted_database(last: &[u8; PAGE_SIZE]) -> PageRef {
     let mut page = [0; PAGE_SIZE];
     page[..HEADER_SIZE].copy_from_slice(&last[..HEADER_SIZE]);
@@ -153,17 +174,19 @@ pub(super) fn deleted_database(last: &[u8; PAGE_SIZE]) -> PageRef {
     Arc::new(page)
 }
 
-/// Returns the size of the database in pages according to its page 1. A deleted database has size 0.
+/// Returns the size of the database in pages, as declared in its page 1. A deleted database declares the
+/// size 0.
 pub fn declared_size(page1: &[u8; PAGE_SIZE]) -> u32 {
     get_u32(page1, SIZE_OFFSET)
 }
 
-/// Returns the number that SQLite changes with the schema.
+/// Returns the schema cookie from page 1. SQLite increases this number with every change of the schema.
 pub fn schema_cookie(page1: &[u8; PAGE_SIZE]) -> u32 {
     get_u32(page1, SCHEMA_COOKIE_OFFSET)
 }
 
-/// Whether this is page 1 of a database in WAL mode with pages of [`PAGE_SIZE`]. The VFS supports no others.
+/// Returns whether `page1` is the first page of a database in WAL mode with pages of [`PAGE_SIZE`] bytes. The
+/// VFS supports no other databases.
 pub fn is_wal_page1(page1: &[u8; PAGE_SIZE]) -> bool {
     page1.starts_with(MAGIC)
         && page1[16..18] == (PAGE_SIZE as u16).to_be_bytes()

@@ -1,87 +1,105 @@
-//! Known defects on the way of a transaction from SQLite to readers, in this module and those above it. The
-//! simulator switches them on, for all databases of a VFS, to prove that it finds them. Without the feature
-//! `planted-bugs`, every switch is the constant `false`.
+//! Defines deliberate bugs that tests can switch on in the path of a transaction from SQLite to its readers.
+//!
+//! Our test simulator runs whole clusters with random faults and checks the results that clients see. A
+//! passing run means little unless those checks can really detect bugs. So the code in the VFS and in the
+//! layers above it contains switches for realistic mistakes, such as showing a transaction before it is
+//! committed. A test enables one [`DatabaseDefect`] for all databases of a VFS, and requires the simulator to
+//! find it.
+//!
+//! The switches work only with the Cargo feature `planted-bugs`. In all other builds each check is the
+//! constant `false`, so the compiler removes the faulty code.
 
 use super::{Page, Vfs, VfsDatabase, View};
 
 defects! {
     DatabaseDefect:
 
-    /// Transactions become visible to readers when their entry is appended instead of committed.
+    /// A transaction becomes visible to readers when its entry is appended, instead of when the entry is
+    /// committed.
     PublishAtAppend,
-    /// Clients get the response when their entry is appended.
+    /// A client gets its response as soon as its entry is appended.
     AnswerAtAppend,
-    /// Clients get the response when their entry is durable on the leader only.
+    /// A client gets its response when its entry is durable on the leader only.
     AnswerWhenDurableHere,
-    /// Responses that depend on the speculative view are sent before that view is committed.
+    /// A response that depends on the speculative view is sent before that view is committed.
     AnswerIgnoresBase,
-    /// A former leader answers "not leader" although the entry may be in the log.
+    /// A former leader replies "not leader", which invites a retry, although the request's entry may be in
+    /// the log.
     LostIsNotLeader,
-    /// Transactions on top of dropped ones are proposed.
+    /// A transaction is proposed although it builds on speculative transactions that were dropped.
     VoidIsProposed,
-    /// Transactions that were speculative while a session held the write lock are not dropped when it
-    /// releases the lock.
+    /// Speculative transactions that became invalid while a session held the write lock are not dropped when
+    /// the session releases the lock.
     VoidStaysSpeculative,
-    /// A transaction is committed before the holders of read leases have answered.
+    /// A transaction is committed before the holders of read leases have replied to the recall of their
+    /// leases.
     CommitIgnoresHolders,
-    /// A holder that has answered a recall gets its next lease before the outcome of the transaction.
+    /// A client that has returned its read lease after a recall gets a new lease before the outcome of the
+    /// transaction is known.
     LeaseBeforeOutcome,
-    /// An idle lock and its lease last longer than the promise of the leader.
+    /// An idle lock (a write lock that a page client keeps between transactions) and its read lease outlast
+    /// the leader's promise.
     IdleLockOutlivesLeader,
-    /// A leader takes the end of a connection for the return of its lease, which the client goes on using.
+    /// A leader treats a closed connection as the return of its read lease, although the client continues to
+    /// use the lease.
     LeaseOutlivesSocket,
-    /// A follower that lacks a version answers with the pages that it has.
+    /// A follower that lacks the requested version replies with the pages of its own current version.
     LaggingServerSendsPages,
-    /// A response brings the pages of a transaction that is not committed, and may fail.
+    /// A response carries the pages of a transaction that is not committed and may still fail.
     ImagesAreSpeculative,
-    /// A new term applies the pieces of an unfinished transaction instead of dropping them.
+    /// At a new term, the pieces of an unfinished staged transaction are applied instead of being dropped.
     FailoverAppliesPieces,
-    /// The pieces of a transaction that was rolled back stay, and the next transaction applies them.
+    /// The pieces of a staged transaction that was rolled back are kept, and the next transaction applies
+    /// them.
     PiecesSurviveRollback,
-    /// Reads are not confirmed.
+    /// A read is served without confirming that the node is still the leader, or that its copy is fresh.
     ReadUnconfirmed,
-    /// A connection keeps its page cache although others have written.
+    /// A connection keeps its page cache although other connections have written.
     CacheOutlivesCommit,
-    /// An abort does not remove the frames of the newest transaction.
+    /// An abort leaves the frames of the speculative transactions in the WAL.
     AbortKeepsNewestFrames,
-    /// Connections stay in the speculative view after a write.
+    /// A connection stays in the speculative view after a write.
     ReaderStaysSpeculative,
     /// Readers see the speculative view.
     ReaderIsSpeculative,
-    /// Checkpoints do not wait for readers.
+    /// A checkpoint ignores readers: it neither waits for them nor saves their pages.
     CheckpointUnderReaders,
-    /// Checkpoints remove the speculative frames from the index of the WAL.
+    /// A checkpoint removes the speculative frames from the WAL's lookup index.
     CheckpointForgetsSpeculation,
-    /// Images contain speculative transactions.
+    /// A captured image contains speculative transactions.
     CaptureIsSpeculative,
-    /// Databases of a follower are restored during open transactions.
+    /// A follower restores its databases from a snapshot while transactions are open.
     RestoreUnderReaders,
-    /// A follower that catches up by difference keeps a range of pages that have changed.
+    /// A follower that catches up by receiving only the differing pages keeps a range of pages that has
+    /// changed.
     CatchUpSkipsChangedRange,
-    /// Commits of page clients are accepted on an old version.
+    /// A page client's commit is accepted although it is based on an outdated version.
     CommitIgnoresVersion,
-    /// Commits of page clients are executed again when they are retried.
+    /// A page client's commit is executed again when the client retries it.
     CommitIgnoresRetry,
-    /// A follower lets its readers begin when the leader has answered, before it has applied that index.
+    /// A follower lets its readers start as soon as the leader has reported its commit index, before the
+    /// follower has applied that index.
     ReadBeforeIndexIsApplied,
-    /// A follower counts the age of its copy from the answer of the leader instead of its own question.
+    /// A follower measures the age of its copy from the leader's reply, instead of from its own request.
     AgeCountsFromAnswer,
-    /// A leader answers "not committed" although its ids do not reach back to the request.
+    /// A leader reports a request as "not committed" although the request ids that it remembers do not reach
+    /// back that far.
     ShortHistoryDenies,
-    /// A leader tells the outcome of a request while its session goes on.
+    /// A leader reports the outcome of a request while the session that is executing the request is still
+    /// running.
     OutcomeIgnoresSession,
-    /// A server tells the outcome of a request without confirming that it leads.
+    /// A server reports the outcome of a request without confirming that it is still the leader.
     OutcomeUnconfirmed,
 }
 
-/// Defect that is switched on, if any.
+/// The defect that is switched on, if any.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Planted {
     defect: Option<DatabaseDefect>,
 }
 
 impl Planted {
-    /// Whether this defect is switched on.
+    /// Returns whether `defect` is switched on.
     #[inline(always)]
     pub(super) fn has(self, defect: DatabaseDefect) -> bool {
         cfg!(feature = "planted-bugs") && self.defect == Some(defect)
@@ -89,13 +107,13 @@ impl Planted {
 }
 
 impl Vfs {
-    /// Switches a defect on, for databases that are created afterwards.
+    /// Switches `defect` on for this VFS and for the databases that are created afterwards.
     #[cfg(feature = "planted-bugs")]
     pub fn plant(&mut self, defect: DatabaseDefect) {
         self.planted.defect = Some(defect);
     }
 
-    /// Whether this defect is switched on.
+    /// Returns whether `defect` is switched on.
     #[inline(always)]
     pub fn has(&self, defect: DatabaseDefect) -> bool {
         self.planted.has(defect)
@@ -103,13 +121,14 @@ impl Vfs {
 }
 
 impl VfsDatabase {
-    /// Returns a page of the speculative view, for [`DatabaseDefect::ImagesAreSpeculative`].
+    /// Returns a page from the speculative view. Used only to implement
+    /// [`DatabaseDefect::ImagesAreSpeculative`].
     pub fn speculative_page(&self, number: u32) -> Option<Page> {
         let state = self.state.read();
         state.page(number, state.revision_of(View::Speculative).last_frame).cloned()
     }
 
-    /// Whether this defect is switched on.
+    /// Returns whether `defect` is switched on for this database.
     #[inline(always)]
     pub fn has(&self, defect: DatabaseDefect) -> bool {
         self.planted.has(defect)

@@ -1,8 +1,15 @@
-//! `sqlite3_vfs` object, through which SQLite opens databases by file name. Temporary files are opened by the
-//! `unix` VFS.
+//! Registers an `sqlite3_vfs` object with SQLite, through which SQLite opens a node's in-memory databases by
+//! name.
 //!
-//! The file name of a database is its name. But some names have a special meaning in SQLite (`:memory:`,
-//! `file:...`, the empty name). These get the prefix `./`, and so do names that begin with this prefix.
+//! SQLite opens a database by passing a file name to a VFS. This VFS looks the name up in its map of
+//! databases instead of on a disk, and opens only main files and their write-ahead logs. Temporary files, the
+//! clock, sleeping and randomness are delegated to SQLite's own `unix` VFS. SQLite keeps raw pointers to the
+//! VFS object, so every open file and connection holds an `Arc` of the [`Registration`] that owns the object.
+//!
+//! Clients choose the names of their databases, and some names have a special meaning for SQLite: `:memory:`,
+//! `file:...` and the empty name. Such a name would open something other than the replicated database. So
+//! these names get the prefix `./` before they are passed to SQLite, and the VFS strips the prefix again. A
+//! name that already starts with `./` gets the prefix too, so that the mapping can be reversed.
 
 use std::collections::HashMap;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -27,20 +34,21 @@ use super::{Error, Fault, TransactionLimits};
 
 const ESCAPE: &[u8] = b"./";
 const WAL_SUFFIX: &[u8] = b"-wal";
-/// Longest file name. SQLite requires space for 8 more bytes after the name of a database.
+/// The maximum length of a file name. SQLite requires room for 8 more bytes after the name of a database.
 const PATH_MAX: usize = DATABASE_NAME_MAX + ESCAPE.len() + 8 + 1;
 
-/// Registered VFS with its databases. Freed after the last open file and the last connection that use it.
+/// A VFS object that is registered with SQLite, together with its databases and their shared state. Freed
+/// when the `Vfs` and the last open file and connection are gone.
 pub(super) struct Registration {
-    /// Object that is registered in SQLite. Allocated by `register`, freed by `drop`.
+    /// The object that SQLite knows. `register` allocates it, and `drop` frees it.
     vfs: *mut ffi::sqlite3_vfs,
     name: CString,
     unix: *mut ffi::sqlite3_vfs,
     databases: RwLock<Databases>,
     pub(super) fault: Arc<Fault>,
-    /// Index of the log entry or snapshot whose content the Raft thread applies.
+    /// The index of the log entry or snapshot that the Raft thread is applying.
     pub(super) index: Arc<AtomicU64>,
-    /// Index of the last entry that has deleted a database, or of the last snapshot.
+    /// The index of the last entry that deleted a database, or of the last restored snapshot.
     pub(super) last_deletion: Arc<AtomicU64>,
     pub(super) histories: Arc<Histories>,
     pub(super) budget: Arc<MemoryBudget>,
@@ -53,8 +61,8 @@ struct Databases {
     created: u64,
 }
 
-// SAFETY: both VFS objects are constant after the registration, except for the list pointer, which SQLite
-// protects with a mutex.
+// SAFETY: the objects behind `vfs` and `unix` do not change after the registration, except for their `pNext`
+// pointer, which SQLite protects with a mutex.
 unsafe impl Send for Registration {}
 // SAFETY: see `Send`.
 unsafe impl Sync for Registration {}
@@ -66,7 +74,7 @@ impl std::fmt::Debug for Registration {
 }
 
 impl Registration {
-    /// Whether SQLite has a VFS with this name.
+    /// Returns whether SQLite already has a VFS with this name.
     pub(super) fn is_name_taken(name: &std::ffi::CStr) -> Result<bool, Error> {
         sqlite::initialize()?;
         let _process = sqlite::process_guard();
@@ -74,7 +82,7 @@ impl Registration {
         Ok(!unsafe { ffi::sqlite3_vfs_find(name.as_ptr()) }.is_null())
     }
 
-    /// Registers a VFS with this name.
+    /// Registers a new VFS under `name`. It does not become SQLite's default VFS.
     pub(super) fn register(name: CString) -> Result<Arc<Registration>, Error> {
         sqlite::initialize()?;
         let _process = sqlite::process_guard();
@@ -108,7 +116,8 @@ impl Registration {
         Ok(registration)
     }
 
-    /// Unregisters the VFS. No more databases can be opened; open ones continue to work.
+    /// Unregisters the VFS from SQLite. No further connections can be opened, but open connections continue
+    /// to work.
     pub(super) fn unregister(&self) {
         let _process = sqlite::process_guard();
         // SAFETY: the object belongs to this registration and is not freed yet.
@@ -167,7 +176,8 @@ impl Drop for Registration {
     }
 }
 
-/// Returns the file name for a database, or `None` if its name contains a NUL.
+/// Returns the file name under which SQLite must open the database `name`, or `None` if `name` contains a NUL
+/// byte.
 pub(super) fn file_name(name: &[u8]) -> Option<CString> {
     let special =
         name.is_empty() || name.starts_with(b":") || name.starts_with(b"file:") || name.starts_with(ESCAPE);
@@ -175,7 +185,7 @@ pub(super) fn file_name(name: &[u8]) -> Option<CString> {
     CString::new([escape, name].concat()).ok()
 }
 
-/// Returns the name of a database from its file name: the inverse of [`file_name`].
+/// Returns the name of the database for a file name. This is the inverse of [`file_name`].
 fn database_name(file_name: &CStr) -> &[u8] {
     let bytes = file_name.to_bytes();
     bytes.strip_prefix(ESCAPE).unwrap_or(bytes)
@@ -208,11 +218,13 @@ fn methods(name: *const c_char, unix_file_size: c_int) -> ffi::sqlite3_vfs {
     }
 }
 
+/// Returns the registration that owns `vfs`.
+///
 /// # Safety
 /// `vfs` must be an object that [`Registration::register`] has registered.
 unsafe fn registration<'a>(vfs: *mut ffi::sqlite3_vfs) -> &'a Registration {
-    // SAFETY: `register` sets the pointer. The registration frees the VFS object, so it lives at least as
-    // long.
+    // SAFETY: `register` has set `pAppData` to the registration. The registration is what frees the VFS
+    // object, so it lives at least as long as that object.
     unsafe { &*(*vfs).pAppData.cast::<Registration>() }
 }
 
@@ -226,10 +238,10 @@ unsafe extern "C" fn open(
     // SAFETY: SQLite passes the VFS whose method it calls.
     let this = unsafe { registration(vfs) };
     if name.is_null() {
-        // SAFETY: `unix` is a complete VFS, and `szOsFile` ensures that the memory for the file is large
-        // enough.
+        // SAFETY: `unix` points to a valid VFS object. Our `szOsFile` is at least that of `unix`, so the
+        // memory for the file is large enough.
         return match unsafe { (*this.unix).xOpen } {
-            // SAFETY: the arguments are those of SQLite.
+            // SAFETY: the arguments are passed on unchanged from SQLite.
             Some(open) => unsafe { open(this.unix, name, file, flags, out_flags) },
             None => ffi::SQLITE_CANTOPEN,
         };
@@ -249,8 +261,8 @@ unsafe extern "C" fn open(
             // SAFETY: SQLite passes file memory of `szOsFile` bytes.
             unsafe { file::open_main(file, MainHandle::new(database, keep_alive)) };
         } else if flags & ffi::SQLITE_OPEN_WAL != 0 {
-            // SAFETY: SQLite passes the name of a WAL in the form that this function requires, and the main
-            // file is open.
+            // SAFETY: for a WAL, SQLite passes a name of the form that `sqlite3_database_file_object`
+            // requires, and the main file is open.
             let main = unsafe { file::main_handle(ffi::sqlite3_database_file_object(file_name.as_ptr())) };
             let Some(main) = main else { return ffi::SQLITE_CANTOPEN };
             // SAFETY: SQLite passes file memory of `szOsFile` bytes.
@@ -270,7 +282,8 @@ unsafe extern "C" fn delete(_: *mut ffi::sqlite3_vfs, _: *const c_char, _: c_int
     ffi::SQLITE_OK
 }
 
-/// Reports whether a file exists. The WAL of an existing database always does, a rollback journal never does.
+/// Implements `xAccess`. Only the WAL of an existing database is reported to exist. In particular, a rollback
+/// journal never exists.
 unsafe extern "C" fn access(
     vfs: *mut ffi::sqlite3_vfs,
     name: *const c_char,
@@ -300,7 +313,7 @@ unsafe extern "C" fn full_pathname(
     if usize::try_from(size).unwrap_or(0) < bytes.len() {
         return ffi::SQLITE_CANTOPEN;
     }
-    // SAFETY: `out` has room for `size` bytes, and the two do not overlap.
+    // SAFETY: `out` has room for `size` bytes, and does not overlap `name`.
     unsafe { ptr::copy_nonoverlapping(bytes.as_ptr().cast(), out, bytes.len()) };
     ffi::SQLITE_OK
 }
@@ -312,7 +325,7 @@ unsafe extern "C" fn dl_open(_: *mut ffi::sqlite3_vfs, _: *const c_char) -> *mut
 unsafe extern "C" fn dl_error(_: *mut ffi::sqlite3_vfs, size: c_int, out: *mut c_char) {
     let text = c"loadable extensions are not supported".to_bytes_with_nul();
     if usize::try_from(size).unwrap_or(0) >= text.len() {
-        // SAFETY: `out` has room for `size` bytes, and the two do not overlap.
+        // SAFETY: `out` has room for `size` bytes, and does not overlap `text`.
         unsafe { ptr::copy_nonoverlapping(text.as_ptr().cast(), out, text.len()) };
     }
 }

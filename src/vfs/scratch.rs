@@ -1,22 +1,33 @@
-//! Scratch file of disk mode. It contains most pages of the databases, so that these may be larger than
-//! memory. The page cache of the kernel keeps as many of them in memory as fit.
+//! Moves database pages from memory into a temporary file, so that a node's databases can be larger than its
+//! memory.
+//!
+//! By default, all pages of all databases are in memory. In *disk mode*, which the application can turn on,
+//! most pages are in one *scratch file* instead, and the kernel's page cache keeps as many of them in memory
+//! as fit. The type [`Page`] hides the difference: it refers either to memory or to a slot of the file.
 //!
 //! ```text
 //! memory:        page 1 of each database, the newest pages, small transactions that are not committed
 //! scratch file:  the other pages, one per slot of 4096 bytes, in any order
 //! ```
 //!
-//! The file has no name and is never synced. Log and snapshots make databases durable, so nobody needs the
-//! file after the end of the process. The hash of each page is kept in memory and compared when the page is
-//! read: the kernel reports a failed write of its page cache only to a sync.
+//! The file is unlinked and never synced. The Raft log and the snapshots make the databases durable, so the
+//! file is not needed after the process exits. Without a sync, however, the kernel does not report a failed
+//! writeback. So the hash of each page stays in memory and is checked whenever the page is read, and a
+//! mismatch halts the node.
 //!
-//! The file is read and written with system calls and not mapped. Otherwise an error of the disk would be a
-//! signal, which ends the process of the application. Reads would block threads that hold locks, and 32-bit
-//! processes would have no address space for large databases.
+//! # Who moves the pages
 //!
-//! The Raft thread never accesses the file. A checkpoint leaves pages in memory, and the node calls
-//! [`Vfs::move_pages`] on a thread that may wait for the disk. If too many pages wait for this, transactions
-//! must wait as well: see [`VfsDatabase::has_room`]. The pages of a snapshot go to the file at once.
+//! The thread that runs Raft must not wait for a disk, so it never accesses the file. Committed pages stay in
+//! memory at first. When more than 16 MiB have accumulated, the node calls [`Vfs::move_pages`] on a thread
+//! that may block, which writes the oldest pages to the file. If the disk falls behind by 64 MiB, new
+//! transactions wait on the leader and are not applied on a follower: see [`VfsDatabase::has_room`]. The
+//! pages of a restored snapshot go to the file at once.
+//!
+//! # Why the file is not mapped
+//!
+//! The file is accessed with `pread` and `pwrite`, and not with `mmap`, for three reasons. A disk error in a
+//! mapping raises a signal, which would kill the application that embeds us. A page fault would block a
+//! thread while it holds locks. And a 32-bit process has no address space for a large database.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -38,30 +49,33 @@ use super::digest::hash;
 use super::pages::{PageNumber, PageRef, page_from, zeros};
 use super::{Fault, Vfs};
 
-/// Number of pages that checkpoints leave in memory in disk mode, for all databases together: 16 MiB. Pages
-/// that are written often stay there for a while, and are not written to the disk each time.
+/// In disk mode, this many pages of all main files together stay in memory after checkpoints: 16 MiB. A page
+/// that is written often can then be replaced several times before it goes to the disk.
 const SCRATCH_PAGES_KEPT: usize = 4096;
-/// Number of pages that may wait for the scratch file before transactions must wait: 64 MiB. One transaction
-/// may add more.
+/// When this many pages (64 MiB) are waiting to be moved to the scratch file, new transactions must wait. A
+/// single transaction may exceed the limit.
 const SCRATCH_PAGES_WAITING_MAX: usize = 16_384;
 
-/// Page of a main file, of a WAL or of an image. Copies refer to the same content, which never changes.
+/// One page of a main file, a WAL or an image, which may be in memory or in the scratch file. Clones share
+/// the content, which never changes.
 #[derive(Debug, Clone)]
 pub struct Page {
-    /// Hash of the content when the page was written.
+    /// The hash of the content, computed when the page was created.
     pub(super) hash: u64,
     pub(super) content: Content,
 }
 
-/// Content of a [`Page`], in memory or in the scratch file.
+/// The location of a [`Page`]'s bytes: in memory or in the scratch file.
 #[derive(Debug, Clone)]
 pub(super) enum Content {
     Memory(PageRef),
     File(Arc<FilePage>),
 }
 
-/// Page in the scratch file. Its slot becomes free when this is dropped. If it cannot be read, the node
-/// stops, because its databases are incomplete until the next start.
+/// A page in the scratch file. Dropping the value frees its slot.
+///
+/// If the page cannot be read, the node halts, because its databases are incomplete until the next start
+/// rebuilds them.
 #[derive(Debug)]
 pub struct FilePage {
     file: Arc<ScratchFile>,
@@ -70,18 +84,18 @@ pub struct FilePage {
 }
 
 impl Page {
-    /// Creates a page in memory.
+    /// Creates a page in memory, and computes its hash.
     pub fn new(page: PageRef) -> Page {
         Page { hash: hash(&page), content: Content::Memory(page) }
     }
 
-    /// Copies an image of [`PAGE_SIZE`] bytes. All pages of zeros share their memory, because
-    /// `secure_delete` turns a whole table into them.
+    /// Creates a page from a copy of `image`, which must have [`PAGE_SIZE`] bytes. All pages of zeros share
+    /// one allocation, because `PRAGMA secure_delete` can turn a whole table into such pages.
     pub fn copy_of(image: &[u8]) -> Page {
         if image == [0; PAGE_SIZE] { zeros() } else { Page::new(page_from(image).expect("a whole page")) }
     }
 
-    /// Returns the page if it is in memory. Page 1 of a database always is.
+    /// Returns the bytes if the page is in memory, which is always true of a database's page 1.
     pub fn in_memory(&self) -> Option<&PageRef> {
         match &self.content {
             Content::Memory(page) => Some(page),
@@ -89,8 +103,8 @@ impl Page {
         }
     }
 
-    /// Returns the content. If it is in the scratch file, reads it into `room`, which may wait for the disk.
-    /// Fails if the content has changed since it was written.
+    /// Returns the bytes of the page, after checking them against its hash. A page in the scratch file is
+    /// read into `room`, which may block on the disk.
     pub fn read<'a>(&'a self, room: &'a mut [u8; PAGE_SIZE]) -> io::Result<&'a [u8; PAGE_SIZE]> {
         match &self.content {
             Content::Memory(page) if hash(page) == self.hash => Ok(page),
@@ -101,13 +115,13 @@ impl Page {
         }
     }
 
-    /// Returns a copy in memory. For tests.
+    /// Returns a copy of the bytes, wherever the page is. For tests.
     #[cfg(feature = "internals")]
     pub fn load(&self) -> PageRef {
         Arc::new(*self.read(&mut [0; PAGE_SIZE]).expect("the disk of a test works"))
     }
 
-    /// Whether both are the same page in memory.
+    /// Returns whether `self` and `other` refer to the same allocation in memory.
     fn is(&self, other: &Page) -> bool {
         matches!((self.in_memory(), other.in_memory()), (Some(one), Some(other)) if Arc::ptr_eq(one, other))
     }
@@ -124,7 +138,8 @@ impl FilePage {
         })
     }
 
-    /// Reads the part of the page that begins at `start`.
+    /// Fills `out` with the bytes of the page from the offset `start` on. The whole page is read, so that its
+    /// hash can be checked.
     pub(super) fn read_part(&self, out: &mut [u8], start: usize) -> io::Result<()> {
         if let Ok(out) = out.try_into() {
             return self.read(out);
@@ -147,7 +162,8 @@ impl Drop for FilePage {
     }
 }
 
-/// Number of committed frames whose pages stay in memory. More of them mean that readers delay a checkpoint.
+/// Returns the number of committed frames whose pages may stay in memory. A WAL gets longer than this only if
+/// open transactions delay the checkpoint.
 fn frames_kept(checkpoint_threshold: u32) -> u32 {
     checkpoint_threshold.saturating_mul(CHECKPOINT_OVERDUE_FACTOR)
 }
@@ -156,32 +172,33 @@ fn offset(slot: u32) -> u64 {
     u64::from(slot) * PAGE_SIZE as u64
 }
 
-/// File without a name that contains pages of all databases of a node.
+/// The unlinked file that holds pages of all databases of a node.
 #[derive(Debug)]
 pub struct ScratchFile {
     file: File,
     fault: Arc<Fault>,
     slots: Mutex<Slots>,
-    /// Number of pages of main files that are in memory and can be moved.
+    /// The number of pages in all main files that are in memory and could be moved to this file.
     movable: AtomicUsize,
-    /// Whether the last attempt to write failed.
+    /// Whether the last attempt to move pages has failed.
     has_failed: AtomicBool,
-    /// Signals that there are pages to be moved, or that much free space can be returned.
+    /// Signals that there are pages to move, or that the space of many free slots can be returned to the file
+    /// system.
     work: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Slots {
-    /// Number of slots in the file.
+    /// The total number of slots in the file, used or free.
     count: u32,
-    /// Free slots that still take space on the disk.
+    /// Free slots that still occupy disk space.
     free: Vec<u32>,
-    /// Free slots without space.
+    /// Free slots whose disk space has been returned by punching a hole.
     holes: Vec<u32>,
 }
 
 impl ScratchFile {
-    /// Uses an empty file.
+    /// Wraps `file`, which must be empty.
     fn new(file: File, fault: Arc<Fault>) -> ScratchFile {
         ScratchFile {
             file,
@@ -193,7 +210,8 @@ impl ScratchFile {
         }
     }
 
-    /// Moves pages from memory to the file. After an error, some of them are still in memory.
+    /// Writes `pages` to the file, and changes each `Page` to refer to its slot. After an error, some of the
+    /// pages are still in memory.
     fn take(self: &Arc<ScratchFile>, pages: &mut [Page]) -> io::Result<()> {
         self.check_space(pages.len())?;
         self.write(pages.iter_mut())
@@ -210,7 +228,8 @@ impl ScratchFile {
         Ok(())
     }
 
-    /// Leaves the last space of the disk to the log and to snapshots, as snapshots do for the log.
+    /// Fails if writing this number of `pages` would leave less than `SNAPSHOT_SPACE_LEFT` free. The last
+    /// space on the disk is reserved for the log and for snapshots.
     fn check_space(&self, pages: usize) -> io::Result<()> {
         if self.slots.lock().free.len() >= pages {
             return Ok(());
@@ -224,8 +243,8 @@ impl ScratchFile {
         Ok(())
     }
 
-    /// Returns the space of free slots to the file system, if there are many. Where this is not supported,
-    /// they keep it until they are used again.
+    /// Punches holes for the free slots if there are many, to return their space to the file system. If the
+    /// file system does not support holes, the slots keep their space until they are reused.
     fn return_space(&self) {
         let mut free = match &mut *self.slots.lock() {
             slots if slots.free.len() >= SCRATCH_PAGES_FREE => std::mem::take(&mut slots.free),
@@ -247,7 +266,7 @@ impl ScratchFile {
 }
 
 impl Slots {
-    /// Returns a free slot. A slot that was used last is probably still in the page cache.
+    /// Allocates a slot. Prefers the most recently freed slot, which is probably still in the page cache.
     fn take(&mut self) -> Option<u32> {
         self.free.pop().or_else(|| self.holes.pop()).or_else(|| {
             let added = self.count;
@@ -257,41 +276,43 @@ impl Slots {
     }
 }
 
-/// Place for the pages of new images: memory, or the scratch file in disk mode.
+/// The destination for pages that are being loaded, for example from a snapshot: the scratch file in disk
+/// mode, and otherwise memory.
 #[derive(Debug, Clone, Default)]
 pub struct PageStore(pub(super) Option<Arc<ScratchFile>>);
 
 impl PageStore {
-    /// Moves pages to this place, which may wait for the disk.
+    /// In disk mode, moves `pages` to the scratch file, which may block on the disk. Otherwise does nothing.
     pub fn take(&self, pages: &mut [Page]) -> io::Result<()> {
         self.0.as_ref().map_or(Ok(()), |file| file.take(pages))
     }
 
-    /// Does the same for the pages of a transaction, except for page 1.
+    /// Like [`take`](PageStore::take), for pages with their numbers. Page 1 stays in memory.
     pub fn take_numbered(&self, pages: &mut [(PageNumber, Page)]) -> io::Result<()> {
         let Some(file) = &self.0 else { return Ok(()) };
         file.check_space(pages.iter().filter(|(_, page)| page.in_memory().is_some()).count())?;
         file.write(pages.iter_mut().filter(|(number, _)| *number != 1).map(|(_, page)| page))
     }
 
-    /// Whether this place is the scratch file.
+    /// Returns whether the node is in disk mode.
     pub fn is_on_disk(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Requests a call of [`Vfs::move_pages`].
+    /// Wakes [`Vfs::wait_for_pages`], so that the node calls [`Vfs::move_pages`]. Does nothing outside disk
+    /// mode.
     pub fn request_move(&self) {
         self.0.iter().for_each(|file| file.work.notify_one());
     }
 }
 
-/// Record of the pages of one database that are in memory and can be moved.
+/// Tracks which pages of one database are in memory and can be moved to the scratch file.
 #[derive(Debug)]
 pub(super) struct Movable {
     file: Arc<ScratchFile>,
-    /// Numbers of pages of the main file, the oldest ones first. Page 1 is never among them.
+    /// The numbers of the main file's pages that are in memory, oldest first. Page 1 is never included.
     pages: VecDeque<PageNumber>,
-    /// Number of WAL frames, from the first one, whose pages were moved.
+    /// The number of frames at the start of the WAL whose pages have already been moved.
     frames: u32,
 }
 
@@ -300,7 +321,8 @@ impl Movable {
         Movable { file, pages: VecDeque::new(), frames: 0 }
     }
 
-    /// Adds a page of the main file that was not in memory before.
+    /// Records that the page `number` of the main file is now in memory. Must not be called if the page was
+    /// in memory before.
     pub(super) fn add(&mut self, number: PageNumber) {
         if number > 1 {
             self.pages.push_back(number);
@@ -308,7 +330,7 @@ impl Movable {
         }
     }
 
-    /// Must be called after the first frames of the WAL were removed.
+    /// Must be called after a checkpoint has removed the committed frames from the WAL.
     pub(super) fn forget_frames(&mut self) {
         self.frames = 0;
     }
@@ -327,7 +349,8 @@ impl Drop for Movable {
 }
 
 impl DatabaseState {
-    /// Must be called after the content was replaced, when the WAL is empty.
+    /// Rebuilds the list of movable pages. Must be called after the content of the database was replaced,
+    /// when the WAL is empty.
     pub(super) fn note_replaced(&mut self) {
         let Some(movable) = &mut self.movable else { return };
         movable.frames = 0;
@@ -339,7 +362,8 @@ impl DatabaseState {
         }
     }
 
-    /// Whether there is room in memory for another transaction, as far as disk mode limits it.
+    /// Returns whether few enough pages are waiting for the scratch file that another transaction may start.
+    /// Always true outside disk mode.
     pub(super) fn has_room(&self) -> bool {
         self.movable.as_ref().is_none_or(|movable| {
             movable.file.movable.load(Ordering::Relaxed) < SCRATCH_PAGES_WAITING_MAX
@@ -347,8 +371,8 @@ impl DatabaseState {
         })
     }
 
-    /// Requests a call of [`Vfs::move_pages`] if there is something to do. `threshold` is that of
-    /// checkpoints.
+    /// Asks for a call of [`Vfs::move_pages`] if too many pages are in memory. `threshold` is the database's
+    /// checkpoint threshold.
     pub(super) fn request_move(&self, threshold: u32) {
         let Some(movable) = &self.movable else { return };
         if movable.file.movable.load(Ordering::Relaxed) > SCRATCH_PAGES_KEPT
@@ -358,19 +382,21 @@ impl DatabaseState {
         }
     }
 
-    /// Whether the pages of more than `kept` committed frames are in memory.
+    /// Returns whether the pages of more than `kept` committed frames are still in memory.
     fn has_frames_to_move(&self, kept: u32) -> bool {
         self.movable.as_ref().is_some_and(|movable| self.committed - movable.frames > kept)
     }
 }
 
 impl VfsDatabase {
-    /// Whether another transaction may begin. In disk mode it must wait while too many pages are in memory.
+    /// Returns whether another transaction may start. In disk mode, transactions must wait while too many
+    /// pages are waiting to be moved to the scratch file.
     pub fn has_room(&self) -> bool {
         self.file.is_none() || self.state.read().has_room()
     }
 
-    /// Whether pages stay in memory because the scratch file cannot be written.
+    /// Returns whether the last attempt to move pages to the scratch file has failed, so that pages stay in
+    /// memory.
     pub fn has_full_disk(&self) -> bool {
         self.file.as_ref().is_some_and(|file| file.has_failed.load(Ordering::Relaxed))
     }
@@ -379,7 +405,8 @@ impl VfsDatabase {
         self.state.read().movable.as_ref().map_or(0, |movable| movable.pages.len())
     }
 
-    /// Moves the oldest pages of the main file that are in memory.
+    /// Moves up to `MOVED_PAGES_MAX` of the main file's oldest in-memory pages to `file`. The lock of the
+    /// database is released during the write.
     fn move_oldest(&self, file: &Arc<ScratchFile>) -> io::Result<()> {
         let mut state = self.state.write();
         let numbers = state.movable.as_mut().map(|movable| movable.take_pages(MOVED_PAGES_MAX));
@@ -396,7 +423,8 @@ impl VfsDatabase {
             if place.is(before) {
                 std::mem::swap(place, after);
             }
-            // The page was written again, or not moved.
+            // The page is still in memory, because it was replaced meanwhile or because the write failed.
+            // Queue it again.
             if let (Some(_), Some(movable)) = (place.in_memory(), &mut state.movable) {
                 movable.add(number);
             }
@@ -404,7 +432,7 @@ impl VfsDatabase {
         result
     }
 
-    /// Moves the pages of committed frames, if there are more than `kept`.
+    /// Moves the pages of committed frames to `file`, until at most `kept` such pages remain in memory.
     fn move_frames(&self, file: &Arc<ScratchFile>, kept: u32) -> io::Result<()> {
         loop {
             let state = self.state.read();
@@ -428,7 +456,7 @@ impl VfsDatabase {
                     std::mem::swap(place, after);
                 }
             }
-            // A checkpoint may have removed these frames meanwhile.
+            // A checkpoint may have removed these frames while the lock was released.
             let committed = state.committed;
             if let Some(movable) = state.movable.as_mut().filter(|movable| movable.frames + 1 == first) {
                 movable.frames = last.min(committed);
@@ -438,20 +466,20 @@ impl VfsDatabase {
 }
 
 impl Vfs {
-    /// Turns disk mode on for databases that are created afterwards. Their pages are written to `file`, which
-    /// must be empty.
+    /// Turns on disk mode for the databases that are created afterwards. Their pages are moved to `file`,
+    /// which must be empty.
     pub fn use_file(&self, file: File) {
         let fault = Arc::clone(&self.registration.fault);
         *self.file.lock() = Some(Arc::new(ScratchFile::new(file, fault)));
     }
 
-    /// Returns the place for the pages of new images.
+    /// Returns the destination for pages that are being loaded, which depends on whether disk mode is on.
     pub fn page_store(&self) -> PageStore {
         PageStore(self.file.lock().clone())
     }
 
-    /// Moves pages from memory to the scratch file until [`SCRATCH_PAGES_KEPT`] are left. Waits for the disk.
-    /// Does nothing without disk mode.
+    /// Moves pages from memory to the scratch file until at most [`SCRATCH_PAGES_KEPT`] pages of the main
+    /// files are left. Blocks on the disk. Does nothing outside disk mode.
     pub fn move_pages(&self) -> io::Result<()> {
         self.move_until(frames_kept(self.checkpoint_threshold), SCRATCH_PAGES_KEPT)
     }
@@ -473,7 +501,8 @@ impl Vfs {
                     _ => break,
                 }
             }
-            // Staged pages may keep coming, so they take turns with the others.
+            // The pieces of a staged transaction may keep arriving. So move only some of them, and request
+            // another call, which lets the other pages have their turn first.
             if self.staged.move_some(&self.page_store())? {
                 file.work.notify_one();
             }
@@ -485,7 +514,7 @@ impl Vfs {
         moved
     }
 
-    /// Waits until [`Vfs::move_pages`] has something to do. Never returns without disk mode.
+    /// Waits until [`Vfs::move_pages`] has work to do. Outside disk mode, the future never completes.
     pub async fn wait_for_pages(&self) {
         let file = self.file.lock().clone();
         match file {

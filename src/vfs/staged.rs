@@ -1,5 +1,19 @@
-//! Pages of transactions whose pieces are committed, and whose last entry is not. They belong to no database
-//! yet. The Raft thread adds and takes them, and in disk mode another thread moves them to the scratch file.
+//! Holds the pages of a large transaction while they arrive in several Raft log entries, until a final entry
+//! applies them.
+//!
+//! A single huge log entry would delay the commits of all other databases. So the leader *stages* a large
+//! transaction: it replicates the pages as a series of small entries (*pieces*), followed by a final entry
+//! that commits the transaction. Readers must see all of the transaction or nothing, and the final entry may
+//! never come, for example after a change of leader. So each server collects the pages of the committed
+//! pieces here, outside the database, and either takes them all at the final entry or discards them.
+//!
+//! For example, the pieces with the offsets 0, 256 and 512 carry 256 pages each, and the final entry takes
+//! all 768 pages. A piece whose offset does not match the number of collected pages discards the collection,
+//! so pages of two transactions are never mixed.
+//!
+//! The thread that runs Raft adds and takes the pages. If the node keeps its databases in a temporary file
+//! (*disk mode*), another thread moves the collected pages to that file meanwhile, so that a transaction can
+//! be larger than memory.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,79 +24,85 @@ use parking_lot::Mutex;
 use super::pages::{PageNumber, free_in_background};
 use super::scratch::{Page, PageStore};
 
-/// Number of staged pages that may wait for the scratch file before further pieces must wait: 32 MiB.
+/// When this many staged pages (32 MiB) are waiting to be moved to the scratch file, further pieces must
+/// wait.
 const STAGED_PAGES_WAITING_MAX: usize = 8192;
 
-/// Staged pages of a node, by the names of their databases.
+/// The collected pages of a node's unfinished staged transactions, keyed by the name of their database.
 #[derive(Debug, Default)]
 pub struct StagedPages(Mutex<BTreeMap<Bytes, Staged>>);
 
 #[derive(Debug)]
 struct Staged {
-    /// Index of the entry with the first piece.
+    /// The log index of the transaction's first piece.
     first_index: u64,
     pages: Vec<(PageNumber, Page)>,
-    /// Number of pages, from the first one, that need not be moved any more.
+    /// The number of pages at the start of `pages` that have already been passed to the scratch file.
     moved: usize,
 }
 
 impl StagedPages {
-    /// Adds the piece of the entry `index`, which follows `offset` pages of its transaction. Unless it
-    /// continues the staged pages, they are dropped, and only a first piece takes their place.
+    /// Adds the piece from the log entry `index`, which `offset` pages of the same transaction precede.
+    ///
+    /// If `offset` does not match the number of pages that are staged for the database, those pages are
+    /// discarded. The new piece is then kept only if it starts a transaction, which means that `offset` is 0.
     pub fn add(&self, name: &[u8], index: u64, offset: usize, pages: Vec<(PageNumber, Page)>) {
         if let Some(staged) = self.0.lock().get_mut(name).filter(|staged| staged.pages.len() == offset) {
             return staged.pages.extend(pages);
         }
         self.discard(name);
         if offset == 0 && !pages.is_empty() {
-            // A slice of the name would keep its whole entry in memory.
+            // Copy the name. A slice of the log entry would keep that whole entry in memory.
             let name = Bytes::copy_from_slice(name);
             self.0.lock().insert(name, Staged { first_index: index, pages, moved: 0 });
         }
     }
 
-    /// Removes and returns the pages for a database.
+    /// Removes and returns the staged pages of the database `name`, in the order of their pieces.
     pub fn take(&self, name: &[u8]) -> Vec<(PageNumber, Page)> {
         self.0.lock().remove(name).map_or_else(Vec::new, |staged| staged.pages)
     }
 
-    /// Drops the pages for a database.
+    /// Discards the staged pages of the database `name`.
     pub fn discard(&self, name: &[u8]) {
         free_in_background(self.take(name));
     }
 
-    /// Drops all pages.
+    /// Discards the staged pages of all databases.
     pub fn clear(&self) {
         self.names().iter().for_each(|name| self.discard(name));
     }
 
-    /// Whether no database has staged pages.
+    /// Returns whether no database has staged pages.
     pub fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }
 
-    /// Returns the databases that have staged pages.
+    /// Returns the names of the databases that have staged pages.
     pub fn names(&self) -> Vec<Bytes> {
         self.0.lock().keys().cloned().collect()
     }
 
-    /// Returns the number of pages for a database.
+    /// Returns the number of staged pages of the database `name`.
     pub fn count(&self, name: &[u8]) -> usize {
         self.0.lock().get(name).map_or(0, |staged| staged.pages.len())
     }
 
-    /// Returns the index of the first piece for a database, if it has staged pages.
+    /// Returns the log index of the first staged piece of the database `name`, or `None` if it has no staged
+    /// pages.
     pub fn first_index(&self, name: &[u8]) -> Option<u64> {
         self.0.lock().get(name).map(|staged| staged.first_index)
     }
 
-    /// Whether there is room in memory for another piece, as far as disk mode limits it.
+    /// Returns whether few enough staged pages are waiting for the scratch file that another piece may be
+    /// added. Always true outside disk mode.
     pub fn has_room(&self, store: &PageStore) -> bool {
         let waiting: usize = self.0.lock().values().map(|staged| staged.pages.len() - staged.moved).sum();
         !store.is_on_disk() || waiting < STAGED_PAGES_WAITING_MAX
     }
 
-    /// Moves some pages of each database to `store`, without the lock. Returns whether there were any.
+    /// Moves a limited number of each database's staged pages to `store`. The lock is not held during the
+    /// writes. Returns whether any pages were moved.
     pub(super) fn move_some(&self, store: &PageStore) -> io::Result<bool> {
         let next = |staged: &Staged| {
             let pages = staged.pages[staged.moved..].iter().take(STAGED_PAGES_WAITING_MAX / 4);

@@ -1,5 +1,14 @@
-//! Limits for the size of one transaction. They are checked while it grows, so a statement that cannot be
-//! committed fails early, and an endless one takes neither all memory nor the whole disk.
+//! Limits the size of a single transaction according to the node's free memory, its free disk space and the
+//! capabilities of its followers.
+//!
+//! All pages of a transaction are held until the transaction has been written to the Raft log. Without
+//! limits, a runaway statement such as an endless `INSERT ... SELECT` would exhaust the memory or fill the
+//! disk. And a transaction that some follower cannot accept would fail only after all its work was done.
+//!
+//! So the VFS checks these limits repeatedly while a transaction grows, and makes SQLite's next write fail
+//! when a [`Limit`] is exceeded. SQLite can then still roll the transaction back cleanly. The checks that
+//! need system calls apply only to *large* transactions, whose number of pages exceeds a threshold that the
+//! node sets.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed};
@@ -9,40 +18,46 @@ use parking_lot::Mutex;
 
 use crate::config::{PAGE_SIZE, SEGMENT_SIZE, SNAPSHOT_SPACE_LEFT, TRANSACTION_PAGES_MAX};
 
-/// Memory that a page in the scratch file takes until its transaction is committed, in bytes.
+/// The memory, in bytes, that a page still takes until its transaction is committed, after the page has been
+/// moved to the scratch file.
 const MOVED_PAGE_BYTES: usize = 256;
-/// Size of a page in the log, with its number, in bytes.
+/// The size in bytes of a page and its number in a log entry.
 const PAGE_LOG_BYTES: u64 = PAGE_SIZE as u64 + 8;
 
-/// Limit that a transaction has exceeded.
+/// The limit that a transaction has exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Limit {
-    /// A follower needs it as a single entry.
+    /// The maximum size of a single log entry. A follower runs C dqlite or an old release, and cannot accept
+    /// a transaction that is split into several entries.
     OldServer,
     /// The memory budget of the node.
     Budget,
     /// The free memory of the machine.
     Memory,
-    /// The free space in the data directory.
+    /// The free disk space in the data directory.
     Disk,
-    /// The space that the next snapshot needs there. Without one the disk would stay full.
+    /// The disk space that the next snapshot needs. Without a snapshot the log cannot be removed, so the disk
+    /// would stay full.
     SnapshotSpace,
-    /// The size that an administrator allows the database.
+    /// The maximum size that an administrator has set for the database.
     Size,
 }
 
-/// Knowledge of a leader about the servers that get its log.
+/// Says whether the servers that receive the leader's log support staging, which replicates one large
+/// transaction as several log entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Followers {
-    /// None is an obstacle to staged transactions.
+    /// All followers accept staged transactions.
     Current,
-    /// One may go back to C dqlite: it avoids staging, or does not answer.
+    /// A follower may be about to run C dqlite: it avoids staging so that it can be downgraded, or it does
+    /// not respond.
     Unknown,
-    /// One runs C dqlite or a release before 0.1.2.
+    /// A follower runs C dqlite or a release before 0.1.2, and so cannot apply staged transactions.
     Old,
 }
 
-/// Limits for the transactions of a node. By default none is large, and each must fit in one entry.
+/// The limits for the transactions of one node. With the default values, no transaction counts as large
+/// before it has outgrown a single log entry, and each transaction must fit in one entry.
 #[derive(Debug)]
 pub struct TransactionLimits {
     small_pages_max: AtomicU32,
@@ -63,41 +78,46 @@ impl Default for TransactionLimits {
 }
 
 impl TransactionLimits {
-    /// Sets the number of pages above which a transaction is large. Its session does not encode it, and in
-    /// disk mode its further pages go to the scratch file at once.
+    /// Sets the number of pages above which a transaction is *large*. The session does not encode a large
+    /// transaction into a log entry itself. In disk mode, the further pages of a large transaction go to the
+    /// scratch file at once.
     pub fn set_small_pages_max(&self, pages: u32) {
         self.small_pages_max.store(pages, Relaxed);
     }
 
-    /// Whether a transaction with this number of pages is large.
+    /// Returns whether a transaction with this number of `pages` is large.
     pub fn is_large(&self, pages: u32) -> bool {
         pages > self.small_pages_max.load(Relaxed)
     }
 
-    /// Sets the directory of the log.
+    /// Sets the data directory, whose free space limits large transactions.
     pub fn set_directory(&self, directory: PathBuf) {
         *self.directory.lock() = Some(directory);
     }
 
-    /// Sets the size of the newest snapshot file.
+    /// Sets the size of the newest snapshot file, from which the size of the next snapshot is estimated.
     pub fn set_snapshot_bytes(&self, bytes: u64) {
         self.snapshot_bytes.store(bytes, Relaxed);
     }
 
-    /// Sets what is known about the followers.
+    /// Sets whether the followers support staged transactions.
     pub fn set_followers(&self, followers: Followers) {
         if self.followers() != followers {
             self.followers.store(followers as u8, Relaxed);
         }
     }
 
-    /// Returns what is known about the followers.
+    /// Returns whether the followers support staged transactions.
     pub fn followers(&self) -> Followers {
         [Followers::Current, Followers::Unknown, Followers::Old][usize::from(self.followers.load(Relaxed))]
     }
 
-    /// Returns the part of the memory budget that a transaction takes, in bytes: its pages, and its command
-    /// or the pages that it replaces.
+    /// Returns the number of bytes that a transaction of `pages` pages is charged against the memory budget.
+    /// `is_on_disk` says whether the node is in disk mode.
+    ///
+    /// Each page normally counts twice: once for itself, and once for the log entry or for the page that it
+    /// replaces. A large transaction that is staged in disk mode costs far less, because most of its pages
+    /// are in the scratch file.
     pub fn charged_bytes(&self, pages: u32, is_on_disk: bool) -> usize {
         let twice = |pages: u32| (pages as usize).saturating_mul(2 * (PAGE_SIZE + 8));
         if is_on_disk && self.is_large(pages) && self.followers() == Followers::Current {
@@ -107,18 +127,20 @@ impl TransactionLimits {
         twice(pages)
     }
 
-    /// Checks that a large transaction may have this number of pages. Makes system calls.
+    /// Checks whether a large transaction may have this number of `pages`, and otherwise returns the exceeded
+    /// limit. Makes system calls, so it should not be called for every page.
     pub fn check(&self, pages: u32, is_on_disk: bool) -> Result<(), Limit> {
         if pages > TRANSACTION_PAGES_MAX && self.followers() == Followers::Old {
             return Err(Limit::OldServer);
         }
         let taken_bytes = u64::from(pages) * if is_on_disk { MOVED_PAGE_BYTES } else { PAGE_SIZE } as u64;
-        // C dqlite commits such a transaction also with the help of swap space.
+        // C dqlite can commit a transaction that fits in one entry with the help of swap space, so count the
+        // swap space for such a transaction too.
         let counts_swap = pages <= TRANSACTION_PAGES_MAX;
         if !system_memory::lets_grow(taken_bytes, counts_swap) {
             return Err(Limit::Memory);
         }
-        // Pages in the scratch file have their space already.
+        // Pass `false`, because the pages that are in the scratch file already have their space there.
         match self.room_pages(false) {
             Some(room) if room < pages.into() && room >= TRANSACTION_PAGES_MAX.into() => {
                 Err(Limit::SnapshotSpace)
@@ -128,8 +150,11 @@ impl TransactionLimits {
         }
     }
 
-    /// Returns the number of pages of the largest transaction that the disk can take, if the file system
-    /// tells. With `needs_scratch` they are written to the scratch file, too. Makes a system call.
+    /// Returns the number of pages in the largest transaction for which the disk has room, or `None` if the
+    /// free space is unknown. With `needs_scratch`, the pages need room in the scratch file as well as in the
+    /// log. Makes a system call.
+    ///
+    /// A transaction that is too large for a single log entry must also leave room for the next snapshot.
     pub fn room_pages(&self, needs_scratch: bool) -> Option<u64> {
         let directory = self.directory.lock().clone()?;
         let disk = rustix::fs::statvfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
@@ -138,7 +163,8 @@ impl TransactionLimits {
         let pages =
             |reserve_bytes, copies| free_bytes.saturating_sub(reserve_bytes) / (copies * PAGE_LOG_BYTES);
         let with_snapshot = pages(self.snapshot_bytes.load(Relaxed) + SNAPSHOT_SPACE_LEFT, copies + 1);
-        // Each segment that is used up is replaced by a spare one.
+        // Leave room for one segment, because each segment that the transaction fills is replaced by a new
+        // spare segment.
         Some(pages(SEGMENT_SIZE as u64, copies).min(with_snapshot.max(TRANSACTION_PAGES_MAX.into())))
     }
 }

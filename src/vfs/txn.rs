@@ -1,11 +1,33 @@
-//! Speculative transactions: begin and end of a write transaction, its replication, and its publication after
-//! the commit or its abort. Followers append the transactions of the leader instead.
+//! Carries a write transaction from SQLite's commit to Raft's commit, and makes it visible to readers only
+//! then.
+//!
+//! When SQLite commits on the leader, the transaction is not replicated yet and may still be lost. So its
+//! frames stay in the in-memory write-ahead log (WAL) as a *speculative* transaction, in a queue called the
+//! *pipeline*. Readers see the *committed view*, which ends before the pipeline. The next writer sees the
+//! *speculative view*, which includes the pipeline, and so need not wait for the replication.
 //!
 //! ```text
 //! WAL frames   1 ......... committed | speculative 1 | speculative 2 | open transaction (spilled) |
 //! committed view ------------------^                                 |
 //! speculative view --------------------------------------------------^
 //! ```
+//!
+//! The last part of the drawing stands for pages that SQLite has spilled from its cache before its commit.
+//! Only the writing connection sees them.
+//!
+//! For example, the frames 1 to 3 are committed, and SQLite commits a transaction T1 with the frames 4 and 5,
+//! and then T2 with frame 6:
+//!
+//! 1. After each of SQLite's commits, the session calls [`VfsDatabase::take_transaction`] and proposes the
+//!    pages as a Raft log entry.
+//! 2. When Raft has committed T1's entry, [`VfsDatabase::publish_next`] extends the committed view to
+//!    frame 5. No page is copied. Transactions must be published in order, because T2 was computed on top of
+//!    T1.
+//! 3. If the node now loses its leadership, [`VfsDatabase::abort`] truncates the WAL to frame 5, which drops
+//!    T2.
+//!
+//! A follower has no pipeline. It adds the pages of each committed entry directly to the committed view, with
+//! [`VfsDatabase::append_with`].
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -20,45 +42,47 @@ use super::pages::{
 use super::scratch::{Page, PageStore};
 use super::{DatabaseDefect, Error, Limit, View};
 
-/// Largest size of a command without its pages, in bytes: the name of a database and some fields.
+/// The maximum size in bytes of a log entry's payload without its pages: the name of the database and a few
+/// fields.
 const COMMAND_HEAD_MAX: usize = 1024;
-/// Number of pages that a transaction writes between two checks for free memory: 1 MiB.
+/// A transaction writes this many pages (1 MiB) between two checks for free memory.
 const MEMORY_LOOK_PAGES: u32 = 256;
-/// Memory that must be free at such a check besides that for the command, in bytes. It is for allocations
-/// that cannot fail, in all threads that handle the command. `malloc` returns a block of this size to the
-/// system at once, so the check itself uses no memory.
+/// The memory in bytes that must be available at such a check, in addition to the buffer for the log entry.
+/// This headroom is for the allocations that cannot fail gracefully, in all threads that handle the entry.
+/// `malloc` returns a block of this size to the system at once, so the check itself uses no memory.
 const MEMORY_SPARE: usize = 64 << 20;
-/// Further such memory for each page of the transaction, in bytes. It is for the lists that name the page.
+/// Additional headroom in bytes for each page of the transaction, for the lists that will refer to the page.
 const MEMORY_SPARE_PER_PAGE: usize = 128;
 
-/// Open write transaction of the connection that holds the WRITE lock.
+/// The open write transaction of the connection that holds SQLite's WRITE lock.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OpenWrite {
-    /// Last frame before the transaction.
+    /// The number of the last frame before the transaction.
     pub(super) base: u32,
-    /// Revision after the commit of SQLite; until then that on which the transaction builds.
+    /// The revision that results from SQLite's commit. Until that commit, the revision on which the
+    /// transaction builds.
     result: Revision,
     pub(super) deletion: Deletion,
 }
 
-/// Whether a write transaction deletes its database.
+/// Says whether a write transaction deletes its database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Deletion {
-    /// Ordinary transaction.
+    /// The transaction does not delete the database.
     None,
-    /// `PRAGMA delete_database` was executed. The database is deleted if the transaction commits.
+    /// `PRAGMA delete_database` was executed. The database will be deleted if the transaction commits.
     Requested,
-    /// The last frame is page 1 of a deleted database.
+    /// The deletion has been written: the transaction's last frame is page 1 of a deleted database.
     Written,
 }
 
-/// Transaction that SQLite has committed and Raft has not.
+/// A transaction in the pipeline: SQLite has committed it, but Raft has not.
 #[derive(Debug)]
 pub(super) struct Speculative {
     pub(super) id: TransactionId,
-    /// Number of its frames.
+    /// The number of frames that the transaction has written.
     frames: u32,
-    /// Revision after the transaction.
+    /// The revision that the transaction has produced.
     pub(super) result: Revision,
     taken: bool,
     deletes: bool,
@@ -66,47 +90,51 @@ pub(super) struct Speculative {
     _charge: Option<Charge>,
 }
 
-/// Number of a speculative transaction. Later transactions of the same database have greater numbers.
+/// Identifies a speculative transaction. Later transactions of the same database have greater ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TransactionId(u64);
 
 impl TransactionId {
-    /// Id that no transaction has.
+    /// An id that no transaction has. It is less than all real ids.
     pub const NONE: TransactionId = TransactionId(0);
 
-    /// Returns the number. The first transaction has number 1.
+    /// Returns the id as a number. A database's first transaction has the number 1.
     pub fn number(self) -> u64 {
         self.0
     }
 }
 
-/// Pages that a write transaction has changed, in the order in which they must be applied. If a page occurs
-/// twice, the later image is valid.
+/// The pages that a write transaction has changed, for replication. The pages must be applied in order: if a
+/// page occurs twice, the later content is valid.
 #[derive(Debug, Clone)]
 pub struct Transaction {
-    /// Id for [`VfsDatabase::publish_next`].
+    /// The id that must be passed to [`VfsDatabase::publish_next`].
     pub id: TransactionId,
-    /// Numbers and images of the pages, unless the transaction is large.
+    /// The numbers and the contents of the pages. Empty if `large_pages` is used instead.
     pub pages: Vec<(PageNumber, PageRef)>,
-    /// Pages of a large transaction, which may be in the scratch file.
+    /// The pages of a transaction that is large, or that has pages in the scratch file. Empty otherwise.
     pub large_pages: Vec<(PageNumber, Page)>,
-    /// Empty buffer for the command that contains the pages. If the command is large, its memory was
-    /// allocated while the transaction could still fail.
+    /// An empty buffer for encoding the log entry. For a transaction with many pages, the buffer's capacity
+    /// was allocated while SQLite could still roll the transaction back, so that encoding cannot run out of
+    /// memory.
     pub room: Vec<u8>,
 }
 
 impl VfsDatabase {
-    /// Returns the oldest transaction that was closed and not taken yet. Must be called after each step that
-    /// may close a transaction, until it returns `None`, and before another connection may write. Otherwise
-    /// the order of the log differs from the order of execution.
+    /// Returns the oldest transaction that SQLite has committed and that has not been taken yet. The
+    /// transaction stays in the pipeline until it is published or aborted.
+    ///
+    /// After each step of a statement that may commit, the caller must call this method until it returns
+    /// `None`, and must do so before another connection may write. Otherwise the order of the log could
+    /// differ from the order of execution.
     pub fn take_transaction(&self) -> Option<Transaction> {
         let mut state = self.state.write();
         let state = &mut *state;
         let taken = state.pipeline.partition_point(|s| s.taken);
         let speculative = state.pipeline.get_mut(taken)?;
         speculative.taken = true;
-        // The deletion makes all earlier frames of the transaction obsolete, and C accepts a deletion only as
-        // a single page.
+        // A deletion makes all earlier frames of the transaction obsolete, and C dqlite accepts a deletion
+        // only as a single page.
         let last = speculative.result.last_frame;
         let first = if speculative.deletes { last } else { last + 1 - speculative.frames };
         let id = speculative.id;
@@ -114,8 +142,8 @@ impl VfsDatabase {
         Some(Transaction { room, ..self.transaction_of(state, id, first, last) })
     }
 
-    /// Returns the transaction that has these frames. One that was large before a `ROLLBACK TO` may still
-    /// have pages in the scratch file.
+    /// Builds a `Transaction` from the frames `first` to `last`. Even a small transaction may have pages in
+    /// the scratch file, if it was large before a `ROLLBACK TO`.
     fn transaction_of(&self, state: &DatabaseState, id: TransactionId, first: u32, last: u32) -> Transaction {
         let frames = || state.wal.range(first, last);
         let mut transaction =
@@ -131,8 +159,11 @@ impl VfsDatabase {
         transaction
     }
 
-    /// Checks the limits of the large open transaction, and in disk mode moves its fresh frames to the
-    /// scratch file. Only its writer may call this, so the frames stay as they are without the lock.
+    /// Checks the limits for the open transaction, which is large. In disk mode, first moves the frames that
+    /// it has written since the last check to the scratch file.
+    ///
+    /// Only the writing connection may call this method. The frames therefore cannot change while the lock is
+    /// released for the disk write.
     pub(super) fn admit_fresh_frames(&self) -> Result<(), Limit> {
         let mut state = self.state.write();
         let written = state.open_frames();
@@ -149,8 +180,12 @@ impl VfsDatabase {
         self.transaction_limits.check(written, self.file.is_some())
     }
 
-    /// Adds a transaction that SQLite has executed elsewhere to the pipeline, and takes it. It gives the
-    /// database `size` pages; `charge` ends with it. Fails unless both views are equal and nobody writes.
+    /// Adds a transaction that was executed by a page client's own SQLite to the pipeline, and returns it as
+    /// [`take_transaction`](VfsDatabase::take_transaction) would.
+    ///
+    /// After the transaction, the database has `size` pages. `charge` is released when the transaction leaves
+    /// the pipeline. Fails with [`Error::Busy`] unless the pipeline is empty and no write transaction is
+    /// open.
     pub fn add_transaction(
         &self,
         pages: Vec<(PageNumber, Page)>,
@@ -175,7 +210,8 @@ impl VfsDatabase {
         Ok(self.transaction_of(state, id, state.committed + 1, result.last_frame))
     }
 
-    /// Makes the oldest speculative transaction visible to readers, after its log entry was committed.
+    /// Makes the oldest speculative transaction visible to readers. The caller calls this when Raft has
+    /// committed the transaction's log entry. Fails if `id` is not the oldest transaction in the pipeline.
     pub fn publish_next(&self, id: TransactionId) -> Result<(), Error> {
         let mut state = self.state.write();
         match state.pipeline.front() {
@@ -197,8 +233,10 @@ impl VfsDatabase {
         Ok(())
     }
 
-    /// Drops all speculative transactions. Fails if a connection has a transaction in the speculative view:
-    /// the caller must interrupt the statement, roll back, and reset all statements that read.
+    /// Drops all speculative transactions, for example because the node has lost its leadership.
+    ///
+    /// Fails with [`Error::Busy`] if a connection has a transaction open in the speculative view. The caller
+    /// must then interrupt that connection's statement, roll back, and reset all its statements that read.
     pub fn abort(&self) -> Result<(), Error> {
         let mut state = self.state.write();
         if !state.write_is_free() || state.speculative_holders > 0 {
@@ -211,7 +249,7 @@ impl VfsDatabase {
         Ok(())
     }
 
-    /// Does what [`VfsDatabase::append_with`] does, with any images. For tests.
+    /// Like [`VfsDatabase::append_with`], for a slice of pages that is checked first. For tests.
     #[cfg(feature = "internals")]
     pub fn append(&self, pages: &[(PageNumber, PageRef)]) -> Result<(), Error> {
         if pages.iter().any(|(number, _)| *number == 0) {
@@ -220,16 +258,19 @@ impl VfsDatabase {
         self.append_with(|| pages.iter().map(|(number, page)| (*number, Page::new(page.clone()))).collect())
     }
 
-    /// Applies a transaction that the leader has executed. Fails without calling `take_pages` if the database
-    /// has speculative transactions, or while too many pages wait for the scratch file.
+    /// Applies a committed transaction that another server has executed, or that is replayed from the log.
+    /// `take_pages` supplies its pages.
+    ///
+    /// Fails with [`Error::Busy`], without calling `take_pages`, if the database has an open write
+    /// transaction or speculative transactions, or while too many pages are waiting for the scratch file.
     pub fn append_with(&self, take_pages: impl FnOnce() -> Vec<(PageNumber, Page)>) -> Result<(), Error> {
         let mut state = self.state.write();
         if !state.write_is_free() || !state.pipeline.is_empty() || !state.has_room() {
             return Err(Error::Busy);
         }
         if state.is_deleted() {
-            // The leader may have begun with a new database, whose schema cookies repeat those of the old
-            // one.
+            // The leader may have started over with a new database, whose schema cookies repeat those of the
+            // deleted database. So force all connections to reload their schema.
             self.history.fetch_add(1, Ordering::AcqRel);
         }
         let first = state.committed + 1;
@@ -251,7 +292,8 @@ impl VfsDatabase {
         Ok(())
     }
 
-    /// Must be called after the frames from `first` on were committed.
+    /// Updates the digest, the index of the last deletion and the schema cookie. Must be called after the
+    /// frames from `first` on were committed.
     fn note_commit(&self, state: &mut DatabaseState, first: u32) {
         let index = self.index.load(Ordering::Relaxed);
         let existed = state.digest.current().is_some();
@@ -264,7 +306,7 @@ impl VfsDatabase {
 }
 
 impl DatabaseState {
-    /// Begins a write transaction. No other one may be open.
+    /// Starts a write transaction on top of the speculative view. No other write transaction may be open.
     pub(super) fn begin_write(&mut self) {
         let result = self.revision_of(View::Speculative);
         let frames = self.wal.frame_count();
@@ -273,7 +315,8 @@ impl DatabaseState {
     }
 
     /// Records what SQLite regards as committed when it releases the WRITE lock: the frames up to `last`, and
-    /// a database of `size` pages. Returns the revision that its page cache has.
+    /// a database of `size` pages. After a rollback, `last` is the frame before the transaction. Returns the
+    /// id of the revision that SQLite's page cache now holds.
     pub(super) fn note_outcome(&mut self, last: u32, size: u32) -> RevisionId {
         let mut writer = self.writer.expect("the WRITE lock is held exactly while `writer` is set");
         let frames = self.wal.frame_count();
@@ -284,14 +327,17 @@ impl DatabaseState {
         self.writer.insert(writer).result.id
     }
 
-    /// Returns the number of frames of the open write transaction.
+    /// Returns the number of frames that the open write transaction has written, or 0 if no write transaction
+    /// is open.
     fn open_frames(&self) -> u32 {
         self.writer.map_or(0, |writer| self.wal.frame_count() - writer.base)
     }
 
-    /// Fails unless there is memory for another frame of the open write transaction, and for the steps after
-    /// its commit, which cannot fail. Checks this every [`MEMORY_LOOK_PAGES`] frames, while SQLite can still
-    /// roll the transaction back.
+    /// Checks that there is memory for further frames of the open write transaction, and for the steps after
+    /// SQLite's commit.
+    ///
+    /// Those later steps cannot fail gracefully, so their memory must be secured while SQLite can still roll
+    /// the transaction back. The check runs once every [`MEMORY_LOOK_PAGES`] frames.
     pub(super) fn reserve_memory(&mut self, database: &VfsDatabase) -> Result<(), Limit> {
         if self.wal.frames_ever() % u64::from(MEMORY_LOOK_PAGES) != 0 {
             return Ok(());
@@ -300,13 +346,13 @@ impl DatabaseState {
         let written = self.open_frames();
         let pages = written.saturating_add(MEMORY_LOOK_PAGES);
         let charged = limits.charged_bytes(pages, database.file.is_some());
-        // Small transactions are not charged, so that they succeed whatever other clients do.
+        // Small transactions are not charged to the budget, so that they succeed whatever other clients do.
         if written >= MEMORY_LOOK_PAGES && !database.budget.charge(&mut self.charge, charged) {
             return Err(Limit::Budget);
         }
         if written > 0 && !limits.is_large(written) {
             let size = COMMAND_HEAD_MAX + pages as usize * (PAGE_SIZE + 8);
-            // A new buffer, because growing the old one could copy its unused memory.
+            // Allocate a new buffer, because growing the old buffer could copy its unused capacity.
             self.room = Vec::new();
             self.room.try_reserve_exact(size).map_err(|_| Limit::Memory)?;
         }
@@ -314,8 +360,10 @@ impl DatabaseState {
         Vec::<u8>::new().try_reserve_exact(std::hint::black_box(spare)).map_err(|_| Limit::Memory)
     }
 
-    /// Ends the open write transaction. Frames after its result belong to a savepoint or transaction that was
-    /// rolled back. Returns their pages, which the caller must drop after it has released all locks.
+    /// Ends the open write transaction, and adds it to the pipeline if SQLite has committed any frames.
+    ///
+    /// Frames after the committed result belong to a savepoint or a transaction that was rolled back. Returns
+    /// their pages, which the caller must drop only after it has released all locks.
     #[must_use]
     pub(super) fn end_write(&mut self) -> Vec<Page> {
         let writer = self.writer.take().expect("the WRITE lock is held exactly while `writer` is set");
@@ -333,7 +381,8 @@ impl DatabaseState {
         unused
     }
 
-    /// Adds the frames after the speculative view to the pipeline, as one transaction.
+    /// Appends a transaction to the pipeline. The transaction consists of the frames from the end of the
+    /// speculative view up to `result.last_frame`.
     fn add_speculative(&mut self, result: Revision) -> &mut Speculative {
         let frames = result.last_frame - self.revision_of(View::Speculative).last_frame;
         let id = TransactionId(self.next_transaction);
@@ -346,9 +395,12 @@ impl DatabaseState {
         self.pipeline.back_mut().expect("it was added above")
     }
 
-    /// Lets the open write transaction delete the database, by a frame with page 1 of a deleted database. If
-    /// the transaction has written after the pragma, it stays as it is, because the client has been told that
-    /// its writes succeeded. Returns pages, which the caller must drop after it has released all locks.
+    /// Turns the open write transaction into a deletion, by writing a single frame with page 1 of a deleted
+    /// database.
+    ///
+    /// If the transaction has written anything after the pragma, it stays an ordinary transaction, because
+    /// the client has been told that those writes succeeded. Returns unused pages, which the caller must drop
+    /// only after it has released all locks.
     pub(super) fn write_deletion(&mut self) -> Vec<Page> {
         let unchanged = self.writer.filter(|writer| writer.result.last_frame == writer.base);
         let Some(OpenWrite { base, .. }) = unchanged else { return Vec::new() };
@@ -359,7 +411,8 @@ impl DatabaseState {
         unused
     }
 
-    /// Makes the speculative view equal to the committed one.
+    /// Empties the pipeline, so that the speculative view equals the committed view. Returns the pages of the
+    /// dropped frames.
     fn drop_speculation(&mut self) -> Vec<Page> {
         let keeps = self.planted.has(DatabaseDefect::AbortKeepsNewestFrames);
         let kept = self.revision_of(if keeps { View::Speculative } else { View::Committed });
@@ -367,23 +420,26 @@ impl DatabaseState {
         self.wal.truncate(kept.last_frame)
     }
 
-    /// Adds the pages of a transaction after the committed frames. Returns the revision that they form,
-    /// with the size that their page 1 has `declared`.
+    /// Appends `pages` as frames after the committed frames, and returns the resulting revision. `declared`
+    /// is the size of the database according to the transaction's page 1, if the transaction contains that
+    /// page.
     fn add_frames(&mut self, pages: Vec<(PageNumber, Page)>, declared: Option<u32>) -> Revision {
         let count = pages.len();
         for (number, page) in pages {
             self.wal.push_hashed(number, page);
         }
         self.wal.index_new_frames();
-        // SQLite writes every page that it adds, except the lock-byte page. The limit protects against a
-        // wrong size, which would take memory for all pages up to it at every start.
+        // Limit the growth to a plausible amount: SQLite writes every page that it adds, except for the
+        // lock-byte page. A wrong size in the log would otherwise allocate memory for all pages up to that
+        // size, at every start.
         let most = self.size.saturating_add(u32::try_from(count * 2).unwrap_or(u32::MAX));
         let size = declared.map_or(self.size, |size| size.clamp(1, most));
         self.new_revision(self.wal.frame_count(), size)
     }
 }
 
-/// Returns the last image of page 1 in a transaction, if there is one. It contains the size of the database.
+/// Returns the last content of page 1 among `pages`, if the transaction has written that page. Page 1
+/// contains the size of the database.
 fn newest_page1_of(pages: &[(PageNumber, Page)]) -> Option<&[u8; PAGE_SIZE]> {
     let (_, page) = pages.iter().rfind(|(number, _)| *number == 1)?;
     Some(page.in_memory().expect("page 1 never leaves memory"))

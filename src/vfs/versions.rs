@@ -1,7 +1,15 @@
-//! Committed state of a database as page clients see it: its version, the pages that have changed since an
-//! earlier one, and the pages of a version.
+//! Answers the requests of page clients about the current and the earlier contents of one database.
 //!
-//! A database that is new or deleted has the same single page on every server, whatever SQL sessions see.
+//! A *page client* runs its own SQLite and caches database pages that it fetches from the cluster. It names a
+//! state of the database by a *version*: a Raft log index together with the *digest* (a checksum of the
+//! content) at that index. This module gives such a client the current version ([`Head`]), the pages that
+//! have changed since the version in its cache, and the contents of pages at the version that its transaction
+//! is reading. Only data that Raft has committed is ever shown. To answer for earlier versions, each commit
+//! first saves the pages that it replaces in the database's history (see `history`).
+//!
+//! A database that is new or deleted needs special care. Its page 1 can differ between servers, for example
+//! in the SQLite version number, and a client that switches servers would then see different digests. So page
+//! clients are shown the same fixed page on every server for such a database, whatever SQL sessions see.
 
 use std::collections::VecDeque;
 use std::sync::LazyLock;
@@ -16,66 +24,72 @@ use super::kept_versions::PastVersion;
 use super::pages::{PageNumber, empty_database, zeros};
 use super::scratch::Page;
 
-/// Largest number of changed pages that is listed, repeated ones included. A client that has missed more has
-/// little use for its cache.
+/// The maximum number of changed pages that are listed for a client, counting a page once for each
+/// transaction that wrote it. A client that has missed more changes has little use for its cache.
 const CHANGED_PAGES_MAX: usize = 1 << 17;
 
-/// Page 1 of a database that does not exist. It names the oldest supported version of SQLite as its writer.
+/// The page 1 that page clients see for a database that does not exist. It names the oldest supported version
+/// of SQLite as its writer, so it is the same on every server.
 static ABSENT: LazyLock<Page> = LazyLock::new(|| Page::new(empty_database(3_034_000)));
 
-/// Committed state of a database.
+/// The current version of a database: a summary of its committed state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
-    /// Index of an entry since which the database has not changed. For a database that does not exist, that
-    /// is the last deletion of any database or the last snapshot.
+    /// The index of a log entry after which the database has not changed. For a database that does not exist,
+    /// this is the index of the last deletion of any database, or of the last restored snapshot.
     pub last_change: u64,
-    /// Digest of the content.
+    /// The digest of the content.
     pub digest: u64,
-    /// Size in pages.
+    /// The size of the database in pages.
     pub size: u32,
     /// Whether the database is neither new nor deleted.
     pub exists: bool,
 }
 
 impl VfsDatabase {
-    /// Begins or continues to record the history of this database.
+    /// Registers a page client. The history of this database is recorded for as long as the result exists.
     pub fn add_page_client(&self) -> HistoryClient {
         self.histories.add_client(self.serial)
     }
 
-    /// Does the same for page clients of the leader. Must precede a transaction at which it had some.
+    /// On a follower, starts or extends the recording of this database's history, because the leader has page
+    /// clients. Must be called before each transaction that the leader has marked in that way is applied.
     pub fn follow_page_clients(&self) {
         self.histories.follow(self.serial);
     }
 
-    /// Keeps the pages of the versions with these indexes and digests for a page client.
+    /// Keeps the pages of `versions`, each given as an index and a digest, for as long as a page client holds
+    /// the result.
     pub fn keep_versions(&self, versions: Vec<(u64, u64)>) -> VersionClaim {
         self.histories.claim(self.serial, versions)
     }
 
-    /// Returns the size of the old pages that slow readers of this database keep, in bytes.
+    /// Returns the size in bytes of the old pages that are kept for slow readers of this database, both SQL
+    /// sessions and page clients.
     pub fn old_pages_size(&self) -> u64 {
         self.state.read().locks.passed.size() + self.histories.kept_size(self.serial)
     }
 
-    /// Returns the committed state for a page client, which may begin transactions on it.
+    /// Like [`head`](VfsDatabase::head), for a version that is sent to a page client. The client may start
+    /// transactions on that version, so the version is kept for a while.
     pub fn show_head(&self) -> Head {
         let state = self.state.read();
         self.histories.note_shown(self.serial);
         self.head_of(&state)
     }
 
-    /// Whether this database has page clients on this node.
+    /// Returns whether this database has page clients on this node.
     pub fn has_page_clients(&self) -> bool {
         self.histories.has_clients(self.serial)
     }
 
-    /// Returns the number of page clients, and the size of the history in bytes.
+    /// Returns the number of this database's page clients, and the size of its history in bytes.
     pub fn history_usage(&self) -> (usize, usize) {
         self.histories.usage(self.serial)
     }
 
-    /// Returns the committed state.
+    /// Returns the current version. Use [`show_head`](VfsDatabase::show_head) if a client may start a
+    /// transaction on the result.
     pub fn head(&self) -> Head {
         self.head_of(&self.state.read())
     }
@@ -90,8 +104,11 @@ impl VfsDatabase {
         }
     }
 
-    /// Returns the committed state, and in ascending order its pages that may differ from those of the
-    /// version with this index and digest; `None` if any may.
+    /// Returns the current version, and the numbers of the pages that may differ from the version
+    /// `(index, digest)`, in ascending order.
+    ///
+    /// The list is `None` if any page may differ, because the history does not reach back to that version or
+    /// too many pages have changed.
     pub fn changes_since(&self, index: u64, digest: u64) -> (Head, Option<Vec<PageNumber>>) {
         let state = self.state.read();
         let head = self.head_of(&state);
@@ -111,8 +128,9 @@ impl VfsDatabase {
         (head, (found == Some(true)).then_some(numbers))
     }
 
-    /// Returns up to `count` pages from `first` on, of the version with this index and digest; `None` if it
-    /// is neither the committed one nor in the history, nor kept for a slow reader.
+    /// Returns up to `count` consecutive pages from the page `first` on, as they were at the version
+    /// `(index, digest)`. Returns `None` if that version is not the current one, is not in the history, and
+    /// is not kept for a slow reader.
     pub fn pages_at(&self, index: u64, digest: u64, first: PageNumber, count: u32) -> Option<Vec<Page>> {
         let numbers: Vec<_> = (first.max(1)..first.saturating_add(count)).collect();
         let mut pages = vec![None; numbers.len()];
@@ -129,8 +147,12 @@ impl VfsDatabase {
         Some(state.committed_images(&numbers[..pages.len()], pages))
     }
 
-    /// Must be called before the frames after the committed ones, up to `last`, are published. They give the
-    /// database `size` pages, or delete it. The caller must drop the result after it has released all locks.
+    /// Adds a transaction to the history, if this database has one. The transaction consists of the frames
+    /// after the committed frames, up to `last`. It gives the database `size` pages, or `deletes` the
+    /// database.
+    ///
+    /// Must be called before those frames are committed, while the old pages are still current. The caller
+    /// must drop the result only after it has released all locks.
     #[must_use]
     pub(super) fn record(
         &self,
@@ -168,7 +190,7 @@ impl VfsDatabase {
 }
 
 impl DatabaseState {
-    /// Completes `pages` by the committed images of the pages with these numbers.
+    /// Fills the empty slots of `pages` with the committed contents of the corresponding pages in `numbers`.
     fn committed_images(&self, numbers: &[PageNumber], pages: Vec<Option<Page>>) -> Vec<Page> {
         let committed = |number| self.page(number, self.committed).map_or_else(zeros, Page::clone);
         numbers.iter().zip(pages).map(|(number, page)| page.unwrap_or_else(|| committed(*number))).collect()

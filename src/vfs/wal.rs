@@ -1,10 +1,23 @@
-//! Frames of the write-ahead log of one database, in the format of SQLite's WAL file (SQLite file format,
-//! section 4.1). The WAL exists only in memory, and only SQLite uses the checksums in it.
+//! Keeps the write-ahead log (WAL) of one database in memory, and presents it to SQLite as if it were a file.
+//!
+//! SQLite writes a transaction as byte ranges of a WAL file, but replication and readers need whole pages. So
+//! [`Wal`] decodes SQLite's writes into a list of frames, each with a page number and a reference-counted
+//! page that can be shared without a copy. An index finds the newest frame of a page up to any given frame,
+//! which lets each reader see the database as of its own transaction.
+//!
+//! The frames are ordered as follows: first those that Raft has committed, then those of transactions that
+//! are still being replicated, and last those of the open write transaction. SQLite may change only the last
+//! group. Any access that does not fit the patterns in which SQLite uses a WAL is an error.
+//!
+//! The byte layout is that of section 4.1 of the SQLite file format:
 //!
 //! ```text
 //! file: 32-byte header, then frames of 24 + 4096 bytes, frame n (from 1) at 32 + (n - 1) * 4120
 //! frame header: page number u32, size after commit u32, salts 2 x u32, checksums 2 x u32, all big-endian
 //! ```
+//!
+//! This WAL never reaches a disk, because the Raft log provides the durability. So the salts and the
+//! checksums are stored only for SQLite's sake, and nothing else uses them.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -18,17 +31,18 @@ use super::scratch::{Content, FilePage, Page};
 const FILE_HEADER_SIZE: usize = 32;
 const FRAME_HEADER_SIZE: usize = 24;
 const FRAME_SIZE: usize = FRAME_HEADER_SIZE + PAGE_SIZE;
-/// Number of new frames from which the index is built again, which is faster than as many insertions.
+/// If a transaction adds at least this many frames, and at least as many as the index already has, the index
+/// is rebuilt in bulk. That is faster than inserting the frames one by one.
 const REBUILT_FRAMES_MIN: usize = 4096;
 
-/// WAL frame. SQLite writes the header before the page, which is zeros until then.
+/// One frame of the WAL. SQLite writes the header before the page, and the page is zeros until then.
 #[derive(Debug, Clone)]
 struct Frame {
     header: [u8; FRAME_HEADER_SIZE],
     page: Page,
 }
 
-/// Read or write that SQLite never does.
+/// A read or a write of the WAL in a pattern that SQLite never uses.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unexpected access to the WAL: {len} bytes at {offset}, {frames} frames")]
 pub(super) struct BadAccess {
@@ -37,39 +51,42 @@ pub(super) struct BadAccess {
     frames: usize,
 }
 
-/// Reason why a read returns no data.
+/// The reason why [`Wal::read`] has not filled the buffer.
 #[derive(Debug)]
 pub(super) enum ReadError {
     /// The frame does not exist yet.
     PastEnd,
-    /// The page is in the scratch file, which must be read without the lock of the database. It
-    /// belongs behind this number of bytes of the frame header, which were read.
+    /// The page is in the scratch file. The caller must read the page after it has released the lock of the
+    /// database. The number says how many bytes of the frame header are already in the buffer; the page
+    /// belongs after them.
     InFile(Arc<FilePage>, usize),
-    /// SQLite never reads in this way.
+    /// SQLite never reads in this pattern.
     Bad(BadAccess),
 }
 
-/// Part of the WAL file that an offset belongs to.
+/// The part of the WAL file that a byte offset falls into, and the offset within that part. `slot` counts
+/// frames from 0.
 enum Place {
     FileHeader(usize),
     Frame { slot: usize, offset: usize },
 }
 
-/// WAL of one database. It contains the committed frames, followed by the speculative ones, followed by those
-/// of the open write transaction.
+/// The WAL of one database: the committed frames, followed by the speculative frames, followed by the frames
+/// of the open write transaction. Frames are numbered from 1.
 #[derive(Debug, Default)]
 pub(super) struct Wal {
     header: [u8; FILE_HEADER_SIZE],
     frames: Vec<Frame>,
-    /// Number of frames that checkpoints have removed.
+    /// The number of frames that checkpoints have removed from the start of the WAL.
     removed: u64,
-    /// Page number and serial number of each frame, except those of the open write transaction. The serial
-    /// number also counts the removed frames, so a checkpoint does not change it.
+    /// The page number and the serial number of each frame, except for the frames of the open write
+    /// transaction. The serial number is the frame number plus `removed`, so a checkpoint does not change it.
     index: BTreeSet<(PageNumber, u64)>,
 }
 
-/// Converts an offset in the WAL of a connection, whose frame after `own` is the one after `shared` in the
-/// WAL of the database. Returns `None` for earlier frames.
+/// Translates an `offset` in a connection's private WAL into an offset in the database's WAL. The
+/// connection's frame `own + 1` is the database's frame `shared + 1`. Returns `None` for an offset in the
+/// connection's earlier frames.
 pub(super) fn shared_offset(offset: u64, own: u32, shared: u32) -> Option<u64> {
     let start_after = |frame: u32| FILE_HEADER_SIZE as u64 + u64::from(frame) * FRAME_SIZE as u64;
     match offset < FILE_HEADER_SIZE as u64 {
@@ -78,19 +95,21 @@ pub(super) fn shared_offset(offset: u64, own: u32, shared: u32) -> Option<u64> {
     }
 }
 
-/// Returns the number of the frame whose page begins at this offset.
+/// If `offset` is the start of a frame's page, returns the number of that frame.
 pub(super) fn frame_of_page(offset: u64) -> Option<u32> {
     let Place::Frame { slot, offset: FRAME_HEADER_SIZE } = place(offset)? else { return None };
     u32::try_from(slot + 1).ok()
 }
 
-/// Returns the number of pages that a database has at least after this write of SQLite to its WAL.
+/// Returns the minimum size in pages that the database has after SQLite's write of `bytes` to the WAL. Only a
+/// frame header implies a size; the result is 0 for other writes.
 pub(super) fn implied_size(bytes: &[u8]) -> u32 {
     let Ok(header) = <&[u8; FRAME_HEADER_SIZE]>::try_from(bytes) else { return 0 };
     page_number(header).max(size_after_commit(header))
 }
 
-/// Returns the number of pages of the database in the header of a frame that commits, and 0 for others.
+/// Returns the "size after commit" field of a frame header: the size of the database in pages for the last
+/// frame of a transaction, and 0 for other frames.
 fn size_after_commit(header: &[u8; FRAME_HEADER_SIZE]) -> u32 {
     u32::from_be_bytes([header[4], header[5], header[6], header[7]])
 }
@@ -109,18 +128,21 @@ impl Wal {
         u32::try_from(self.frames.len()).expect("frame numbers are u32 and `write` refuses more")
     }
 
-    /// Returns the number of frames since the database was created, without those that were dropped.
+    /// Returns the number of frames that the WAL has had since the database was created, not counting frames
+    /// that were rolled back or aborted.
     pub(super) fn frames_ever(&self) -> u64 {
         self.removed + self.frames.len() as u64
     }
 
-    /// Returns the number of the newest frame of a page up to the frame `last`.
+    /// Returns the number of the newest frame up to `last` that contains `page`, or `None` if there is no
+    /// such frame.
     pub(super) fn find(&self, page: PageNumber, last: u32) -> Option<u32> {
         let newest = self.index.range(..=(page, self.removed + u64::from(last))).next_back();
         newest.filter(|(found, _)| *found == page).map(|(_, serial)| (serial - self.removed) as u32)
     }
 
-    /// Lets [`Wal::find`] see all frames. Must be called when a transaction is complete.
+    /// Adds all frames that are not indexed yet to the index that [`Wal::find`] uses. Must be called when a
+    /// transaction is complete.
     pub(super) fn index_new_frames(&mut self) {
         let indexed = self.index.len();
         let frames = (self.removed + indexed as u64 + 1..).zip(&self.frames[indexed..]);
@@ -132,7 +154,8 @@ impl Wal {
         }
     }
 
-    /// Removes the frames at these positions from the index, as far as it has them.
+    /// Removes the frames at `positions` (counted from 0) from the index. Frames that are not indexed are
+    /// skipped.
     fn unindex(&mut self, positions: Range<usize>) {
         let indexed = self.index.len();
         if positions.start == 0 && positions.end >= indexed {
@@ -144,25 +167,28 @@ impl Wal {
         }
     }
 
-    /// Empties the index, for a planted defect.
+    /// Empties the index. Used only to implement a planted defect.
     pub(super) fn forget_index(&mut self) {
         self.index.clear();
     }
 
-    /// Returns page number and image of a frame. The first frame has number 1.
+    /// Returns the page number and the page of the frame `number`. The first frame has the number 1.
     pub(super) fn frame(&self, number: u32) -> (PageNumber, &Page) {
         let frame = &self.frames[number as usize - 1];
         (page_number(&frame.header), &frame.page)
     }
 
-    /// Returns page numbers and images of the frames from `first` to `last`, both included.
+    /// Returns the page numbers and the pages of the frames from `first` to `last`, inclusive.
     pub(super) fn range(&self, first: u32, last: u32) -> impl Iterator<Item = (PageNumber, &Page)> {
         self.frames[first as usize - 1..last as usize].iter().map(|f| (page_number(&f.header), &f.page))
     }
 
-    /// Whether the frames after `base` up to `last` commit a growth beyond `size_before` that their page 1
-    /// does not state. With `auto_vacuum`, a damaged pointer makes SQLite write a page anywhere behind the
-    /// end. Followers take the size from page 1, so they would differ from their leader.
+    /// Returns whether the frames from `base + 1` to `last` commit a size above `size_before` that their page
+    /// 1 does not declare.
+    ///
+    /// With `auto_vacuum`, a corrupt pointer can make SQLite write a page anywhere beyond the end of the
+    /// database. Followers take the size from page 1, so after such a transaction they would differ from
+    /// their leader.
     pub(super) fn has_undeclared_growth(&self, base: u32, last: u32, size_before: u32) -> bool {
         let frames = &self.frames[base as usize..last as usize];
         let size = frames.last().map_or(0, |frame| size_after_commit(&frame.header));
@@ -173,26 +199,27 @@ impl Wal {
         page1.and_then(|frame| frame.page.in_memory()).is_none_or(|page| declared_size(page) != size)
     }
 
-    /// Returns the place of the page of a frame, if the frame exists.
+    /// Returns the page of the frame `number` so that it can be replaced, or `None` if there is no such
+    /// frame.
     pub(super) fn page_mut(&mut self, number: u32) -> Option<&mut Page> {
         self.frames.get_mut(number as usize - 1).map(|frame| &mut frame.page)
     }
 
-    /// Appends a frame that SQLite did not write. It has no salts and no checksums, because SQLite checks
-    /// them only during recovery, which never happens here.
+    /// Appends a frame that did not come from SQLite. The frame has no salts and no checksums, because SQLite
+    /// checks those only during WAL recovery, which never happens here.
     pub(super) fn push(&mut self, page_number: PageNumber, page: PageRef) {
         self.push_hashed(page_number, Page::new(page));
     }
 
-    /// Does the same for a page whose hash is known.
+    /// Like [`push`](Wal::push), for a `Page`, whose hash is already computed.
     pub(super) fn push_hashed(&mut self, page_number: PageNumber, page: Page) {
         let mut header = [0; FRAME_HEADER_SIZE];
         header[..4].copy_from_slice(&page_number.to_be_bytes());
         self.frames.push(Frame { header, page });
     }
 
-    /// Removes all frames after `last`. Returns their pages, which the caller must drop after it has released
-    /// all locks.
+    /// Removes all frames after `last`. Returns their pages, which the caller must drop only after it has
+    /// released all locks.
     #[must_use]
     pub(super) fn truncate(&mut self, last: u32) -> Vec<Page> {
         let keep = (last as usize).min(self.frames.len());
@@ -200,19 +227,21 @@ impl Wal {
         self.frames.drain(keep..).map(|f| f.page).collect()
     }
 
-    /// Removes and returns the first `count` frames. The others are renumbered from 1.
+    /// Removes and returns the first `count` frames, for a checkpoint. The remaining frames are renumbered
+    /// from 1.
     pub(super) fn take_first(&mut self, count: u32) -> impl Iterator<Item = (PageNumber, Page)> {
         self.unindex(0..count as usize);
         self.removed += u64::from(count);
         self.frames.drain(..count as usize).map(|f| (page_number(&f.header), f.page))
     }
 
-    /// Frees the room for further frames.
+    /// Frees the unused capacity of the list of frames.
     pub(super) fn shrink_to_fit(&mut self) {
         self.frames.shrink_to_fit();
     }
 
-    /// Reads a part of the file header or of one frame.
+    /// Fills `out` with the bytes at `offset`, which must lie within the file header or within a single
+    /// frame.
     pub(super) fn read(&self, out: &mut [u8], offset: u64) -> Result<(), ReadError> {
         let bad = || ReadError::Bad(self.bad_access(out.len(), offset));
         match place(offset).ok_or_else(bad)? {
@@ -245,13 +274,15 @@ impl Wal {
         Ok(())
     }
 
-    /// Whether a write at this offset adds a frame.
+    /// Returns whether a write at `offset` would add a frame.
     pub(super) fn extends(&self, offset: u64) -> bool {
         matches!(place(offset), Some(Place::Frame { slot, .. }) if slot >= self.frames.len())
     }
 
-    /// Writes the file header, the header of a frame, or a page. Refuses to change frames up to `base`, which
-    /// do not belong to the open transaction. The header of a frame may add one frame at the end.
+    /// Performs one of SQLite's writes: the whole file header, the header of a frame, or the page of a frame.
+    /// Writing a frame header may add one frame at the end.
+    ///
+    /// Refuses to change the frames up to `base`, which do not belong to the open transaction.
     pub(super) fn write(&mut self, bytes: &[u8], offset: u64, base: u32) -> Result<(), BadAccess> {
         match place(offset) {
             Some(Place::FileHeader(0)) if bytes.len() == FILE_HEADER_SIZE => {
