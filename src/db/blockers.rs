@@ -1,10 +1,18 @@
-//! Write transactions as operators see and end them. A *blocker* is one that has kept other writers out of
-//! the write lane for [`BLOCKER_AFTER`].
+//! Lets an operator find and end a write transaction that blocks other writers.
 //!
-//! An operator only leaves an *order*, under the lock with which the connection begins and finishes its
-//! transactions. So an order never reaches a later transaction. The session of the blocker carries it out,
-//! and tells the operator. If the transaction finishes first, its order is dropped, and the operator learns
-//! that, too.
+//! A database has one writer at a time. If a client leaves its write transaction open, all other writers wait
+//! or fail with "database is locked". A transaction that has kept other writers out for [`BLOCKER_AFTER`] is
+//! called a *blocker*. The node lists each blocker in a status table with an id, and an operator can send
+//! that id in an END_TRANSACTION request.
+//!
+//! The operator's request is served by another task than the blocker's connection, so it cannot roll the
+//! transaction back itself. [`WriteTransaction::end`] only records an end request and waits. The task that
+//! owns the connection sees the end request, ends the transaction, and reports the result.
+//!
+//! The danger is that the blocker finishes by itself, and the end request hits the connection's next
+//! transaction. To prevent that, the request is recorded under the same mutex under which the connection
+//! starts and finishes its transactions. If the blocker finishes first, the end request is dropped with it,
+//! and the operator gets [`failure::NO_SUCH_BLOCKER`].
 
 use super::lane::Lane;
 use super::{Failure, Refused};
@@ -18,41 +26,49 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout};
 
-/// Time after the first wait or refusal of another writer from which a transaction is a blocker. It stays one
-/// while nobody waits, because writers with a short busy timeout come and go.
+/// How long a transaction must have been in the way before it counts as a blocker. The time starts when
+/// another writer first waits for the transaction or is refused. The transaction remains a blocker even while
+/// nobody is waiting, because writers with a short busy timeout come and go.
 const BLOCKER_AFTER: Duration = Duration::from_secs(3);
-/// Longest wait of an operator for the session of a blocker. SQLite cannot be interrupted everywhere.
+/// How long an operator waits for the blocker's session to carry out an end request. The session may not
+/// react, because SQLite cannot be interrupted at every point.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Result of an order that was carried out: the commit that must follow, if the end depends on one.
+/// The result of an end request that a session has carried out. `Ok(Some(receiver))` means that the end is
+/// final only when a further log entry is committed, and `receiver` reports that commit. Page clients need
+/// such an entry.
 pub(super) type Ending = Result<Option<oneshot::Receiver<Result<(), Refused>>>, Failure>;
 
-/// Write transaction of a connection, whichever it has at the moment. The connection shares it with reports.
+/// Tracks the write transaction that a connection currently has open, if any. One object lasts for all
+/// transactions of the connection, which shares it with the status tables.
 pub struct WriteTransaction {
     database: Bytes,
     lane: Arc<Lane>,
     open: Mutex<Option<Open>>,
-    /// Whether [`Open::order`] is set, for checks that take no lock.
+    /// Whether [`Open::order`] is set. Running statements check this flag, so that they need not take the
+    /// mutex.
     is_ordered: AtomicBool,
     ordered: Notify,
 }
 
 struct Open {
     began_at: Instant,
-    /// Random number, from the first report on. So it means nothing on another server or after a restart.
+    /// The id that operators use. It is drawn at random when the transaction is first reported as a blocker,
+    /// so that an id from another server or from before a restart matches nothing.
     id: Option<u64>,
+    // Set when an operator has asked to end the transaction. The result is sent through this channel.
     order: Option<oneshot::Sender<Ending>>,
 }
 
-/// Transaction that keeps other writers out.
+/// A description of a transaction that keeps other writers out, for the status table.
 pub struct Blocker {
-    /// Number by which an operator can end it.
+    /// The id that an operator passes to [`WriteTransaction::end`].
     pub id: u64,
-    /// Name of the database.
+    /// The name of the database whose writers are blocked.
     pub database: Bytes,
-    /// Time since it got the write lane.
+    /// The time since the transaction took the database's write lane.
     pub age: Duration,
-    /// Time since the first other writer had to wait for it, or was refused.
+    /// The time since another writer first had to wait for the transaction, or was refused.
     pub blocking: Duration,
 }
 
@@ -67,25 +83,29 @@ impl WriteTransaction {
         })
     }
 
-    /// Must be called when the connection has the lane and is about to write. An open transaction goes on.
+    /// Records the start of a write transaction, unless one is already open. Must be called when the
+    /// connection holds the write lane and is about to write.
     pub(super) fn begin(&self) {
         self.open.lock().get_or_insert_with(|| Open { began_at: Instant::now(), id: None, order: None });
     }
 
-    /// Must be called when the transaction is over, and before the lane is released. Returns the way to the
-    /// operator who has ordered its end. Dropping that says that the order came too late.
+    /// Records the end of the transaction. Must be called before the write lane is released.
+    ///
+    /// If an operator has asked to end the transaction, returns the channel for the reply. Dropping that
+    /// channel tells the operator that the request came too late.
     pub(super) fn finish(&self) -> Option<oneshot::Sender<Ending>> {
         let mut open = self.open.lock();
         self.is_ordered.store(false, Ordering::Relaxed);
         open.take()?.order
     }
 
-    /// Whether an operator has ordered the end of the open transaction.
+    /// Whether an operator has asked to end the open transaction.
     pub fn is_ordered_to_end(&self) -> bool {
         self.is_ordered.load(Ordering::Relaxed)
     }
 
-    /// Waits for such an order. Only the session of the connection may do so.
+    /// Waits until an operator asks to end the open transaction. Only the session that owns the connection
+    /// may call this, because only one waiter is woken.
     pub async fn ordered_to_end(&self) {
         while !self.is_ordered_to_end() {
             self.ordered.notified().await;
@@ -104,7 +124,8 @@ impl WriteTransaction {
         Some(Blocker { id, database: self.database.clone(), age: open.began_at.elapsed(), blocking })
     }
 
-    /// Ends the transaction with this id. After a success it can never commit, and the lane is released.
+    /// Ends the open transaction if it has this id, on behalf of an operator. After `Ok`, the transaction can
+    /// never commit, and the write lane has been released.
     pub async fn end(&self, id: u64) -> Result<(), Failure> {
         let ending = self.order(id)?;
         let ending = timeout(ORDER_TIMEOUT, ending).await.map_err(|_| failure::TRANSACTION_STILL_RUNS)?;

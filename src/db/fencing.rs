@@ -1,23 +1,54 @@
-//! Fencing of the former holders of a lock of `dqlite run`, as with the sequencers of Chubby.
+//! Refuses writes from an application that has lost its `dqlite run --lock` lock, by means of fencing tokens.
 //!
-//! A page client that writes for a holder sends its [`Token`] with LOCK, COMMIT, PART and KEEP. The token is
-//! *fenced* if the database of the lock shows that it has held the lock, and no longer does.
+//! `dqlite run --lock` runs an application on only one machine at a time. The lock is a row in a small
+//! replicated database, the *lock database*. A holder that is paused or cut off loses the lock after a
+//! timeout, and a contender starts a second instance of the application. The first instance may not know that
+//! yet, or its last commit may still be in the network. Without fencing, that commit could be applied after
+//! the new holder has started.
 //!
-//! * **Admission.** The leader first notes the session with the lock, and then checks the token on a state
-//!   with all earlier commits. The note lasts while the session has this token, or its commit is undecided.
-//! * **Eviction.** After a query of a lock's database, and before its answer, the leader ends the sessions
-//!   whose tokens are fenced, and waits until their notes are gone.
+//! The application is a *page client*: it runs its own SQLite and sends changed pages to the leader. As with
+//! Chubby's sequencers, it attaches a [`Token`] that names its lock holder to each request that commits pages
+//! (COMMIT, PART), or that takes or reserves the database's write lock (LOCK, KEEP). A token is *fenced* if
+//! the lock database shows that this holder has had the lock and no longer has it.
 //!
-//! *Claim*: once a contender has read its own row, and only then does it start its program, no commit of an
-//! earlier holder appears, and none of their sessions has a write lock.
+//! Checking tokens is not enough, because the lock can change hands between the check and the commit. So the
+//! leader follows two rules:
 //!
-//! 1. The row was committed before that read. So a session that this leader notes after the eviction has
-//!    begun is refused, and so is each one on a later leader, which has the row.
-//! 2. A session that it has noted earlier has ended before the answer, and its commit is published. Or the
-//!    leadership has ended, and 3 holds for the next one.
-//! 3. A leader answers only after it has applied the entries of earlier leaders. Their others never commit.
+//! * **Admission.** The leader first registers the client's connection with the lock database
+//!   ([`Admission`]). Only then does it check the token, against a state that contains all earlier commits.
+//!   The registration lasts while the connection uses this token, and while a commit of the connection is
+//!   undecided.
+//! * **Eviction.** After any query of a lock database, and before it completes the reply, the leader closes
+//!   the registered connections whose tokens are fenced. It then waits until their registrations are gone
+//!   ([`Registry::evict`]).
 //!
-//! So the age of a request does not matter, nor does any clock. The lock's simulator runs these rules.
+//! # Example
+//!
+//! 1. Holder 7 has the lock. Its application sends a commit with token 7. The leader registers the
+//!    connection, finds the token valid, and starts to replicate the commit.
+//! 2. Holder 7 is paused and times out. Contender 8 writes its own row into the lock database, so token 7 is
+//!    fenced.
+//! 3. Contender 8 queries the lock database, to see whether it has won. The leader closes the connection with
+//!    token 7, and delays the reply until the commit of step 1 is decided.
+//! 4. Contender 8 gets the reply and starts its application, which sees the commit of step 1 from the start.
+//! 5. The old application wakes up, reconnects, and sends another commit with token 7. The leader refuses it.
+//!
+//! # Why this is safe
+//!
+//! A contender starts its application only after it has read its own row. We show that after this read, no
+//! commit of an earlier holder appears, and no connection of an earlier holder has a write lock.
+//!
+//! 1. The contender's row was committed before the read. So if this leader registers a connection after the
+//!    eviction has started, the check that follows finds the token fenced. Any later leader also has the row,
+//!    and also refuses the token.
+//! 2. If this leader registered a connection before the eviction, then the connection is closed and its
+//!    commit is visible before the reply is complete. The only exception is that the leadership ends first,
+//!    and then step 3 applies to the next leader.
+//! 3. A leader replies only after it has applied the committed entries of earlier leaders. Their other
+//!    entries can never be committed.
+//!
+//! The argument depends neither on how long a request was delayed nor on any clock. The simulator of the lock
+//! exercises these rules.
 
 use std::sync::{Arc, Weak};
 
@@ -30,19 +61,23 @@ use super::{Failure, Registry, ReplicatedDatabase, WatchedClient};
 use crate::sqlite::{self, Step, Value, ffi};
 use crate::wire::token::Token;
 
-/// Writers for the holders of one lock. It belongs to the database of that lock.
+/// The fencing state of one lock: the connections that write on behalf of its current or former holders. It
+/// is stored with the lock database.
 #[derive(Default)]
 pub(super) struct Holders {
     admitted: Mutex<Vec<Weak<Admission>>>,
-    /// Last question, which is the digest of the lock and a holder, and whether that one is fenced.
+    /// A cache of the last check. The key is the digest of the lock database and a holder's number, and the
+    /// value is whether that holder is fenced.
     verdict: Mutex<Option<((u64, i64), bool)>>,
 }
 
-/// Note of a session with a token. The session shares it with its undecided proposal.
+/// The registration of a session that uses a fencing token. The session shares it with its undecided
+/// proposal, so the registration ends only when both are gone.
 pub struct Admission {
     pub(super) token: Token,
     client: Weak<dyn WatchedClient>,
-    /// Channel that is closed with the note.
+    /// Nothing is sent on this channel. It closes when the registration is dropped, which wakes
+    /// [`Registry::evict`].
     ended: watch::Sender<()>,
 }
 
@@ -51,7 +86,8 @@ impl Registry {
         self.get(lock_database_of(std::str::from_utf8(&token.database).ok()?).as_bytes())
     }
 
-    /// Notes a session, unless this cluster lacks the lock. The caller must check the token afterwards.
+    /// Registers a session that uses `token`. Returns `None` if this cluster does not have the token's lock
+    /// database. The caller must check the token with [`Registry::is_fenced`] after this call, not before.
     pub(super) fn admit(&self, token: &Token, client: &ClientWatch) -> Option<Arc<Admission>> {
         let lock = self.lock_of(token)?;
         let client = Arc::downgrade(client);
@@ -62,7 +98,8 @@ impl Registry {
         Some(admission)
     }
 
-    /// Whether the committed state shows a token as that of a former holder. The caller must hold no lock.
+    /// Whether the committed state of the lock database shows that `token` belongs to a former holder. This
+    /// may run SQL, so the caller must not hold any of the node's mutexes.
     pub(super) fn is_fenced(&self, token: &Token) -> Result<bool, Failure> {
         let Some(lock) = self.lock_of(token) else { return Ok(false) };
         let question = (lock.vfs.head().digest, token.holder);
@@ -70,7 +107,8 @@ impl Registry {
             return Ok(is_fenced);
         }
         let is_fenced = match read_verdict(&*self.vfs().connect(&lock.name)?, token.holder) {
-            // Contenders cannot use such a lock either, so their programs end.
+            // The lock database is malformed. Contenders cannot use such a lock either, so their applications
+            // end, and nobody needs to be fenced.
             Err(error) if matches!(error.primary_code(), ffi::SQLITE_ERROR | ffi::SQLITE_CORRUPT) => false,
             verdict => verdict?,
         };
@@ -78,7 +116,8 @@ impl Registry {
         Ok(is_fenced)
     }
 
-    /// Ends the sessions of the former holders of a lock, and waits until they can commit nothing.
+    /// Closes the sessions that write for former holders of `lock`, which is a lock database. Returns when
+    /// these sessions can no longer commit anything.
     pub async fn evict(&self, lock: &ReplicatedDatabase) -> Result<(), Failure> {
         let admitted = lock.holders.admitted.lock().clone();
         let mut ends = Vec::new();
@@ -95,7 +134,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Does the same for the lock of a token.
+    /// Calls [`Registry::evict`] for the lock database that `token` refers to, if that database exists.
     pub(super) async fn evict_with(&self, token: &Token) -> Result<(), Failure> {
         let Some(lock) = self.lock_of(token) else { return Ok(()) };
         self.evict(&lock).await
@@ -108,7 +147,8 @@ fn read_verdict(lock: &sqlite::Connection, holder: i64) -> Result<bool, sqlite::
         (1..).zip(values).try_for_each(|(number, value)| statement.bind(number, *value))?;
         Ok(statement.step()? == Step::Row)
     };
-    // A client can put anything under these names, such as a view that never ends.
+    // First check that both tables have the expected definitions. A client can create anything under their
+    // names, such as a view that never ends.
     let tables = [SCHEMA[0], SCHEMA[1]].map(|sql| sql.replace(" IF NOT EXISTS", ""));
     let tables = tables.each_ref().map(|sql| Value::Text(sql.as_bytes()));
     let has_tables = ask("SELECT 1 FROM sqlite_master WHERE sql IN (?1, ?2) LIMIT 1 OFFSET 1", &tables)?;

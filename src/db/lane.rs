@@ -1,28 +1,52 @@
-//! Write lane of a database. Only the session that holds it executes statements that write.
+//! Implements the *write lane*: the per-database FIFO lock that a writer holds on the leader while it
+//! executes writes.
 //!
-//! Sessions get the lane in the order of their requests. Even with a busy timeout of 0, a session waits as
-//! long as there is *progress*: the lane passes to the next session, or an earlier transaction is committed
-//! while the holder waits for a *backlog* of commits. It fails after [`STALL_MS`] without progress, or after
-//! its busy timeout if that is longer. [`Busy`] says what it has waited for.
+//! SQLite allows one writer at a time, and refuses other writers with `SQLITE_BUSY`. If clients had to retry,
+//! they would waste round trips, and some could starve. So *sessions*, the tasks that serve client
+//! connections, queue for the lane before they call SQLite, and get it in the order of their requests. A
+//! session holds the lane while its SQL executes and while its write transaction is open. It releases the
+//! lane before Raft commits the transaction, so the next writer executes while the previous transaction is
+//! replicated.
 //!
-//! An *open transaction* ends when its client ends it. A transaction whose client sends one request after the
-//! other ends soon. Waiting for it costs less than repeated refusals, and lets transactions run one after the
-//! other: with 16 clients and ten statements per transaction, refusals cut throughput by a factor of 1.6. But
-//! if the client pauses between two requests, sessions wait only for their busy timeout: the same thread of
-//! the application may be behind both. A request that has arrived ends the pause, even if a busy machine has
-//! not read it yet.
+//! # How long a writer waits
 //!
-//! Only the first session in the queue watches for such a pause, and wakes the others when it has lasted long
-//! enough. Otherwise each request of a transaction would cost more with each writer that waits.
+//! The difficult part is to decide when a waiting session gives up. The node's configured *busy timeout*,
+//! which may be 0, is only the minimum. Beyond it, the limit depends on what the holder is doing:
 //!
-//! A request with many statements gives the lane back from time to time, and then *continues*. Of the waiting
-//! sessions that continue, only one has a place in the queue, and the others get it one after the other. So a
-//! new request waits for one of them, however many there are.
+//! * **The holder is working.** A session waits as long as there is *progress*: the lane passes to the next
+//!   session, or Raft commits a transaction that the holder is waiting for. The session fails after
+//!   [`STALL_MS`] (15 s) without progress.
+//! * **The holder has an open transaction, and its client sends one request after another.** Such a
+//!   transaction ends soon, so the same limit applies. Waiting is cheaper than repeated refusals: with 16
+//!   clients and ten statements per transaction, refusals cut the throughput by a factor of 1.6.
+//! * **The holder has an open transaction, and its client pauses** for [`TRANSACTION_PAUSE_MS`] (5 ms). A
+//!   session then waits only for the busy timeout. One thread of the application may be using both
+//!   connections, and the transaction could then not continue until the waiting write has failed.
 //!
-//! A page client may *keep* the lane between its transactions. No session fails because of that: it waits
-//! until the client has given the lane back, or has begun a transaction.
+//! A client can also set a shorter limit of its own. When a session fails, [`Busy`] says what it was waiting
+//! for.
 //!
-//! The lane is held while SQL is executed, and not while Raft commits: see docs/ARCHITECTURE.md, section 6a.
+//! # Example
+//!
+//! Sessions W1, W2 and W3 write to one database, and the busy timeout is 0.
+//!
+//! * At 0 ms, W1 takes the free lane for an UPDATE that runs for 40 ms.
+//! * At 1 ms, W2 asks for the lane to run `BEGIN IMMEDIATE`, and then W3 asks, for an INSERT. Both wait,
+//!   because W1 is working.
+//! * At 40 ms, W1 sends its transaction to Raft and releases the lane. W2 gets the lane. That is progress, so
+//!   W3's 15 s start again. W2 executes its BEGIN, and keeps the lane for the open transaction.
+//! * At 43 ms, W2's client sends an INSERT, which ends at 44 ms. The pause was shorter than 5 ms, so W3 still
+//!   waits.
+//! * At 49 ms, W2's client has been silent for 5 ms. W3 fails with [`Busy::Transaction`].
+//!
+//! # Special cases
+//!
+//! A request with many statements releases the lane from time to time, and then queues again
+//! ([`LaneRequest::Continued`]).
+//!
+//! A client that runs its own SQLite and sends pages instead of SQL may keep the lane between its
+//! transactions ([`Lane::try_keep`]). No session fails because of that. A session waits until that client has
+//! returned the lane or has started a transaction, and the limits above apply from then on.
 
 use super::fairness::budget::ClientWatch;
 use crate::wire::failure::{self, Failure};
@@ -33,33 +57,33 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Time without progress after which a waiting session fails, in milliseconds. It is long enough for large
-/// updates and indexes, and less than the 20 seconds after which a client gives up by default.
+/// How long a session waits without progress before it fails, in milliseconds. That is long enough for large
+/// updates and for building indexes, and less than the 20 seconds after which a client gives up by default.
 pub const STALL_MS: u64 = 15_000;
-/// Time without a request after which an open transaction counts as idle, in milliseconds. A client on
-/// another host with a busy processor needs less for its next request.
+/// How long the client of an open transaction may be silent before it counts as pausing, in milliseconds.
+/// Even a client on another machine with a busy processor needs less time to send its next request.
 const TRANSACTION_PAUSE_MS: u64 = 5;
-/// Time that a session waits for a request of an idle transaction that has arrived but is not read, in
-/// milliseconds. It may be incomplete.
+/// How much longer a session waits if a pausing holder has input that it has not read yet, in milliseconds.
+/// The wait is limited because the input may be an incomplete request.
 const UNREAD_REQUEST_MS: u64 = 100;
 
-/// Obstacle for which a session has waited in vain.
+/// The activity of the lane's holder at the moment when a waiting session gave up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Busy {
-    /// Statement that is executing.
+    /// The holder was executing a statement.
     Statement,
-    /// Rows that a client does not read, or not fast enough.
+    /// The holder was waiting for its client to read rows.
     Rows,
-    /// Commits of earlier transactions.
+    /// The holder was waiting for Raft to commit earlier transactions.
     Backlog,
-    /// Open transaction whose client pauses.
+    /// The holder had an open transaction, and its client was pausing.
     Transaction,
-    /// Open transaction whose client sends request after request.
+    /// The holder had an open transaction that lasted too long, although its client kept sending requests.
     LongTransaction,
 }
 
 impl Busy {
-    /// Returns the failure that names this obstacle.
+    /// Returns the `SQLITE_BUSY` error whose message names this cause.
     pub fn failure(self) -> Failure {
         match self {
             Busy::Transaction | Busy::LongTransaction => failure::LOCKED_BY_TRANSACTION,
@@ -70,24 +94,27 @@ impl Busy {
     }
 }
 
-/// Activity of the session that holds the lane.
+/// The current activity of the session that holds the lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Holder {
-    /// Executes a statement.
+    /// The holder is executing a statement.
     Statement,
-    /// Waits until its client has read rows.
+    /// The holder is waiting for its client to read rows.
     Rows,
-    /// Waits for the commit of an earlier transaction.
+    /// The holder is waiting for the commit of an earlier transaction.
     Backlog,
-    /// Waits for the next request in a transaction, since this time.
+    /// The holder has an open transaction, and has been waiting for its client's next request since this
+    /// time.
     Idle(Instant),
-    /// Keeps the lane without a transaction, at most until this time.
+    /// The holder is a page client's idle lock: it keeps the lane without a transaction, at most until this
+    /// time.
     Kept(Instant),
 }
 
 struct Waiter {
     number: u64,
-    /// Whether the session sleeps without regard to a pause of the holder, so that it must be told of one.
+    /// Whether the session has set no timer for the end of the holder's pause, so that it must be woken when
+    /// the holder pauses.
     needs_notice: bool,
     /// Wakes the session.
     signal: Arc<Notify>,
@@ -101,56 +128,63 @@ impl Waiter {
     }
 }
 
-/// Kind of request for the lane.
+/// The kind of a request for the lane. It determines the position in the queue and the limit of the wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LaneRequest {
-    /// The request needs the lane for the first time.
+    /// A client's request needs the lane for the first time.
     First,
-    /// The request needs the lane for the first time, and its client waits at most this long.
+    /// Like `First`, but the client waits at most this long, whatever the holder is doing.
     Within(Duration),
-    /// The request has had the lane before.
+    /// A request with many statements has released the lane for other writers, and needs it again.
+    ///
+    /// Of all waiting sessions of this kind, only one is in the queue at a time, and the others wait behind
+    /// it in a second queue. So a new request waits for at most one of them, however many there are.
     Continued,
-    /// The lane is only kept free for a client that is about to ask for it.
+    /// A background task wants the lane only to keep it free for a page client that polls for it. See
+    /// `pages::pollers`.
     Reservation,
 }
 
 #[derive(Default)]
 struct LaneState {
     holder: Option<Holder>,
-    /// Number of the session that holds the lane. Sessions are numbered in the order of their requests.
+    /// The number of the request that holds the lane. Requests are numbered in the order of their arrival.
     holder_number: u64,
-    /// Client for whose next request the holder waits.
+    /// While the holder is idle in a transaction, the client whose next request the holder is waiting for.
     client: Option<ClientWatch>,
     queue: VecDeque<Waiter>,
-    /// Number of the waiting session that continues and has its place in `queue`.
+    /// The number of the [`LaneRequest::Continued`] request that was last moved from `later` to `queue`.
     continuing: Option<u64>,
-    /// Other sessions that continue.
+    /// The other waiting [`LaneRequest::Continued`] requests. They enter `queue` one at a time.
     later: VecDeque<Waiter>,
     arrivals: u64,
-    /// Number of the latest [`LaneRequest::Reservation`].
+    /// The number of the latest [`LaneRequest::Reservation`].
     reservation: Option<u64>,
-    /// Time of the last progress while sessions waited.
+    /// The time of the last progress while sessions were waiting.
     progress_at: Option<Instant>,
-    /// End of the holder's last request, if its transaction has stayed open.
+    /// When the holder's last request ended, if its transaction stayed open after that request.
     request_ended_at: Option<Instant>,
-    /// Whether a session has failed because of the rows of the holder.
+    /// Whether a session has failed because the current holder's client is too slow to read its rows.
     refused_for_rows: bool,
-    /// Time of the first wait or refusal since a holder got the lane with nobody behind it.
+    /// When another writer first had to wait or was refused. It is reset when a session gets the lane and
+    /// nobody is waiting behind it.
     wanted_since: Option<Instant>,
 }
 
-/// Write lane of a database. Each client connection waits at most once, so their number limits the queue.
+/// The write lane of one database. Each client connection waits at most once at a time, so the number of
+/// connections limits the length of the queue.
 #[derive(Default)]
 pub struct Lane {
     state: Mutex<LaneState>,
-    /// Notification that [`LaneState::refused_for_rows`] was set.
+    /// Wakes [`Lane::refused_for_rows`] when a session has given up.
     refusal: Notify,
-    /// Notification that a session has begun to wait for a kept lane.
+    /// Wakes [`Lane::wanted`] when a session starts to wait for a lane that is kept as an idle lock.
     arrival: Notify,
 }
 
-/// Right to hold the lane, or place in its queue. When it is dropped, the session that has waited for longest
-/// gets the lane.
+/// Proof that a session holds the lane. Dropping the guard passes the lane to the first session in the queue.
+/// While [`Lane::acquire`] is still waiting, the guard stands for the position in the queue, and dropping it
+/// leaves the queue.
 pub struct LaneGuard {
     lane: Arc<Lane>,
     number: u64,
@@ -158,16 +192,16 @@ pub struct LaneGuard {
     request: LaneRequest,
 }
 
-/// Decision about a waiting session.
+/// The next action of a waiting session.
 enum Decision {
     Granted,
     GiveUp(Busy),
-    /// The session must wait until it is notified, at most until this time.
+    /// The session must sleep until it is woken, but at most until this time.
     Wait(Instant),
 }
 
 impl Lane {
-    /// Waits for the lane. The module documentation explains when this fails.
+    /// Waits for the lane. The module documentation explains when the wait fails.
     pub async fn acquire(
         self: &Arc<Lane>,
         busy_timeout: Duration,
@@ -224,13 +258,13 @@ impl Lane {
         }
     }
 
-    /// Takes the lane if it is free.
+    /// Takes the lane if it is free, without waiting.
     pub fn try_acquire(self: &Arc<Lane>) -> Option<LaneGuard> {
         self.take_if_free(Holder::Statement)
     }
 
-    /// Takes the lane if it is free, for a client that has no transaction yet. By `end` the caller must drop
-    /// it or call [`LaneGuard::resume`].
+    /// Takes the lane if it is free, as the idle lock of a page client that has no transaction yet. By the
+    /// time `end`, the caller must drop the guard or call [`LaneGuard::resume`].
     pub fn try_keep(self: &Arc<Lane>, end: Instant) -> Option<LaneGuard> {
         self.take_if_free(Holder::Kept(end))
     }
@@ -253,7 +287,9 @@ impl Lane {
         })
     }
 
-    /// Whether the idle holder is about to continue, or has continued since it was found idle.
+    /// Whether a holder that was found pausing is about to continue, or has continued since. A request that
+    /// has arrived ends the pause, even if the holder's session has not read it yet because the machine is
+    /// busy.
     fn has_unread_request(&self, waiting: &LaneGuard) -> bool {
         let state = self.state.lock();
         let (Some(Holder::Idle(since)), Some(client)) = (state.holder, state.client.clone()) else {
@@ -264,10 +300,12 @@ impl Lane {
         waited < Duration::from_millis(UNREAD_REQUEST_MS) && client.has_input()
     }
 
-    /// Waits until a session has failed because of the rows of the current holder.
+    /// Waits until another session has failed because the current holder's client is too slow to read its
+    /// rows.
     pub async fn refused_for_rows(&self) {
         loop {
-            // Must precede the check. Otherwise a notification between the check and the wait would be lost.
+            // Subscribe before the check. Otherwise a notification between the check and the wait would be
+            // lost.
             let refusal = self.refusal.notified();
             if self.state.lock().refused_for_rows {
                 return;
@@ -276,10 +314,12 @@ impl Lane {
         }
     }
 
-    /// Waits until a session waits for the kept lane.
+    /// Waits until another session is waiting for the lane. The holder of an idle lock uses this to learn
+    /// when to recall the lock from its client.
     pub async fn wanted(&self) {
         loop {
-            // Must precede the check. Otherwise a notification between the check and the wait would be lost.
+            // Subscribe before the check. Otherwise a notification between the check and the wait would be
+            // lost.
             let arrival = self.arrival.notified();
             if self.waiting() > 0 {
                 return;
@@ -288,18 +328,20 @@ impl Lane {
         }
     }
 
-    /// Whether a client keeps the lane without a transaction.
+    /// Whether a page client keeps the lane as an idle lock, without a transaction.
     pub fn is_kept(&self) -> bool {
         self.state.lock().is_kept()
     }
 
-    /// Whether a session holds the lane. Otherwise it is free, or only kept or reserved.
+    /// Whether a writer holds the lane. Otherwise the lane is free, is kept as an idle lock, or is reserved
+    /// for a polling client.
     pub fn has_writer(&self) -> bool {
         let state = self.state.lock();
         state.holder.is_some() && !state.is_kept() && state.reservation != Some(state.holder_number)
     }
 
-    /// Returns since when others have wanted the lane, if any has while the current holder had it.
+    /// Returns since when other writers have wanted the lane, or `None` if none has while the current holder
+    /// had it.
     pub fn wanted_since(&self) -> Option<Instant> {
         self.state.lock().wanted_since
     }
@@ -326,7 +368,8 @@ impl LaneState {
         matches!(self.holder, Some(Holder::Kept(_)))
     }
 
-    /// Must be called before the holder changes. The limits of those who wait for a kept lane apply again.
+    /// Must be called before the holder's state changes. If the lane was kept as an idle lock, wakes all
+    /// waiting sessions, because their usual time limits apply again.
     fn end_keeping(&mut self) {
         if self.is_kept() {
             self.waiters().for_each(|waiter| waiter.signal.notify_one());
@@ -335,7 +378,8 @@ impl LaneState {
 
     fn release(&mut self) {
         self.end_keeping();
-        // A holder that ends because it has stalled must not prolong the wait of the others.
+        // If the holder gives up because it has stalled, that is no progress. It must not restart the time
+        // limit of the waiting sessions.
         let has_backlog = self.holder == Some(Holder::Backlog);
         let is_progress = !has_backlog && !self.refused_for_rows;
         self.holder = None;
@@ -353,7 +397,8 @@ impl LaneState {
         }
     }
 
-    /// Gives the next session that continues a place in the queue, if no other one has it.
+    /// Moves the next [`LaneRequest::Continued`] request into the queue, unless such a request is already
+    /// there.
     fn let_one_continue(&mut self) {
         let has_place = |number| self.queue.iter().any(|waiter| waiter.number == number);
         if self.continuing.is_some_and(has_place) {
@@ -365,7 +410,12 @@ impl LaneState {
         }
     }
 
-    /// Lets the first session watch for a pause, if the holder waits for its client.
+    /// If the holder is waiting for its client, wakes the first session in the queue, so that this session
+    /// sets a timer for the end of the allowed pause.
+    ///
+    /// Only the first session watches for a pause. It wakes the other sessions when the pause has lasted long
+    /// enough. If all sessions watched, each request of a transaction would cost a wake-up for every waiting
+    /// writer.
     fn wake_watcher(&mut self) {
         if let (Some(Holder::Idle(_)), Some(first)) = (self.holder, self.queue.front_mut()) {
             first.give_notice();
@@ -376,7 +426,7 @@ impl LaneState {
         self.queue.iter_mut().chain(&mut self.later)
     }
 
-    /// Returns the time at which a session has waited too long for progress.
+    /// Returns the time at which the `waiting` session will have seen no progress for [`STALL_MS`].
     fn stalls_at(&self, waiting: &LaneGuard) -> Instant {
         let since = self.progress_at.map_or(waiting.requested_at, |at| at.max(waiting.requested_at));
         since + Duration::from_millis(STALL_MS)
@@ -398,7 +448,8 @@ impl LaneState {
             self.waiters().skip(1).for_each(Waiter::give_notice);
         }
         let (until, busy) = match self.holder {
-            // A node that was held up takes the lane away long after its end.
+            // Do not give up at `end`. If the node's threads were delayed, the idle lock is taken away long
+            // after that time.
             Some(Holder::Kept(end)) if now < end.max(stalls_at) => return Decision::Wait(end.max(stalls_at)),
             Some(Holder::Idle(_)) => match pause_ends_at {
                 Some(at) if now < stalls_at => (at, Busy::Transaction),
@@ -427,7 +478,8 @@ impl LaneState {
 }
 
 impl LaneGuard {
-    /// Returns the end of a wait that would last `until` this time without the limits of node and client.
+    /// Applies the configured limits to a wait that would otherwise end at `until`. The node's busy timeout
+    /// can extend the wait, and the client's own limit can shorten it.
     fn gives_up_at(&self, until: Instant, busy_timeout: Duration) -> Instant {
         let until = until.max(self.requested_at + busy_timeout);
         match self.request {
@@ -436,9 +488,10 @@ impl LaneGuard {
         }
     }
 
-    /// Waits for `commit`, the next commit of an earlier transaction. The time for which the session has
-    /// waited for the lane without progress counts against the limit. A request that continues has no limit,
-    /// because a part of its statements is committed already.
+    /// Waits, while holding the lane, for `commit`, which is the next commit of an earlier transaction.
+    ///
+    /// The time that the session has already waited for the lane without progress counts against the limit. A
+    /// [`LaneRequest::Continued`] request has no limit, because some of its statements are already committed.
     pub async fn wait_for_commit<T>(
         &self,
         busy_timeout: Duration,
@@ -459,7 +512,7 @@ impl LaneGuard {
         Ok(committed)
     }
 
-    /// Must be called before the holder waits for its client to take a response.
+    /// Records that the holder is about to wait for its client to read a reply.
     pub fn wait_for_reader(&self) {
         let mut state = self.lane.state.lock();
         if state.holder == Some(Holder::Statement) {
@@ -467,7 +520,8 @@ impl LaneGuard {
         }
     }
 
-    /// Must be called when the holder begins or continues to execute a statement.
+    /// Records that the holder starts or continues to execute a statement. This also turns an idle lock into
+    /// an ordinary lock.
     pub fn resume(&self) {
         let mut state = self.lane.state.lock();
         state.end_keeping();
@@ -475,7 +529,8 @@ impl LaneGuard {
         state.client = None;
     }
 
-    /// Must be called when a request of this client ends and its transaction stays open.
+    /// Records that the holder's request has ended with its transaction still open, so that the holder is
+    /// waiting for the next request of `client`.
     pub fn keep_for_transaction(&self, client: ClientWatch) {
         let mut state = self.lane.state.lock();
         debug_assert_eq!(state.holder_number, self.number, "only the holder keeps the lane");

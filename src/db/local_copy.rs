@@ -1,13 +1,29 @@
-//! Staleness of this node's copy of the databases, for follower reads.
+//! Decides when this node's copy of the databases is fresh enough for a client to read, even if the node is a
+//! follower.
 //!
-//! The node puts *questions* to its leader, which answers with its applied position, confirmed like a read
-//! (dissertation 6.4). Once this node has applied that position, its copy has every commit that was
-//! acknowledged before the question was *sent*. So a linearizable read waits for a question that leaves after
-//! it, and the staleness of the copy is the time since the last such question left. Only this node's clock is
-//! read.
+//! A follower lags behind the leader by an unknown amount. A client that reads from a follower asks either
+//! for a linearizable read, or for data that is at most a given number of milliseconds old. Both are
+//! implemented with the read index of section 6.4 of the Raft dissertation.
 //!
-//! One question serves all readers of all databases. While readers are active, questions are also asked ahead
-//! of them. This module has no sockets: `node::follower_reads` and the simulator carry the questions.
+//! The follower sends a *read-index request* ([`Question`]) to the leader. The leader confirms that it is
+//! still the leader, and replies with the log position that it has applied. Once the follower has applied
+//! that position too, its copy contains every commit that was acknowledged before the request was *sent*.
+//! Therefore:
+//!
+//! * A linearizable read must wait for a request that is sent after the read has arrived.
+//! * The staleness of the copy is the time since the sending of the last request whose position has been
+//!   applied. Only the follower's own clock is used, so clocks need not be synchronised.
+//!
+//! For example, follower S2 has applied index 40, and sends a request at 100 ms. The leader S1 replies with
+//! index 42, which S2 applies at 104 ms. At 130 ms the copy counts as 30 ms old, so a reader that accepts 50
+//! ms proceeds at once. A linearizable reader that arrives at 130 ms needs a new request, because S1 may have
+//! acknowledged index 43 meanwhile.
+//!
+//! One request serves all readers of all databases. While readers are active, requests are also sent
+//! periodically, so that readers who accept some staleness rarely wait. Readers never delay the thread that
+//! runs Raft.
+//!
+//! This module has no sockets. `node::follower_reads` and the simulator carry the requests and replies.
 
 use super::{Failure, Leadership, Refused, Resources, clock_ms};
 use crate::vfs::{DatabaseDefect, Vfs};
@@ -22,54 +38,57 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Longest time for which a reader waits for the leader and for the entries that are missing here. Its client
-/// can then try another node.
+/// How long a reader waits for the leader's reply and for the log entries that this node lacks. After that,
+/// the read fails, and its client can try another node.
 pub const FOLLOWER_READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of questions that may be on their way to a leader with a lease. A reader must not wait for the
-/// answers to earlier ones, which would cost it up to a second round trip.
+/// The number of read-index requests that may be in flight to a leader that has a leader lease. Requests are
+/// pipelined because a reader that had to wait for the replies to earlier requests would pay up to a second
+/// round trip.
 const QUESTIONS_MAX: usize = 64;
-/// Time after its last read for which a reader counts as active, in milliseconds. It is longer for a reader
-/// that accepts a greater age.
+/// How long a reader counts as active after its last read, in milliseconds. The time is longer for a reader
+/// that accepts a greater staleness than this.
 const ACTIVE_MS: u64 = 5000;
-/// Number of questions within the maximum staleness of a reader. It never waits if an answer takes less than
-/// three quarters of this age.
+/// The number of periodic requests within a reader's maximum staleness. With four, the reader never waits if
+/// a reply takes less than three quarters of that staleness.
 const QUESTIONS_PER_AGE: u64 = 4;
-/// Shortest time between two questions for which no reader waits, in milliseconds.
+/// The shortest interval between two periodic requests, in milliseconds.
 const PERIOD_MIN_MS: u64 = 5;
-/// Time between two questions for linearizable readers, in milliseconds. They keep the lease of the leader
-/// alive, without which its answer takes a round trip of its own.
+/// The interval between periodic requests while linearizable readers are active, in milliseconds. These
+/// requests keep the leader's lease alive. Without a lease, the leader needs a round of heartbeats before
+/// each reply.
 const LEASE_PERIOD_MS: u64 = 30;
-/// Time between two questions for readers of any age, in milliseconds. The answers tell a server that it has
-/// become a spare.
+/// The interval between periodic requests for readers that accept any staleness, in milliseconds. From the
+/// replies, a server learns if it has become a spare, which gets no log entries and must not be read.
 const ANY_AGE_PERIOD_MS: u64 = 1000;
-/// Shortest time between two renewals of a leader's lease for its followers, in milliseconds.
+/// The shortest interval at which a leader renews its lease because of its followers' requests, in
+/// milliseconds.
 const RENEWAL_PERIOD_MS: u64 = 10;
 
 type Clock = Box<dyn Fn() -> u64 + Send + Sync>;
 
-/// State of this node's copy; see the [module documentation](self).
+/// Tracks how fresh this node's copy of the databases is. See the [module documentation](self).
 pub struct LocalCopy {
     vfs: Arc<Vfs>,
     leadership: Arc<Leadership>,
     state: Mutex<CopyState>,
-    /// Notification for readers that the state has changed.
+    /// Wakes waiting readers when `state` has changed.
     progress: Notify,
-    /// Notification that the next question is due earlier.
+    /// Wakes [`LocalCopy::due`] when the next request may be due earlier than planned.
     urged: Notify,
-    /// Time at which this node, as the leader, has last renewed its lease for a follower.
+    /// When this node, as the leader, last renewed its lease because of a follower's request.
     renewed_ms: AtomicU64,
-    /// Replacement of [`clock_ms`] in the simulator.
+    /// The clock that replaces [`clock_ms`] in the simulator.
     clock: OnceLock<Clock>,
 }
 
-/// Question to the leader.
+/// Identifies a read-index request to the leader, by its sequence number and the time at which it was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Question {
     number: u64,
     sent_ms: u64,
 }
 
-/// Need of active readers for questions ahead of them.
+/// The schedule of periodic requests that active readers need: one every `period_ms`, until `until_ms`.
 #[derive(Debug, Clone, Copy, Default)]
 struct Demand {
     period_ms: u64,
@@ -78,29 +97,31 @@ struct Demand {
 
 struct CopyState {
     applied: Position,
-    /// Reason why the copy must not be read at all.
+    /// The reason why the copy must not be read at all, if there is one.
     unusable: Option<failure::Failure>,
-    /// Whether the leader has said that it sends no entries to this server.
+    /// Whether the leader has said that it sends no log entries to this server.
     is_dismissed: bool,
-    /// Entry that was committed before the node started, and is not applied again yet.
+    /// An entry that was committed before the node started, and that the node has not applied again yet.
+    /// Without a new reply from the leader, reads wait for this entry.
     recovered: Option<Position>,
-    /// Last question that was asked.
+    /// The last request that was sent.
     asked: Question,
-    /// Whether a reader waits for a question that is not asked yet.
+    /// Whether a reader is waiting for a request that has not been sent yet.
     is_awaited: bool,
-    /// Demands of readers with a maximum staleness, and of linearizable ones.
+    /// The schedules for readers that accept some staleness (index 0), and for linearizable readers (index
+    /// 1).
     demands: [Demand; 2],
-    /// Whether the leader had a lease at its last answer.
+    /// Whether the leader had a lease when it sent its last reply.
     is_leased: bool,
-    /// Answers whose positions are not applied yet, oldest first.
+    /// The replies whose positions this node has not applied yet, oldest first.
     unapplied: VecDeque<(Question, Position)>,
-    /// Last question whose answer is applied.
+    /// The last request whose position this node has applied.
     confirmed: Option<Question>,
-    /// Number of times that the leader could not be asked, and the last reason.
+    /// How many times the leader could not be asked, and the most recent reason.
     obstacle: (u64, failure::Failure),
 }
 
-/// State of the questions when a read began.
+/// The time, the number of the last request and the number of failures at the moment when a read arrived.
 #[derive(Clone, Copy)]
 struct Arrival {
     at_ms: u64,
@@ -110,12 +131,13 @@ struct Arrival {
 
 impl CopyState {
     fn has_applied(&self, position: Position) -> bool {
-        // A server with a longer log of another history has an older term.
+        // Also compare the terms. A server may have a higher index that belongs to another history of the
+        // cluster, and then its term is older.
         self.applied.index >= position.index && self.applied.term >= position.term
     }
 
     fn is_young(&self, max_age_ms: u64, at_ms: u64) -> bool {
-        // Both times are rounded down, so an age that equals the limit may be above it.
+        // Both times are rounded down to milliseconds, so an age that seems to equal the limit may exceed it.
         let is_recent = |question: Question| at_ms < question.sent_ms.saturating_add(max_age_ms);
         max_age_ms == ANY_AGE || self.confirmed.is_some_and(is_recent)
     }
@@ -130,7 +152,8 @@ impl CopyState {
         self.unusable.or(self.is_dismissed.then_some(failure::NO_COPY))
     }
 
-    /// Records an active reader. Returns whether questions are due more often than before.
+    /// Records that a reader with this maximum staleness is active. Returns whether requests are due more
+    /// often than before.
     fn note_reader(&mut self, max_age_ms: u64, now_ms: u64) -> bool {
         let (demand, period_ms) = match max_age_ms {
             0 if !self.is_leased => return false,
@@ -146,7 +169,7 @@ impl CopyState {
         is_more
     }
 
-    /// Returns the time until the next question is due; `None` if nobody needs one.
+    /// Returns the time until the next request is due, or `None` if no reader needs a request.
     fn due_in_ms(&self, now_ms: u64) -> Option<u64> {
         let active = self.demands.iter().filter(|demand| now_ms < demand.until_ms);
         let ahead = active.map(|demand| match self.asked.number {
@@ -194,7 +217,7 @@ impl LocalCopy {
         }
     }
 
-    /// Replaces the clock, whose unit is a millisecond.
+    /// Replaces the clock with a simulated clock that counts milliseconds.
     #[cfg(feature = "internals")]
     pub fn set_clock(&self, clock: impl Fn() -> u64 + Send + Sync + 'static) {
         self.clock.get_or_init(|| Box::new(clock));
@@ -211,7 +234,8 @@ impl LocalCopy {
 
     // ---- readers ----
 
-    /// Whether the copy can be read at once. Counts the reader as active.
+    /// Whether the copy meets `freshness` without any wait. Also counts the reader as active, which keeps the
+    /// periodic requests going.
     pub fn is_fresh(&self, freshness: Freshness) -> bool {
         let has_lease = self.leadership.has_lease();
         if has_lease && freshness.max_age_ms == 0 {
@@ -226,7 +250,8 @@ impl LocalCopy {
         has_lease || state.refusal().is_none() && state.is_acceptable(freshness, arrival)
     }
 
-    /// Waits until the copy is as fresh as a reader asks, at most for [`FOLLOWER_READ_TIMEOUT`].
+    /// Waits until the copy meets `freshness`. Fails after [`FOLLOWER_READ_TIMEOUT`], or earlier if the
+    /// leader cannot be asked.
     pub async fn reach(&self, freshness: Freshness) -> Result<(), Failure> {
         if self.is_fresh(freshness) {
             return Ok(());
@@ -245,7 +270,8 @@ impl LocalCopy {
                 return Some(Ok(()));
             }
             let is_young = state.is_young(freshness.max_age_ms, arrival.at_ms);
-            // These entries come from the disk, and need no leader.
+            // If the reader lacks only entries that were committed before this node started, keep waiting
+            // even without a leader. Those entries come from the local disk.
             let is_loading = is_young && state.recovered.is_some_and(|last| freshness.seen <= last.index);
             match state.obstacle {
                 (count, _) if count == arrival.obstacles || is_loading => None,
@@ -260,11 +286,12 @@ impl LocalCopy {
         })?)
     }
 
-    /// Waits until `decide` returns a result. Returns `None` after [`FOLLOWER_READ_TIMEOUT`].
+    /// Waits until `decide` returns `Some`, and returns that result. Returns `None` after
+    /// [`FOLLOWER_READ_TIMEOUT`].
     async fn wait_for<T>(&self, decide: impl Fn(&CopyState) -> Option<T>) -> Option<T> {
         let waiting = async {
             loop {
-                // It notices every notification from its creation on.
+                // Subscribe before the check. The future receives every notification from its creation on.
                 let progress = self.progress.notified();
                 let decided = decide(&self.state.lock());
                 match decided {
@@ -276,9 +303,10 @@ impl LocalCopy {
         timeout(FOLLOWER_READ_TIMEOUT, waiting).await.ok()
     }
 
-    // ---- Raft thread ----
+    // ---- called by the Raft thread ----
 
-    /// Publishes the last applied entry, and whether leaders send entries to this server.
+    /// Records the last entry that this node has applied. `is_replicated` says whether this server has a role
+    /// in which leaders send it entries. If not, the copy must not be read.
     pub fn set_applied(&self, applied: Position, is_replicated: bool) {
         self.update(|state| {
             state.is_dismissed &= state.applied == applied;
@@ -289,24 +317,25 @@ impl LocalCopy {
         });
     }
 
-    /// Sets an entry that was committed before the start. Readers see no older state.
+    /// Records an entry that is known to have been committed before the node started. Readers wait until that
+    /// entry is applied again, so that a restart does not show them an older state.
     pub fn set_recovered(&self, last: Position) {
         self.update(|state| state.recovered = (state.applied.index < last.index).then_some(last));
     }
 
-    /// Refuses all readers, because the node has stopped or is fenced.
+    /// Refuses all readers from here on, because the node has stopped or has halted after an error.
     pub fn close(&self) {
         self.update(|state| state.unusable = Some(failure::COPY_CLOSED));
     }
 
-    // ---- questions ----
+    // ---- called by the task that sends read-index requests ----
 
-    /// Returns the entry of [`LocalCopy::set_recovered`] while it is not applied.
+    /// Returns the entry that was passed to [`LocalCopy::set_recovered`], as long as it is not applied.
     pub fn recovered(&self) -> Option<Position> {
         self.state.lock().recovered
     }
 
-    /// Waits until a question is due. Only one task may call this.
+    /// Waits until a read-index request is due. Only one task may call this.
     pub async fn due(&self) {
         loop {
             let due_in_ms = self.state.lock().due_in_ms(self.now_ms());
@@ -318,13 +347,14 @@ impl LocalCopy {
         }
     }
 
-    /// Whether another question may follow so many without an answer. A leader without a lease needs a round
-    /// of messages for each.
+    /// Whether another request may be sent while `unanswered` requests are in flight. A leader without a
+    /// lease needs a round of heartbeats for each request, so it gets only one request at a time.
     pub fn may_ask(&self, unanswered: usize) -> bool {
         unanswered == 0 || unanswered < QUESTIONS_MAX && self.state.lock().is_leased
     }
 
-    /// Returns the next question, which must be sent after this call.
+    /// Starts the next request and records the current time for it. The request must be sent after this call,
+    /// not before, or the copy would seem fresher than it is.
     pub fn ask(&self) -> Question {
         let mut state = self.state.lock();
         state.asked = Question { number: state.asked.number + 1, sent_ms: self.now_ms() };
@@ -332,8 +362,9 @@ impl LocalCopy {
         state.asked
     }
 
-    /// Records an answer of the leader. Returns whether its position is not applied yet: the Raft core then
-    /// needs it, because the leader's next message may be a heartbeat away.
+    /// Records the leader's reply to `question`. Returns whether this node has yet to apply the position in
+    /// the reply. The caller should then pass the position to the Raft core, which might otherwise learn of
+    /// the commit only with the next heartbeat.
     pub fn answered(&self, mut question: Question, answer: ReadIndex) -> bool {
         if self.vfs.has(DatabaseDefect::AgeCountsFromAnswer) {
             question.sent_ms = self.now_ms();
@@ -345,8 +376,8 @@ impl LocalCopy {
             if !answer.has_lease {
                 state.demands[1] = Demand::default();
             }
-            // This answer also serves the readers of those that it replaces. After `dqlite recover` the
-            // positions of earlier ones may never be reached.
+            // Drop earlier replies with the same or a higher index; this reply also serves their readers.
+            // After `dqlite recover` has cut the log, those higher positions may never be reached.
             state.unapplied.retain(|(_, earlier)| earlier.index < answer.position.index);
             state.unapplied.truncate(QUESTIONS_MAX);
             state.unapplied.push_back((question, answer.position));
@@ -356,13 +387,13 @@ impl LocalCopy {
         is_ahead
     }
 
-    /// Makes a question due, because those without an answer have gone to a former leader.
+    /// Makes a new request due, because the unanswered requests went to a former leader.
     pub fn ask_again(&self) {
         self.state.lock().is_awaited = true;
     }
 
-    /// Gives the waiting readers the reason why the leader cannot be asked. No question is due before the
-    /// next read.
+    /// Reports to the waiting readers why the leader cannot be asked. No further request is due until the
+    /// next read arrives.
     pub fn refuse(&self, why: failure::Failure) {
         self.update(|state| {
             state.obstacle = (state.obstacle.0 + 1, why);
@@ -374,7 +405,8 @@ impl LocalCopy {
 }
 
 impl Resources {
-    /// Answers a question, as the leader.
+    /// Handles a follower's read-index request on the leader: confirms the leadership, and returns the
+    /// applied position.
     pub async fn read_index(&self) -> Result<ReadIndex, Refused> {
         let copy = &self.copy;
         if !self.leadership.has_lease() {
@@ -383,14 +415,16 @@ impl Resources {
             copy.renewed_ms.store(copy.now_ms(), Ordering::Relaxed);
             self.renew_lease();
         }
-        // A client has its answer a moment before the Raft thread publishes the position.
+        // A client can get the acknowledgement of its commit a moment before the Raft thread calls
+        // `set_applied`. Wait for that call, so that the position covers every acknowledged commit.
         let begun = copy.vfs.index();
         let applied = copy.wait_for(|state| (state.applied.index >= begun).then_some(state.applied)).await;
         Ok(ReadIndex { position: applied.ok_or(Refused::NotLeader)?, has_lease: self.leadership.has_lease() })
     }
 
-    /// Waits until the copy is as fresh as a reader asks. Fails if the database does not exist. Only the
-    /// leader can say that: an old copy without the database is no empty database.
+    /// Waits until the copy meets `freshness`, and fails if the database `name` does not exist. A stale copy
+    /// may simply not have the database yet, so the database is reported as missing only after a check with
+    /// the leader.
     pub async fn reach_database(&self, name: &[u8], freshness: Freshness) -> Result<(), Failure> {
         let exists = || self.registry.get(name).is_some_and(|database| database.vfs.exists());
         self.copy.reach(freshness).await?;

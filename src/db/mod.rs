@@ -1,9 +1,43 @@
-//! Databases: connections that execute SQL on the leader, the write lane, and the state machine that applies
-//! committed commands.
+//! Executes the requests of clients on a node's SQLite databases, and applies the Raft log to those
+//! databases.
 //!
-//! A session executes a write in the *speculative* view of its database, sends the transaction to Raft as a
-//! [`Proposal`], and responds to its client when the transaction was published: docs/ARCHITECTURE.md, section
-//! 6a.
+//! This layer connects SQLite to Raft. It has two kinds of caller. A *session* is the task that serves one
+//! client connection. The *Raft thread* runs consensus, and never executes SQL. Clients either send SQL, or
+//! are *page clients*, which run their own SQLite and exchange database pages with the cluster.
+//!
+//! # The path of a write
+//!
+//! Raft replicates the pages that a transaction has changed, not its SQL. So the leader must execute a
+//! transaction before it knows whether Raft will commit it, and readers must not see the result until then.
+//! Each database therefore has two views. The *committed view* is what readers see. The *speculative view*
+//! also contains the transactions that SQLite has executed and Raft has not committed yet.
+//!
+//! 1. A session takes the database's *write lane*, a FIFO lock for writers, and executes the transaction in
+//!    the speculative view.
+//! 2. The session sends the changed pages to the Raft thread as a [`Proposal`], and releases the lane. The
+//!    next writer can execute on top of this transaction at once.
+//! 3. When a quorum has stored the log entry, the Raft thread *publishes* the transaction: it adds the
+//!    transaction to the committed view. Only then does the session reply to its client.
+//!
+//! If the node loses the leadership, all speculative transactions are dropped in one step, and their sessions
+//! get a [`Refused`].
+//!
+//! # Submodules
+//!
+//! | module | job |
+//! |---|---|
+//! | `connection` | executes the requests of a SQL client |
+//! | `pages` | executes the requests of a page client |
+//! | `lane`, `writing` | the write lane, and the checks that a writer passes when it takes the lane |
+//! | `blockers` | lets an operator find and end a transaction that blocks other writers |
+//! | `fairness` | keeps long statements from delaying short ones |
+//! | `read_leases` | lets page clients read their caches without contacting the leader |
+//! | `local_copy` | decides when a follower's databases are fresh enough to be read |
+//! | `outcomes` | tells a client that has lost a reply whether its request was committed |
+//! | `fencing` | refuses writes from former holders of a `dqlite run --lock` lock |
+//! | `size_limits` | limits how large a database may grow |
+//! | `registry`, `resources` | the databases by name, and the node-wide state that all sessions share |
+//! | `replication` | the format of log entries and snapshots, and the state machine that applies them |
 
 mod blockers;
 mod connection;
@@ -56,48 +90,55 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// Transaction that was executed in the speculative view and is to be appended to the log.
+/// A log entry that a session asks the Raft thread to append, usually for a transaction that the session has
+/// executed in the speculative view.
 pub struct Proposal {
-    /// Database of the transaction.
+    /// The database that the transaction has changed.
     pub database: Arc<ReplicatedDatabase>,
-    /// Id of the transaction in that database.
+    /// Identifies the transaction among the speculative transactions of `database`.
     pub transaction: TransactionId,
-    /// Value of [`ReplicatedDatabase::void_count`] during the execution. If it has changed since, the
-    /// transaction is invalid.
+    /// The value of [`ReplicatedDatabase::void_count`] while the transaction was executed. If the count has
+    /// changed since, the state on which the transaction was built has been dropped, and the transaction must
+    /// not be appended.
     pub void_count: u64,
-    /// Payload of the entry.
+    /// The payload of the log entry: an encoded [`Command`].
     pub command: Bytes,
-    /// Effect of the entry.
+    /// The action that the leader takes when the entry is committed.
     pub effect: Effect,
-    /// Time at which the transaction had been executed.
+    /// When the execution of the transaction ended. Latency statistics and the wait for a proposal group
+    /// count from here.
     pub executed_at: Instant,
-    /// Whether the transaction may wait for later ones: see [`GroupedRequests`].
+    /// Whether the Raft thread may hold this proposal back briefly, in order to append it together with later
+    /// proposals. See [`GroupedRequests`].
     pub may_wait: bool,
-    /// Receives the result: the transaction was published, or the reason why it was not.
+    /// Receives `Ok` when the transaction has been published, or the reason why it was not published.
     pub done: oneshot::Sender<Result<(), Refused>>,
-    /// Keeps a question for the outcome of the transaction waiting until the proposal is dropped.
+    /// While this reference exists, an OUTCOME request ("was my request committed?") for the proposing
+    /// connection waits. So the leader cannot reply "not committed" while the proposal is undecided.
     pub _registration: Option<Arc<outcomes::Registration>>,
-    /// Keeps the successor of a lock's holder waiting for as long.
+    /// While this reference exists, [`Registry::evict`] waits if the proposal has the fencing token of a
+    /// former lock holder. So the next holder of the lock cannot start while the proposal is undecided.
     pub _admission: Option<Arc<fencing::Admission>>,
 }
 
-/// Effect of the entry of a [`Proposal`].
+/// The action that the leader takes when the log entry of a [`Proposal`] is committed.
 pub enum Effect {
-    /// Commits the transaction.
+    /// Publishes the transaction.
     Commit,
-    /// Stages a piece of it.
+    /// Sets aside one piece of a large transaction that is replicated as several log entries (staging).
     Piece {
-        /// Number of pages in the earlier pieces.
+        /// The number of pages in the earlier pieces of the transaction.
         offset: usize,
-        /// Pages of the piece, which the leader need not copy from the command.
+        /// The pages of this piece. They are passed along so that the leader need not copy them out of the
+        /// command.
         pages: Vec<(u32, Page)>,
     },
-    /// Drops the staged pages of the database. It belongs to no transaction.
+    /// Drops the pieces that were set aside for the database. Such an entry belongs to no transaction.
     Discard,
 }
 
 impl Proposal {
-    /// Returns a proposal without a command, and the receiver of its result.
+    /// Returns a proposal whose command is still empty, and the receiver of the proposal's result.
     fn new(
         database: &Arc<ReplicatedDatabase>,
         transaction: TransactionId,
@@ -119,7 +160,8 @@ impl Proposal {
         (proposal, outcome)
     }
 
-    /// Whether this transaction is invalid, because earlier ones were dropped since its execution.
+    /// Whether this proposal must not be appended, because the speculative transactions of its database were
+    /// dropped after it was executed.
     pub fn is_void(&self) -> bool {
         self.database.void_count() != self.void_count
             && !matches!(self.effect, Effect::Discard)
@@ -127,31 +169,37 @@ impl Proposal {
     }
 }
 
-/// Request of a session to the Raft thread. The queue is unbounded, because a session may end while it waits,
-/// and a transaction in the pipeline must reach the log in any case. Other limits apply instead: transactions
-/// are limited by their pipeline, reads by [`ReadPlace`].
+/// A request from a session to the Raft thread.
+///
+/// The queue of these requests is unbounded. With a bounded queue, a session could be cancelled while it
+/// waits for room. Its transaction would then be executed but never proposed, and would block all later
+/// transactions of the database. Other limits apply instead: each database limits its uncommitted
+/// transactions ([`ReplicatedDatabase::has_backlog`]), and each read needs a [`ReadPlace`].
 pub enum SessionRequest {
-    /// Commits a transaction.
+    /// Asks Raft to append and commit an entry.
     Propose(Proposal),
-    /// Confirms a linearizable read: this node was the leader at some time after the request was sent, and
-    /// has applied all entries that were committed before.
+    /// Asks for the confirmation that a linearizable read needs: this node was the leader at some time after
+    /// the request was sent, and has applied all entries that were committed before that time.
     Read {
-        /// Receives the result.
+        /// Receives the confirmation or the refusal.
         done: oneshot::Sender<Result<(), Refused>>,
-        /// Place in the queue. Released when the Raft thread takes the request.
+        /// The permit to be in the queue. It is released when the Raft thread takes the request.
         place: ReadPlace,
     },
-    /// Does the same, and asks for a read lease.
+    /// Asks for the same confirmation as `Read`, and also for the guarantee on which a page client's read
+    /// lease rests.
     ReadLease {
-        /// Receives the time for which no other server or process commits anything, which may be 0.
+        /// Receives the time during which no other server, and no later process of this server, commits
+        /// anything. The time may be 0.
         done: oneshot::Sender<Result<Duration, Refused>>,
-        /// Place in the queue.
+        /// The permit to be in the queue. It is released when the Raft thread takes the request.
         place: ReadPlace,
     },
 }
 
 impl SessionRequest {
-    /// Returns since when this request waits for later ones; `None` if it must not wait.
+    /// Returns the time since which this request has been waiting for its proposal group, or `None` if the
+    /// request must be handled at once.
     fn waits_since(&self) -> Option<Instant> {
         match self {
             SessionRequest::Propose(proposal) => proposal.may_wait.then_some(proposal.executed_at),
@@ -160,36 +208,39 @@ impl SessionRequest {
     }
 }
 
-/// One of [`READS_WAITING_MAX`](crate::config::READS_WAITING_MAX) places for reads in the queue to the Raft
-/// thread.
+/// A permit for one read request in the queue to the Raft thread. There are
+/// [`READS_WAITING_MAX`](crate::config::READS_WAITING_MAX) permits.
 pub type ReadPlace = tokio::sync::OwnedSemaphorePermit;
 
-/// Reason why a request was not executed. Clients may retry a request after `NotLeader`, so it is used only
-/// if no part of the request can have reached a log.
+/// The reason why a request to the Raft thread did not succeed.
+///
+/// Clients may retry a request after `NotLeader`. That variant must therefore be used only if no part of the
+/// request can have reached a log. Otherwise the retry could execute a write twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refused {
     /// This node is not the leader, and no part of the request is in any log.
     NotLeader,
-    /// The leadership ended while a transaction of the request waited for its commit. It may be committed
-    /// later or be lost.
+    /// The leadership ended while a transaction of the request was waiting for its commit. The outcome is
+    /// unknown: the next leader may commit the transaction or drop it.
     LeadershipLost,
-    /// The disk is full, and the transaction is in no log.
+    /// The disk of this node is full. The transaction is in no log.
     DiskFull,
-    /// A large transaction cannot be committed for this reason, and never will be.
+    /// The transaction was abandoned for the given reason, and will never be committed. For example, the
+    /// followers have no disk space for it, or it is too large for a follower's release.
     GivenUp(failure::Failure),
 }
 
-/// Error that is returned to a client.
+/// An error in the form in which it is sent to a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// Extended result code of SQLite, or a code of [`failure`].
+    /// An extended result code of SQLite, or one of the codes that [`failure`] defines.
     pub code: u64,
-    /// Error message.
+    /// The message for the client.
     pub text: Cow<'static, str>,
 }
 
-/// Code with which the VFS says that the state of the database was dropped while a statement began, because
-/// the leadership ended.
+/// The SQLite result code by which our VFS reports that the leadership ended, and the speculative state of
+/// the database was dropped, just as a statement began.
 const STATE_DROPPED: i32 = IOERR_SHMLOCK as i32;
 
 impl Failure {

@@ -1,12 +1,39 @@
-//! Outcome of a request whose answer was lost: see [`crate::wire::outcome`].
+//! Tells a client that has lost the reply to a write whether the write was committed.
 //!
-//! "Not committed" must stay true for ever. So the leader first excludes a later commit, and then searches:
+//! If the connection breaks or the leader fails during a write, the client cannot know whether it may retry:
+//! the retry might execute the write twice. So our clients give each request an id, which is stored in the
+//! request's log entry, and every server remembers the ids of recent entries. The client sends an OUTCOME
+//! request to the current leader, with a [`Ticket`] that contains three numbers: the id of the lost request,
+//! an id that identifies the old connection, and a log index from before the lost request.
+//! [`crate::wire::outcome`] describes the messages.
 //!
-//! 1. If the connection of the request is on this node, it ends the session, and waits until the connection
-//!    is closed and its proposals are published or refused.
-//! 2. It confirms that it leads. A connection proposes only during the leadership in which it was opened. If
-//!    that was an earlier one, its entries are applied by now, or can never be committed.
-//! 3. It searches the ids of all entries after the index of the ticket.
+//! Searching for the id is not enough, because the lost request may still be under way, and could commit just
+//! after the search. "Not committed" must stay true forever. So the leader first rules out a later commit:
+//!
+//! 1. If the old connection is on this node, the leader closes it. The leader then waits until the connection
+//!    is gone, and each of its transactions is committed or refused.
+//! 2. The leader confirms with Raft that it is still the leader. A connection can propose entries only during
+//!    the leadership in which it was opened. If the old connection belonged to an earlier leadership, on any
+//!    server, its entries are either applied by this point or can never be committed.
+//! 3. The leader searches the ids of all entries after the ticket's index.
+//!
+//! If the ids in memory do not reach back to that index, the result is [`Outcome::Forgotten`]. The caller
+//! then also searches the log on disk.
+//!
+//! # Example
+//!
+//! A client's connection to leader S1 is identified by the id 5000, and the client has seen log index 90. Its
+//! third request, an INSERT, has the id 5003. No reply arrives, so the client sends the ticket (connection
+//! 5000, request 5003, index 90) on a new connection.
+//!
+//! * S1 has replicated the INSERT as entry 93, and has then crashed. The new leader S2 applies entry 93
+//!   before step 2 succeeds. It finds id 5003 and replies "committed", with the row id and the number of
+//!   changes that are stored in the entry.
+//! * S1 has crashed before entry 93 left it. S2 has committed an entry of its own term when step 2 succeeds,
+//!   so S1's entry can never be committed. S2 finds no id 5003 and replies "not committed". The client
+//!   retries.
+//! * S1 is still the leader, and the INSERT is stuck in the network. Step 1 closes connection 5000, so the
+//!   INSERT will never be executed. S1 replies "not committed".
 
 use super::fairness::budget::{ClientWatch, WatchedClient};
 use super::replication::commit_ids::name_digest;
@@ -23,7 +50,8 @@ use std::collections::hash_map::Entry;
 use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 
-/// Connections that can still commit a request with an id, by their first ids.
+/// The connections on this node that can still commit a request with an id. The key is the connection's first
+/// id, which identifies the connection.
 #[derive(Default)]
 pub struct TrackedConnections(Mutex<HashMap<u64, Tracked>>);
 
@@ -31,13 +59,15 @@ pub struct TrackedConnections(Mutex<HashMap<u64, Tracked>>);
 struct Tracked {
     database: Bytes,
     access: Access,
-    /// Client of the session. Its socket must not stay open for the sake of this list.
+    /// The client of the session. The reference is weak, so that this list does not keep the client's socket
+    /// open.
     client: Weak<dyn WatchedClient>,
-    /// Channel that is closed when the registration is dropped.
+    /// Closes when the connection's [`Registration`] is dropped.
     ended: watch::Receiver<()>,
 }
 
-/// Place among the [`TrackedConnections`]. A connection shares it with its undecided proposals.
+/// Keeps a connection listed in [`TrackedConnections`]. The connection shares it with its undecided
+/// proposals, so it is dropped only when the connection can no longer commit anything.
 pub struct Registration {
     first_id: u64,
     all: Arc<TrackedConnections>,
@@ -51,7 +81,8 @@ impl Drop for Registration {
 }
 
 impl TrackedConnections {
-    /// Adds a connection. Returns `None` if another one has this first id.
+    /// Adds a connection to the list. Returns `None` if another connection has the same first id, or the
+    /// client has no rights on `database`.
     pub(super) fn register(
         self: &Arc<TrackedConnections>,
         first_id: u64,
@@ -67,7 +98,8 @@ impl TrackedConnections {
         Some(Arc::new(Registration { first_id, all: self.clone(), _ended: sender }))
     }
 
-    /// Ends the session with this first id, if there is one, and waits until it cannot commit any more.
+    /// Closes the session with this first id, if there is one, and waits until it can no longer commit. Fails
+    /// if the asking client has fewer `rights` than that session.
     async fn end(&self, first_id: u64, rights: &Rights) -> Result<(), Failure> {
         let Some(mut tracked) = self.0.lock().get(&first_id).cloned() else { return Ok(()) };
         if rights.on(&tracked.database).map(Right::in_sql) < Some(tracked.access) {
@@ -83,8 +115,8 @@ impl TrackedConnections {
 }
 
 impl Resources {
-    /// Returns the outcome of a request, for a client with these rights. No entry with its id is committed
-    /// afterwards, also if the outcome is [`Outcome::Forgotten`].
+    /// Returns the outcome of the request that `ticket` names, for a client with these rights. After this
+    /// call no entry with the request's id can be committed, even if the result is [`Outcome::Forgotten`].
     pub async fn outcome(&self, ticket: Ticket, rights: &Rights) -> Result<Outcome, Failure> {
         let vfs = self.registry.vfs();
         if !vfs.has(DatabaseDefect::OutcomeIgnoresSession) {
@@ -99,21 +131,22 @@ impl Resources {
         })
     }
 
-    /// Searches the ids of the applied entries after an index. Fails if it finds the id in a database to
-    /// which the client may not write.
+    /// Searches the ids in memory for an applied entry with this `id` after the index `after`. Fails if the
+    /// entry belongs to a database to which the client may not write.
     pub fn search(&self, id: u64, after: u64, rights: &Rights) -> Result<Outcome, Failure> {
         let (outcome, database) = self.registry.ids().search(id, after);
         if database.is_some_and(|digest| !self.may_write(rights, digest)) {
             return Err(failure::NOT_PERMITTED.into());
         }
         Ok(match outcome {
-            // An index that this cluster has not reached belongs to another history.
+            // If this cluster has not reached the client's index, the index belongs to another history of the
+            // log. Nothing is known about the request then.
             Outcome::NotCommitted if after > self.registry.vfs().index() => Outcome::Forgotten,
             outcome => outcome,
         })
     }
 
-    /// Whether a client may write to the database whose name has this digest.
+    /// Whether a client with these rights may write to the database whose name has the hash `digest`.
     fn may_write(&self, rights: &Rights, digest: u64) -> bool {
         let is_writable =
             |name: &[u8]| name_digest(name) == digest && rights.on(name) >= Some(Right::ReadWrite);

@@ -1,5 +1,13 @@
-//! Read leases of a database: promises to page clients that nothing is committed to it for some time, so that
-//! they read their caches without asking.
+//! Implements read leases, which let clients read their cached database pages without contacting the leader.
+//!
+//! A *page client* runs its own SQLite on cached pages. For a linearizable read, it would have to ask the
+//! leader before every transaction whether its cache is current. A *read lease* saves that round trip: the
+//! leader promises that nothing is committed to the database for up to [`LEASE_MS_MAX`] (150 ms). A client
+//! that has a lease is called a *holder*.
+//!
+//! Writers should not have to wait until the leases expire. So when a transaction is proposed, the leader
+//! *recalls* the database's leases: it asks the holders to return them early. Replication runs at the same
+//! time, and only the commit waits for the holders.
 //!
 //! ```text
 //! writer     propose ------ replication ------ commit, publish
@@ -7,30 +15,57 @@
 //! holder        +--> stops reading ---+ asks again   +--> reads again
 //! ```
 //!
-//! So a transaction costs a holder one pause, and the writer no round trip of its own.
+//! A transaction thus costs a holder one pause, and costs the writer no additional round trip.
 //!
-//! **Reads stay linearizable**, because no transaction is committed while a client may use an earlier lease:
+//! # Example
 //!
-//! 1. A lease is granted only while the pipeline is empty, on the committed state. A writer fills the
-//!    pipeline and then counts the holders; a grant counts its holder and then looks at the pipeline. So one
-//!    of the two sees the other, and a holder that has answered a recall gets no lease before the outcome.
-//! 2. The Raft core replicates the transaction, but does not commit it while the database has a holder.
-//!    Delaying only the answer to the writer would not do: followers and other sessions show what is
+//! Client R gets a lease at 0 ms that lasts until 150 ms. The database's last change is at index 40.
+//!
+//! * At 20 ms, a writer's transaction is proposed as entry 41, and the leader recalls the lease.
+//! * At 21 ms, a quorum has stored entry 41. The leader does not commit it yet, because R may still be
+//!   reading.
+//! * At 22 ms, R's next request arrives. R has stopped using the lease, so this request returns the lease,
+//!   and it also asks for a new one.
+//! * The leader commits entry 41 and replies to the writer. Then it sends R the changed pages and a new
+//!   lease.
+//!
+//! If R had crashed, entry 41 would have been committed at 150 ms.
+//!
+//! # Why reads stay linearizable
+//!
+//! No transaction is committed while a client may still use a lease on an earlier state. Below, the
+//! *pipeline* of a database is the list of its transactions that are executed but not yet committed.
+//!
+//! 1. A lease is granted only while the pipeline is empty, and it covers the committed state. A writer first
+//!    adds its transaction to the pipeline, and then counts the holders. A grant first counts its new holder,
+//!    and then checks the pipeline. So if the two race, at least one sees the other. Also, a holder that has
+//!    returned a recalled lease gets no new lease until the transaction is decided.
+//! 2. Raft replicates the transaction, but does not commit it while the database has a holder. Delaying only
+//!    the reply to the writer would not be enough, because followers and other clients can see whatever is
 //!    committed.
-//! 3. A holder leaves by a request, which its client sends after it has stopped using the lease, or at the
-//!    end of the lease, which the client's clock reaches first. The end of its socket does not count: a lease
-//!    lingers after the last connection of a program, which may close all descriptors and then read again.
-//! 4. A later leader or process may commit the entry without knowing the holders. The core keeps both away
-//!    until the last lease has ended ([`crate::raft::read_leases`]).
-//! 5. Clients get only pages of committed states, so a transaction that fails leaves nothing in their caches.
-//!    Any server may send them, because a request names its state by the digest.
+//! 3. A client stops being a holder in only two ways. Either it sends a request, which it does only after it
+//!    has stopped using the lease. Or the lease expires, which happens first on the client's clock. A closed
+//!    socket does not count: the lease stays usable in the client's process after its last SQLite connection
+//!    is closed, and the application may close all file descriptors and then read again.
+//! 4. A later leader, or this server after a restart, knows nothing of the holders and could commit the
+//!    entry. The Raft core prevents both from leading until the last lease has expired
+//!    ([`crate::raft::read_leases`]).
+//! 5. Clients receive only pages of committed states, so a transaction that fails leaves nothing in their
+//!    caches. Any server may send these pages, because a request for pages names the state by a checksum of
+//!    its content.
 //!
-//! A held entry also holds the later ones of other databases. So a writer waits *before* it executes for
-//! holders that are known to be lost, and holders that delay commits prevent leases for a while.
+//! # Slow holders
 //!
-//! Times are those of the runtime's clock, which stands still while the machine sleeps. That is safe, because
-//! each lease rests on a promise that was asked for after its request: it then seems shorter to its holder
-//! and longer to writers.
+//! Raft commits in log order, so a delayed entry also delays the later entries of other databases. Two rules
+//! limit the harm. If a holder's connection is gone, writers wait for the lease to expire *before* they
+//! execute, so that their entry does not block the log. And after a holder has delayed a commit, the database
+//! grants no leases for a while.
+//!
+//! # Clocks
+//!
+//! This module uses tokio's clock, which stands still while the machine is suspended. That is safe, because
+//! each lease rests on a guarantee that the leader requests from the Raft core after the client's request has
+//! arrived. A suspension can then only make the lease seem shorter to its holder and longer to writers.
 
 use super::{ReadPlace, Refused, ReplicatedDatabase, Resources, SessionRequest};
 use crate::config::LEASE_MS_MAX;
@@ -43,37 +78,41 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// Largest number of leases of one database. Each costs every writer three messages.
+/// The largest number of leases on one database. Each lease adds three messages to every write.
 const HOLDERS_MAX: usize = 64;
-/// Delay of a commit that a holder may cause without consequences, as on a machine that is busy.
+/// How long a holder may delay a commit without consequences. Such delays are normal on a busy machine.
 const TOLERATED_DELAY: Duration = Duration::from_millis(2);
-/// Time without leases after a longer delay, as a multiple of the excess. So slow holders cost the writers of
-/// a node about a tenth of the time.
+/// The time without leases after a longer delay, as a multiple of the excess over [`TOLERATED_DELAY`]. So
+/// slow holders cost the writers of a node about a tenth of the time.
 const DELAY_PAUSE_FACTOR: u32 = 10;
-/// Longest time for which a request waits until a lease can be granted. It covers an ordinary commit, so that
-/// a holder gets its next lease with the request by which it returns the recalled one.
+/// How long a request for a lease waits until a lease can be granted. That is enough for an ordinary commit,
+/// so the request that returns a recalled lease also gets the next lease.
 const GRANT_WAIT: Duration = Duration::from_millis(20);
 
-/// Figures about the read leases of all databases of a node.
+/// Statistics about the read leases of all databases of a node.
 #[derive(Debug, Default)]
 pub struct LeaseFigures {
-    /// Number of leases that are neither returned nor over.
+    /// The number of leases that are neither returned nor expired.
     pub held: AtomicU64,
-    /// Number of leases since the start.
+    /// The number of leases that were granted since the node started.
     pub granted: AtomicU64,
-    /// Number of times that a writer has waited for leases.
+    /// The number of times that a writer has had to wait for leases.
     pub recalls: AtomicU64,
-    /// Number of leases that ran out, because their holders did not return them.
+    /// The number of leases that expired because their holders did not return them.
     pub lapsed: AtomicU64,
-    /// Time that writers have waited in all recalls, in microseconds.
+    /// The total time that writers have waited for leases, in microseconds.
     pub recall_us: AtomicU64,
-    /// End of the last delay, and of the pause that all delays so far have caused.
+    /// The end of the last delay that was counted, and the end of the pause that all delays so far have
+    /// caused.
     delays: Mutex<Option<(Instant, Instant)>>,
 }
 
 impl LeaseFigures {
-    /// Notes a delay that is not tolerated. Returns the end of the pause for its database, which follows the
-    /// pauses of other databases: otherwise a slow holder of many would delay every commit.
+    /// Records that a holder has delayed a commit from `begin` to `end`, beyond the tolerated delay. Returns
+    /// the time until which the holder's database grants no leases.
+    ///
+    /// The pause is appended to the pauses of other databases. If the pauses overlapped, a slow client with
+    /// leases on many databases could delay every commit.
     fn pause_after(&self, begin: Instant, end: Instant) -> Instant {
         let mut delays = self.delays.lock();
         let (counted_until, paused_until) = delays.unwrap_or((begin, end));
@@ -84,10 +123,10 @@ impl LeaseFigures {
     }
 }
 
-/// Read leases of one database.
+/// The read leases on one database.
 #[derive(Default)]
 pub(super) struct ReadLeases {
-    /// Length of [`Holders::all`], so that without holders a writer takes no lock.
+    /// The length of [`Holders::all`]. It lets a writer skip the mutex if there are no holders.
     count: AtomicUsize,
     holders: Mutex<Holders>,
 }
@@ -95,27 +134,31 @@ pub(super) struct ReadLeases {
 #[derive(Default)]
 struct Holders {
     all: Vec<Holder>,
-    /// Number of the newest lease.
+    /// The number of the newest lease.
     newest: u64,
-    /// End of the pause after the last delay.
+    /// The time until which no lease is granted, because a holder has delayed a commit.
     paused_until: Option<Instant>,
 }
 
 struct Holder {
     number: u64,
     end: Instant,
-    /// Wakes the session of the holder.
+    /// Wakes the holder's session, which then asks its client to return the lease.
     recall: Arc<Notify>,
-    /// Whether its session cannot return the lease any more.
+    /// Whether the holder's session has dropped the lease, as when its connection closes. The lease can then
+    /// only expire.
     is_lost: bool,
-    /// Time since which a writer waits for this holder.
+    /// The time since which a writer has been waiting for this holder.
     delays_since: Option<Instant>,
     figures: Arc<LeaseFigures>,
 }
 
 impl Holders {
-    /// Removes the leases that are over, and the one that is returned now. Returns whether a writer has
-    /// waited for them, and for no other. The pause does not depend on the writer, which may have given up.
+    /// Removes the expired leases, and the lease with the number `returned`. Returns whether a writer was
+    /// waiting for one of these leases and is not waiting for any other.
+    ///
+    /// If a removed holder has delayed a writer for too long, the pause in granting starts here. It is not
+    /// left to the writer, which may have given up.
     fn remove(&mut self, returned: Option<u64>, now: Instant) -> bool {
         let leaves = |holder: &Holder| holder.end <= now || Some(holder.number) == returned;
         let mut longest = None;
@@ -140,7 +183,8 @@ impl Holders {
         true
     }
 
-    /// Returns the time before which no lease can be granted, if that is in the future.
+    /// If no lease can be granted at present, because of a pause or because there are too many holders,
+    /// returns the earliest time at which one can.
     fn no_lease_before(&self, now: Instant) -> Option<Instant> {
         let ends = self.all.iter().map(|holder| holder.end);
         let has_room_at = if self.all.len() >= HOLDERS_MAX { ends.min() } else { None };
@@ -153,7 +197,8 @@ impl ReadLeases {
         self.count.load(Ordering::Acquire) > 0
     }
 
-    /// Calls `change` with the leases that are not over, and keeps their count up to date.
+    /// Removes the expired leases, calls `change` with the remaining holders and the current time, and
+    /// updates `count`.
     fn update<T>(&self, change: impl FnOnce(&mut Holders, Instant) -> T) -> T {
         let mut holders = self.holders.lock();
         let now = Instant::now();
@@ -163,14 +208,16 @@ impl ReadLeases {
         result
     }
 
-    /// Asks all holders for their leases. Must be called after a transaction has entered the pipeline.
+    /// Asks all holders to return their leases. Must be called after a transaction has entered the pipeline,
+    /// not before.
     pub(super) fn recall(&self) {
         if self.has_holders() {
             self.update(|holders, _| holders.all.iter().for_each(|holder| holder.recall.notify_one()));
         }
     }
 
-    /// Waits for the end of the leases that nobody will return: at most for [`LEASE_MS_MAX`].
+    /// Waits until all leases whose holders are lost have expired, which takes at most [`LEASE_MS_MAX`].
+    /// Writers call this before they execute, so that their entries do not block the log meanwhile.
     pub(super) async fn outlast_lost_holders(&self) {
         if !self.has_holders() {
             return;
@@ -184,15 +231,17 @@ impl ReadLeases {
             last_end
         });
         if let Some(end) = last_end {
-            // The box keeps the timer out of the future of every statement.
+            // Boxing keeps the timer of this rare wait from enlarging the future of every statement.
             Box::pin(sleep_until(end)).await;
         }
     }
 }
 
 impl ReplicatedDatabase {
-    /// Whether a transaction in the pipeline must not be committed yet. If it `has_quorum`, the last holder
-    /// that returns its lease wakes the Raft thread, which calls this.
+    /// Whether a lease prevents the commit of this database's next transaction. Called by the Raft thread.
+    ///
+    /// `has_quorum` says that a quorum has stored the entry, so that only the holders delay the commit. Their
+    /// delay is measured from then on, and the last holder that returns its lease wakes the Raft thread.
     pub fn is_leased(&self, has_quorum: bool) -> bool {
         let note_delay = |holders: &mut Holders, now| {
             holders.all.iter_mut().for_each(|holder| _ = holder.delays_since.get_or_insert(now));
@@ -206,7 +255,8 @@ impl ReplicatedDatabase {
     }
 }
 
-/// Question to the Raft core, which confirms a read and tells for how long no other server or process commits
+/// A pending request to the Raft core for the guarantee on which a lease rests. The reply confirms the
+/// leadership, and states for how long no other server, and no later process of this server, commits
 /// anything.
 pub(super) struct Promise {
     period: u64,
@@ -214,12 +264,12 @@ pub(super) struct Promise {
     answer: oneshot::Receiver<Result<Duration, Refused>>,
 }
 
-/// Answer to a [`Promise`].
+/// The Raft core's reply to a [`Promise`]: nobody else commits anything until `end`.
 #[derive(Clone, Copy)]
 pub(super) struct Promised {
-    /// Number of the leadership.
+    /// The value of `Leadership::current_period` when the request was made.
     period: u64,
-    /// Time from which the lease counts.
+    /// The time from which the lease's duration counts.
     asked_at: Instant,
     pub(super) end: Instant,
 }
@@ -233,23 +283,24 @@ impl Promise {
         Promise { period, asked_at, answer }
     }
 
-    /// Asks unless the queue of reads is full.
+    /// Sends the request to the Raft thread, unless its queue of reads is full.
     pub(super) fn try_ask(resources: &Resources) -> Option<Promise> {
         Some(Promise::ask(resources, resources.try_read_place()?))
     }
 
-    /// Asks unless a lease of this database would have to wait.
+    /// Like [`Promise::try_ask`], but sends no request if `database` cannot grant a lease at present.
     pub(super) fn for_reader(resources: &Resources, database: &ReplicatedDatabase) -> Option<Promise> {
         let is_paused = || database.leases.update(|holders, now| holders.no_lease_before(now)).is_some();
         if database.is_between_transactions() && !is_paused() { Promise::try_ask(resources) } else { None }
     }
 
-    /// Returns the answer if it has arrived.
+    /// Returns the guarantee if it has already arrived. Does not wait.
     pub(super) fn if_given(mut self) -> Option<Promised> {
         let duration = self.answer.try_recv().ok()?.ok()?;
         Some(self.lasting(duration))
     }
 
+    /// Waits for the guarantee. Fails if this node is not the leader.
     pub(super) async fn given(mut self) -> Result<Promised, Refused> {
         let Ok(Ok(duration)) = (&mut self.answer).await else { return Err(Refused::NotLeader) };
         Ok(self.lasting(duration))
@@ -260,10 +311,10 @@ impl Promise {
     }
 }
 
-/// Read lease of one client. If it is dropped without [`ReadLease::give_back`], as when the connection ends,
-/// it lasts until its end: the client may still be reading.
+/// The read lease of one client. If it is dropped without [`ReadLease::give_back`], as when the connection
+/// closes, it stays in force until it expires, because the client may still be reading.
 pub(super) struct ReadLease {
-    /// Always present, except while the lease is dropped.
+    /// Always `Some`, except while the lease is being returned or dropped.
     tenure: Option<Tenure>,
     resources: Arc<Resources>,
     promised: Promised,
@@ -272,9 +323,11 @@ pub(super) struct ReadLease {
     runtime: Handle,
 }
 
-/// Place of a lease among the holders, which ends when this is dropped. It keeps the database in the
-/// registry. Otherwise an empty one would be replaced by a new object, whose writers know nothing of the
-/// lease.
+/// The registration of a lease among the holders of its database. Dropping it removes the holder if the lease
+/// was returned or has expired.
+///
+/// It also keeps the database open in the registry. Otherwise a database without content could be removed and
+/// replaced by a new object, whose writers would know nothing of the lease.
 struct Tenure {
     database: Arc<ReplicatedDatabase>,
     resources: Arc<Resources>,
@@ -286,7 +339,8 @@ impl Drop for Tenure {
     fn drop(&mut self) {
         let returned = self.is_returned.then_some(self.number);
         if self.database.leases.update(|holders, now| holders.remove(returned, now)) {
-            // Any request makes the Raft thread look at its held commit again.
+            // Wake the Raft thread. Any request makes it check again whether the delayed entry may be
+            // committed.
             self.resources.renew_lease();
         }
         let figures = &self.resources.leases;
@@ -297,8 +351,11 @@ impl Drop for Tenure {
 }
 
 impl ReadLease {
-    /// Asks for a lease of an open database, and waits a little for the outcome of the transactions in the
-    /// pipeline. The data directory must have its mark already.
+    /// Asks for a lease on an open database, and waits up to [`GRANT_WAIT`] for the transactions in the
+    /// pipeline to be decided. Returns `None` if no lease can be granted.
+    ///
+    /// The caller must first have recorded in the data directory that this node grants leases, so that the
+    /// node waits for their expiry after a restart.
     pub(super) async fn request(
         resources: &Arc<Resources>,
         database: &ReplicatedDatabase,
@@ -313,12 +370,14 @@ impl ReadLease {
         let promised = Promise::ask(resources, resources.read_place().await).given().await?;
         let end = promised.end.min(asked_at + Duration::from_millis(LEASE_MS_MAX));
         let outcome = database.wait_published(database.void_count(), |_| database.is_between_transactions());
-        // If the wait fails, so does the grant.
+        // The result can be ignored: if the wait fails, `grant` refuses the lease.
         let _ = timeout_at(deadline.min(end), outcome).await;
         Ok(ReadLease::grant(resources, database, Promised { asked_at, end, ..promised }))
     }
 
-    /// Grants a lease unless there is an obstacle. The committed view is then up to date, and stays so.
+    /// Grants a lease that ends with the guarantee `promised`. Returns `None` if the guarantee has expired,
+    /// the pipeline is not empty, or the database grants no leases at present. After a grant, the committed
+    /// view is current, and does not change while the lease lasts.
     pub(super) fn grant(
         resources: &Arc<Resources>,
         database: &ReplicatedDatabase,
@@ -328,7 +387,8 @@ impl ReadLease {
         let recall = Arc::new(Notify::new());
         let figures = &resources.leases;
         let (number, now) = database.leases.update(|holders, now| {
-            // A writer that fills the pipeline after the check must not skip its recall.
+            // Count the new holder before checking the pipeline. A writer that adds a transaction after the
+            // check then sees the count, and does not skip its recall.
             database.leases.count.store(holders.all.len() + 1, Ordering::Release);
             if end <= now || holders.no_lease_before(now).is_some() || !database.is_between_transactions() {
                 return None;
@@ -351,7 +411,8 @@ impl ReadLease {
             recall,
             runtime: Handle::current(),
         };
-        // The end of a leadership empties the pipeline, although its transactions may be committed.
+        // The pipeline is also emptied when the leadership ends, although the next leader may still commit
+        // its transactions. So the check above counts only if the leadership has lasted.
         if resources.leadership.current_period() != promised.period {
             lease.give_back();
             return None;
@@ -363,7 +424,7 @@ impl ReadLease {
         &self.resources
     }
 
-    /// Returns the duration of the lease, counted from its request.
+    /// Returns the duration of the lease, counted from the time at which it was requested.
     pub(super) fn duration(&self) -> Duration {
         self.promised.end - self.promised.asked_at
     }
@@ -372,12 +433,13 @@ impl ReadLease {
         self.promised.end
     }
 
-    /// Waits until the client must be asked for the lease: a writer recalls it, or half of it has passed.
+    /// Waits until the client must be asked to return the lease: a writer has recalled the lease, or half of
+    /// it has passed.
     pub(super) async fn due(&self) {
         let _ = timeout_at(self.renew_at, self.recall.notified()).await;
     }
 
-    /// Ends the lease, because the client does not use it any more.
+    /// Ends the lease early, because the client no longer uses it.
     pub(super) fn give_back(mut self) {
         if let Some(mut tenure) = self.tenure.take() {
             tenure.is_returned = true;

@@ -1,14 +1,30 @@
-//! Databases of a node by name, and the state that sessions and the Raft thread share about each.
+//! Keeps a node's databases by name, with the state that client sessions and the Raft thread share about each
+//! database.
 //!
-//! **Identity.** A name belongs to the same [`ReplicatedDatabase`] object as long as a session has it open.
-//! Deletion and restore change the content of this object. If a new object replaced it, a session of an
-//! earlier leadership could write to the old one, which nobody replicates, after this node has become the
-//! leader again.
+//! Sessions, the tasks that serve clients, open databases and execute transactions on them. The Raft thread
+//! applies log entries and snapshots to the same databases. Both find a [`ReplicatedDatabase`] in the
+//! [`Registry`].
 //!
-//! SQLite notices a change of the content: its page cache by the revision of the database, which is new
-//! after every restore, and its schema cache by [`SchemaEpoch`](crate::sqlite::SchemaEpoch). A restore waits
-//! for open transactions, because they hold locks. Transactions that still wait for their commit become
-//! invalid, which [`ReplicatedDatabase::void_count`] shows.
+//! # Speculative transactions
+//!
+//! The leader executes a transaction before Raft has committed it. Such a *speculative* transaction is
+//! visible only to later writers, until the Raft thread *publishes* it to readers after the commit. If the
+//! node loses the leadership or installs a snapshot, all speculative transactions become *void*: they are
+//! dropped, and nothing that was built on them may be proposed. [`ReplicatedDatabase::void_count`] counts
+//! these events. A session reads the count before it writes, and later compares it to detect that its work is
+//! void.
+//!
+//! # One object for each name
+//!
+//! As long as any session has a name open, that name refers to the same [`ReplicatedDatabase`] object.
+//! Deleting the database or restoring a snapshot changes the object's content, but never replaces the object.
+//! Otherwise a session of an earlier leadership could keep the old object, and after this node has become the
+//! leader again, write to a database that nobody replicates.
+//!
+//! Open SQLite connections notice such a change of the content. SQLite discards its page cache because the
+//! database has a new revision number after every restore, and its schema cache because of
+//! [`SchemaEpoch`](crate::sqlite::SchemaEpoch). A restore waits for open transactions, because they hold
+//! locks.
 
 use super::fencing::Holders;
 use super::lane::Lane;
@@ -30,45 +46,49 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Longest time for which a transaction waits until pages are moved, in milliseconds.
+/// In disk mode, how long a new transaction waits for older pages to be moved from memory to the scratch
+/// file, in milliseconds.
 const SCRATCH_TIMEOUT_MS: u64 = 10_000;
-/// Pause between two checks of a waiting transaction, in milliseconds.
+/// The interval at which such a transaction checks for free memory, in milliseconds.
 const SCRATCH_CHECK_MS: u64 = 5;
 
-/// Database of a node.
+/// One database of a node: its pages, its write lock, its leases, and the progress of its speculative
+/// transactions.
 pub struct ReplicatedDatabase {
-    /// Name of the database. Any bytes are valid.
+    /// The name of the database. It need not be UTF-8.
     pub name: Bytes,
-    /// Pages and WAL.
+    /// The pages and the WAL, which SQLite reads and writes through our VFS.
     pub vfs: Arc<vfs::VfsDatabase>,
-    /// Write lane.
+    /// The write lane: the FIFO lock that a session holds while it executes writes.
     pub lane: Arc<Lane>,
-    /// Page clients that ask for the lane again and again instead of waiting for it.
+    /// The page clients that poll for the write lane instead of waiting in its queue.
     pub(super) pollers: Pollers,
-    /// Claims of a sole user on the lane.
+    /// The reservations of the write lane by a client in exclusive locking mode.
     pub(super) reservation: Reservation,
-    /// Writers for the holders of the lock, if this is the database of one.
+    /// If this database stores a lock of `dqlite run --lock`, the sessions that write with fencing tokens of
+    /// that lock.
     pub(super) holders: Holders,
     pub(super) failover_grace: FailoverGrace,
-    /// Read leases, which each transaction recalls.
+    /// The read leases of page clients. Each transaction recalls them.
     pub(super) leases: ReadLeases,
-    /// Number of the newest transaction that was sent to the Raft thread. Written by the session that holds
-    /// the lane.
+    /// The number of the newest transaction that was sent to the Raft thread. Written by the session that
+    /// holds the write lane.
     proposed: AtomicU64,
-    /// Number of the newest published transaction. Written by the Raft thread.
+    /// The number of the newest published transaction. Written by the Raft thread.
     published: AtomicU64,
-    /// Number of times that all speculative transactions became invalid. If it changes, sessions know that
-    /// the transactions for which they wait will never be published. Changed under the lock of `has_void`.
+    /// The number of times that all speculative transactions became void. When it changes, waiting sessions
+    /// know that their transactions will never be published. It is changed only under the mutex of
+    /// `has_void`.
     void_count: AtomicU64,
-    /// Whether there are invalid speculative transactions, which could not be dropped because a session had a
-    /// transaction in the speculative view.
+    /// Whether void transactions still exist. They cannot be dropped while a session has a transaction open
+    /// in the speculative view.
     has_void: Ordered<Mutex<bool>, DATABASE>,
     progress: Notify,
-    /// Definitions in the schema, and the version of the schema that contains them.
+    /// A cache of the schema's expanded definition sizes, which predict slow compilations.
     definitions: Mutex<SchemaDefinitions>,
 }
 
-/// Definitions in a schema, after the version of the schema.
+/// A schema version, and the expanded sizes of the views, triggers and generated columns in that schema.
 pub type SchemaDefinitions = (u64, Arc<Definitions>);
 
 impl ReplicatedDatabase {
@@ -91,7 +111,8 @@ impl ReplicatedDatabase {
         }
     }
 
-    /// Returns the definitions in the schema. If it has changed, `sqlite` reads them, in its current view.
+    /// Returns the expanded sizes of the schema's definitions. If the schema has changed since they were
+    /// cached, reads them through the connection `sqlite`, in that connection's current view.
     pub fn definitions(&self, sqlite: &VfsConnection, vfs: &Vfs) -> SchemaDefinitions {
         let version = self.vfs.schema_version();
         let known = self.definitions.lock().clone();
@@ -100,8 +121,9 @@ impl ReplicatedDatabase {
         }
         let has_lock = sqlite.transaction_state() != TransactionState::None;
         if !has_lock && !sqlite.autocommit() {
-            // After a deferred BEGIN, the lock of this read would stay. But the first statement of the client
-            // must choose the view and the state of its transaction. So another connection reads.
+            // The client has executed a deferred BEGIN, so a read here would keep its lock and fix the
+            // transaction's snapshot. The client's first statement must choose the view and the snapshot. So
+            // read through another connection.
             return vfs.connect(&self.name).map_or(known, |other| self.definitions(&other, vfs));
         }
         let is_current = sqlite.view() == View::Committed && !has_lock;
@@ -111,14 +133,15 @@ impl ReplicatedDatabase {
                 self.definitions.lock().clone_from(&read);
                 read
             }
-            // An old state may be read again and again, but not be taken for the newest one.
+            // The connection may not see the newest committed schema. Use the result, but neither cache it
+            // nor label it with the current version, so that it is read again next time.
             Ok(read) => (known.0, Arc::new(read)),
             Err(_) => known,
         }
     }
 
-    /// Returns the number of the newest transaction that was sent to the Raft thread. Statements in the
-    /// speculative view depend on it.
+    /// Returns the number of the newest transaction that was sent to the Raft thread. A statement that runs
+    /// in the speculative view may depend on all transactions up to this number.
     pub fn proposed(&self) -> u64 {
         self.proposed.load(Ordering::Acquire)
     }
@@ -128,14 +151,15 @@ impl ReplicatedDatabase {
         self.published.load(Ordering::Acquire)
     }
 
-    /// Must be called by the session that holds the lane when it sends a transaction to the Raft thread.
-    /// Recalls the read leases.
+    /// Records that `transaction` is being sent to the Raft thread, and recalls the database's read leases.
+    /// Must be called by the session that holds the write lane.
     pub fn note_proposed(&self, transaction: TransactionId) {
         self.proposed.store(transaction.number(), Ordering::Release);
         self.leases.recall();
     }
 
-    /// Returns the number of times that all speculative transactions became invalid.
+    /// Returns the number of times that all speculative transactions of this database became void, that is,
+    /// were dropped without being published.
     pub fn void_count(&self) -> u64 {
         self.void_count.load(Ordering::Acquire)
     }
@@ -149,9 +173,12 @@ impl ReplicatedDatabase {
         Ok(())
     }
 
-    /// Declares all speculative transactions invalid and drops them. Called by the Raft thread. If a session
-    /// has a transaction in the speculative view, they are dropped when it releases the lane or leaves this
-    /// view, or when the next session gets the lane.
+    /// Declares all speculative transactions void and drops them. Called when they cannot be committed, as at
+    /// the end of the leadership.
+    ///
+    /// They cannot be dropped while a session has a transaction open in the speculative view. In that case
+    /// they are dropped later: when that session releases the write lane or leaves the view, or when the next
+    /// session gets the lane.
     pub fn void_speculation(&self) {
         let mut has_void = self.has_void.lock();
         self.void_count.fetch_add(1, Ordering::AcqRel);
@@ -160,9 +187,11 @@ impl ReplicatedDatabase {
         self.progress.notify_waiters();
     }
 
-    /// Must be called by a session that has got the lane, before it writes. Returns
-    /// [`ReplicatedDatabase::void_count`]: if it changes before the Raft thread receives the transactions of
-    /// this session, they are invalid.
+    /// Drops any void transactions that remain, and fails if that is not possible yet. Must be called by a
+    /// session that has taken the write lane, before it writes.
+    ///
+    /// Returns [`ReplicatedDatabase::void_count`]. If the count changes before the Raft thread receives this
+    /// session's transactions, those transactions are void.
     pub fn begin_writing(&self) -> Result<u64, Refused> {
         let mut has_void = self.has_void.lock();
         if *has_void {
@@ -171,8 +200,9 @@ impl ReplicatedDatabase {
         if *has_void { Err(Refused::NotLeader) } else { Ok(self.void_count()) }
     }
 
-    /// Must be called before a session releases the lane. If the speculative transactions have become invalid
-    /// since `begin_writing`, so have those of this session, and all are dropped.
+    /// Must be called before a session releases the write lane, with the result of
+    /// [`ReplicatedDatabase::begin_writing`]. If the speculative transactions have become void since then,
+    /// this session's transactions were built on them and are void too. All of them are then dropped.
     pub fn end_writing(&self, void_count: u64) {
         let mut has_void = self.has_void.lock();
         if self.void_count() != void_count && !self.vfs.has(DatabaseDefect::VoidStaysSpeculative) {
@@ -180,8 +210,9 @@ impl ReplicatedDatabase {
         }
     }
 
-    /// Must be called after a session without the lane has left the speculative view. Drops the invalid
-    /// transactions that its locks may have protected. No other session may come to do it.
+    /// Drops void transactions that this session's SQLite locks may have kept from being dropped. Must be
+    /// called after a session without the write lane has left the speculative view, because no other session
+    /// may ever come to drop them.
     pub fn end_reading(&self) {
         let mut has_void = self.has_void.lock();
         if *has_void {
@@ -189,8 +220,8 @@ impl ReplicatedDatabase {
         }
     }
 
-    /// Drops all speculative transactions. Returns false if a session has a transaction in the
-    /// speculative view.
+    /// Drops all speculative transactions. Returns false, and drops nothing, if a session has a transaction
+    /// open in the speculative view.
     fn drop_speculation(&self) -> bool {
         let dropped = self.vfs.abort().is_ok();
         if dropped {
@@ -199,8 +230,8 @@ impl ReplicatedDatabase {
         dropped
     }
 
-    /// Must be called after a restore, which drops all speculative transactions. Notifies the sessions that
-    /// wait for them.
+    /// Must be called after a snapshot was restored, which drops all speculative transactions. Wakes the
+    /// sessions that wait for those transactions.
     fn note_replaced(&self) {
         let mut has_void = self.has_void.lock();
         *has_void = false;
@@ -210,8 +241,8 @@ impl ReplicatedDatabase {
         self.progress.notify_waiters();
     }
 
-    /// Waits in disk mode until there is memory for another transaction. Fails if the disk is full or does
-    /// not respond.
+    /// In disk mode, waits until enough pages have been moved to the scratch file that there is memory for
+    /// another transaction. Fails if the disk is full or does not keep up.
     pub async fn wait_for_memory(&self) -> Result<(), Failure> {
         for _ in 0..SCRATCH_TIMEOUT_MS / SCRATCH_CHECK_MS {
             if self.vfs.has_room() {
@@ -225,14 +256,16 @@ impl ReplicatedDatabase {
         Err(failure::LOCKED_BY_DISK.into())
     }
 
-    /// Whether so much waits for its commit that no further transaction may begin.
+    /// Whether so many transactions, or so many bytes, are waiting for their commit that no further
+    /// transaction may start.
     pub fn has_backlog(&self) -> bool {
         let pipeline = self.vfs.pipeline();
         pipeline.count >= PIPELINE_TRANSACTIONS_MAX || pipeline.bytes >= PIPELINE_BYTES_MAX
     }
 
-    /// Waits until `done` returns true for the number of the newest published transaction. Fails if the
-    /// transactions that existed at `void_count` have become invalid.
+    /// Waits until `done` returns true for the number of the newest published transaction. Fails if
+    /// [`ReplicatedDatabase::void_count`] differs from `void_count`, because the awaited transactions are
+    /// then void.
     pub async fn wait_published(
         &self,
         void_count: u64,
@@ -241,7 +274,8 @@ impl ReplicatedDatabase {
         loop {
             let progress = self.progress.notified();
             tokio::pin!(progress);
-            // Must precede the check. Otherwise a notification between the check and the wait would be lost.
+            // Subscribe before the check. Otherwise a notification between the check and the wait would be
+            // lost.
             progress.as_mut().enable();
             if self.void_count() != void_count {
                 return Err(Refused::NotLeader);
@@ -254,24 +288,25 @@ impl ReplicatedDatabase {
     }
 }
 
-/// Databases of a node.
+/// All databases of a node, by name.
 pub struct Registry {
     vfs: Arc<Vfs>,
     databases: Ordered<Mutex<HashMap<Bytes, Entry>>, REGISTRY>,
     ids: CommitIds,
     pub(super) size_limits: SizeLimits,
-    /// Index of the last command or snapshot that was applied. Written by the Raft thread.
+    /// The log index of the last command or snapshot that was applied. Written by the Raft thread.
     applied: AtomicU64,
 }
 
 struct Entry {
     database: Arc<ReplicatedDatabase>,
-    /// Number of sessions that have the database open.
+    /// The number of sessions that have the database open.
     sessions: usize,
 }
 
 impl Registry {
-    /// Creates a registry without databases. Removes those that a failed start has left in the VFS.
+    /// Creates a registry without databases. Removes any databases that a failed start of the node has left
+    /// in `vfs`.
     pub fn new(vfs: Arc<Vfs>) -> Registry {
         vfs.staged().clear();
         for left in vfs.databases() {
@@ -286,18 +321,19 @@ impl Registry {
         }
     }
 
-    /// Returns the ids of the newest transactions.
+    /// Returns the ids of the most recently committed transactions.
     pub fn ids(&self) -> &CommitIds {
         &self.ids
     }
 
-    /// Returns the index of the last command or snapshot that was applied. It includes every transaction that
-    /// this node has confirmed to a client.
+    /// Returns the log index of the last command or snapshot that was applied. The index covers every
+    /// transaction that this node has acknowledged to a client.
     pub fn applied(&self) -> u64 {
         self.applied.load(Ordering::Acquire)
     }
 
-    /// Must be called after the command or snapshot of [`Vfs::index`] was applied.
+    /// Advances [`Registry::applied`] to [`Vfs::index`]. Must be called after the command or snapshot at that
+    /// index was applied.
     pub fn note_applied(&self) {
         self.applied.store(self.vfs.index(), Ordering::Release);
     }
@@ -307,13 +343,14 @@ impl Registry {
         &self.vfs
     }
 
-    /// Returns a database if it exists.
+    /// Returns the database with this name, without creating it. The database may be deleted, or only opened
+    /// and never written.
     pub fn get(&self, name: &[u8]) -> Option<Arc<ReplicatedDatabase>> {
         self.databases.lock().get(name).map(|e| e.database.clone())
     }
 
-    /// Opens a database for a session. Creates it if it does not exist. It cannot be removed before
-    /// [`Registry::close`].
+    /// Opens a database for a session, and creates it if necessary. The database stays in the registry at
+    /// least until the matching call of [`Registry::close`].
     pub fn open(&self, name: &Bytes) -> Result<Arc<ReplicatedDatabase>, vfs::Error> {
         let mut databases = self.databases.lock();
         let entry = Registry::entry(&self.vfs, &mut databases, name)?;
@@ -321,8 +358,8 @@ impl Registry {
         Ok(entry.database.clone())
     }
 
-    /// Closes a database for a session. If this was the last one, removes the database if it was deleted or
-    /// nothing was ever committed to it.
+    /// Closes a database for a session. When the last session closes a database that was deleted, or to which
+    /// nothing was ever committed, the database is removed from the registry.
     pub fn close(&self, database: &ReplicatedDatabase) {
         let mut databases = self.databases.lock();
         let Some(entry) = databases.get_mut(&database.name) else { return };
@@ -330,8 +367,9 @@ impl Registry {
         self.remove_locked(&mut databases, &database.name);
     }
 
-    /// Removes a database as its last session would. There is none to do that on a follower, or if the
-    /// session has ended before its transaction.
+    /// Removes a deleted or empty database that no session has open. Normally [`Registry::close`] does that.
+    /// But a follower has no session that would, and on the leader the session may have ended before its
+    /// transaction was decided.
     pub fn remove_if_unused(&self, name: &[u8]) {
         self.remove_locked(&mut self.databases.lock(), name);
     }
@@ -344,8 +382,8 @@ impl Registry {
         }
     }
 
-    /// Calls `apply` for a database, which cannot be removed during the call. Creates it if it does not
-    /// exist. Called by the Raft thread.
+    /// Calls `apply` with the database `name`, which is created if necessary, and cannot be removed during
+    /// the call. Called by the Raft thread.
     pub fn with_database<T>(
         &self,
         name: &Bytes,
@@ -355,16 +393,19 @@ impl Registry {
         Registry::entry(&self.vfs, &mut databases, name).map(|entry| apply(&entry.database))
     }
 
-    /// Replaces all databases by these images in one step. If this fails, nothing has changed, and the error
-    /// contains the name of the database that caused it. Open databases stay open. Databases without an image
-    /// are removed. If a session has one open, it is deleted instead, and the last session removes it,
-    /// because there must never be two databases with the same name.
+    /// Replaces all databases with the `images` of a snapshot, in one step. If this fails, nothing has
+    /// changed, and the error contains the name of the database that caused it.
+    ///
+    /// Open databases stay open. A database without an image is removed. If a session has such a database
+    /// open, only its content is deleted, and the last session removes it, because there must never be two
+    /// objects with the same name.
     pub fn restore(&self, images: &[(Bytes, vfs::Image)]) -> Result<(), (Bytes, vfs::Error)> {
         let mut databases = self.databases.lock();
         let mut created = Vec::new();
         let restored = self.restore_locked(&mut databases, images, &mut created);
         if restored.is_err() {
-            // The next snapshot would contain the empty databases.
+            // Remove the empty databases that were created for the images. The next snapshot would otherwise
+            // contain them.
             for name in &created {
                 self.vfs.remove_database(name);
                 databases.remove(name);

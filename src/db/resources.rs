@@ -1,4 +1,11 @@
-//! Parts of a node that all its database connections use. The Raft thread updates leadership and disk space.
+//! Bundles the node-wide state that every client connection needs in order to use a database.
+//!
+//! Each client is served by its own task, a *session*, while all Raft state belongs to a single Raft thread.
+//! Sessions share one [`Resources`] value. It gives them the databases, the node's settings and statistics,
+//! and the queue through which they send transactions and read confirmations to the Raft thread.
+//!
+//! In the other direction, the Raft thread keeps the leadership state and [`DiskSpace`] up to date here. A
+//! session can thus refuse a write on a follower, or on a nearly full disk, without sending a message.
 
 use super::fairness::turns::Turns;
 use super::fairness::watchdog::Watchdog;
@@ -16,43 +23,44 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
-/// Parts of a node that all its database connections use.
+/// The node-wide state that all database connections share.
 pub struct Resources {
-    /// Databases of the node.
+    /// All databases of the node.
     pub registry: Arc<Registry>,
-    /// Leadership and lease of the node.
+    /// Whether the node is the leader, and whether its leader lease is valid.
     pub leadership: Arc<Leadership>,
-    /// Staleness of the databases, for follower reads.
+    /// How fresh this node's copy of the databases is, for follower reads.
     pub copy: Arc<LocalCopy>,
-    /// Space on the disk of the node.
+    /// Whether there is enough disk space for new write transactions.
     pub disk_space: Arc<DiskSpace>,
-    /// Timeouts of sessions.
+    /// The timeouts that apply to sessions.
     pub timeouts: Arc<Timeouts>,
-    /// Turns of long statements.
+    /// The permits by which long statements share the processors.
     pub turns: Turns,
-    /// Watchdog for statements that are stuck.
+    /// Interrupts statements that should end but are stuck inside SQLite.
     pub watchdog: Arc<Watchdog>,
-    /// Durations of requests and their stages.
+    /// The timing statistics of requests.
     pub latency: Arc<Latency>,
-    /// Figures about the read leases of all databases.
+    /// Statistics about the read leases of all databases.
     pub leases: Arc<LeaseFigures>,
-    /// Numbers of the commits of page clients.
+    /// Statistics about the commits of page clients.
     pub page_commits: Arc<PageCommits>,
-    /// Queue of transactions and reads to the Raft thread.
+    /// The queue that carries transactions and read confirmations to the Raft thread.
     requests: mpsc::UnboundedSender<SessionRequest>,
-    /// Transactions in that queue that are proposed together.
+    /// Decides which transactions in that queue are proposed together.
     pub group: Arc<ProposalGroup>,
-    /// Large transactions on their way into that queue.
+    /// The large transactions that are waiting to be replicated in pieces.
     pub staging: Arc<StagingQueue>,
-    /// Connections whose requests have ids.
+    /// The connections whose clients may ask for the outcome of a request.
     pub(super) tracked: Arc<TrackedConnections>,
-    /// Tables about the node, which every connection has.
+    /// The status tables: virtual tables that describe the node, and are added to every SQL connection.
     tables: OnceLock<Vec<Arc<Table>>>,
     reads: Arc<Semaphore>,
 }
 
 impl Resources {
-    /// Creates the resources of a node without databases.
+    /// Creates the shared state of a node that has no databases yet. `requests` is the queue to the Raft
+    /// thread.
     pub fn new(
         vfs: Arc<Vfs>,
         leadership: Arc<Leadership>,
@@ -79,45 +87,49 @@ impl Resources {
         }
     }
 
-    /// Replaces the group of transactions by one that knows the client threads.
+    /// Replaces the default proposal group, usually with a group to which the client threads report when they
+    /// are idle.
     pub fn with_group(self, group: Arc<ProposalGroup>) -> Resources {
         Resources { group, ..self }
     }
 
-    /// Sets the tables about the node. Later calls have no effect.
+    /// Sets the status tables, which SQL connections get when they are opened. Only the first call has an
+    /// effect.
     pub fn set_tables(&self, tables: Vec<Arc<Table>>) {
         self.tables.get_or_init(|| tables);
     }
 
-    /// Returns the tables about the node.
+    /// Returns the status tables, or nothing before [`Resources::set_tables`].
     pub fn tables(&self) -> &[Arc<Table>] {
         self.tables.get().map_or(&[], Vec::as_slice)
     }
 
-    /// Adds the tables about the node to a connection.
+    /// Adds the status tables to a SQLite connection.
     pub(super) fn add_tables(&self, connection: &Connection) -> Result<(), sqlite::Error> {
         self.tables().iter().try_for_each(|table| connection.add_table(table))
     }
 
-    /// Sends a request to the Raft thread. If the node has stopped, the result of the request reports it.
+    /// Sends a request to the Raft thread. If the node has stopped, the request is dropped, which its sender
+    /// notices because the channel for the result closes.
     pub(super) fn send(&self, request: SessionRequest) {
         let may_wait = request.waits_since().is_some();
         let _ = self.requests.send(request);
         self.group.note_sent(may_wait);
     }
 
-    /// Waits for a place in the queue of reads to the Raft thread.
+    /// Waits for a permit to put a read request into the queue to the Raft thread.
     pub async fn read_place(&self) -> ReadPlace {
         let place = self.reads.clone().acquire_owned().await;
         place.expect("nobody closes the semaphore")
     }
 
-    /// Returns such a place if one is free.
+    /// Like [`Resources::read_place`], but returns `None` instead of waiting.
     pub(super) fn try_read_place(&self) -> Option<ReadPlace> {
         self.reads.clone().try_acquire_owned().ok()
     }
 
-    /// Lets the leader renew its lease if half of it is over. Does not wait.
+    /// Sends the Raft thread a read request whose result is ignored. That makes the leader renew its lease if
+    /// half of the lease is over. Does not wait.
     pub(super) fn renew_lease(&self) {
         if let Some(place) = self.try_read_place() {
             self.send(SessionRequest::Read { done: oneshot::channel().0, place });
@@ -129,12 +141,12 @@ impl Resources {
         let place = self.read_place().await;
         let (done, confirmed) = oneshot::channel();
         self.send(SessionRequest::Read { done, place });
-        // No part of the request is in any log, whatever the reason.
+        // Whatever the reason, report `NotLeader`. A read puts nothing into any log, so the client may retry.
         confirmed.await.unwrap_or(Err(Refused::NotLeader)).map_err(|_| Refused::NotLeader)
     }
 }
 
-/// Space on the disk, as far as clients are concerned.
+/// Says whether this node and its followers have enough disk space for new write transactions.
 #[derive(Debug, Default)]
 pub struct DiskSpace {
     is_low: watch::Sender<bool>,
@@ -142,24 +154,25 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Whether only the reserved space is left, so that no write transaction may begin.
+    /// Whether this node's disk has only its reserved space left, so that no write transaction may start.
     pub fn is_low(&self) -> bool {
         *self.is_low.borrow()
     }
 
-    /// See [`DiskSpace::is_low`].
+    /// Sets the result of [`DiskSpace::is_low`], and notifies the subscribers if it changes.
     pub fn set_low(&self, is_low: bool) {
         self.is_low.send_if_modified(|current| std::mem::replace(current, is_low) != is_low);
     }
 
-    /// Sets whether too few voters have more than their reserve for a commit.
+    /// Sets whether the voters that have more than their reserved space left are too few for a quorum.
     pub fn set_followers_full(&self, are_full: bool) {
         if self.followers_are_full.load(Ordering::Relaxed) != are_full {
             self.followers_are_full.store(are_full, Ordering::Relaxed);
         }
     }
 
-    /// Fails if no write transaction may begin for lack of space, here or on the followers.
+    /// Fails if no write transaction may start, because this node or too many of its followers lack disk
+    /// space.
     pub fn check(&self) -> Result<(), Refused> {
         if self.is_low() {
             return Err(Refused::DiskFull);

@@ -1,12 +1,21 @@
-//! Sizes to which databases may grow. They are the rows of a table in the database [`LIMITS_DATABASE`]:
+//! Looks up the size to which an administrator allows each database to grow.
+//!
+//! All databases of a cluster share its memory and disks, so one runaway application could exhaust them for
+//! everybody. To prevent that, the leader refuses a transaction that would make a database larger than its
+//! limit. A database that is already above its limit can still be written, as long as it does not grow.
+//!
+//! The limits are the rows of a table in a special replicated database, [`LIMITS_DATABASE`]:
 //!
 //! ```text
 //! size_limits (database TEXT PRIMARY KEY, size INTEGER)    the size is in bytes
 //! ```
 //!
-//! So every server stores them, also one of C, and they outlive the deletion or the restore of a database.
-//! A name with `*` is also a pattern, as in rights. Without a limit by name, the least matching one applies.
-//! The leader refuses a transaction that makes a database larger than both its limit and its present size.
+//! Because this is an ordinary database, every server stores the limits, even a server that runs the original
+//! C dqlite. A limit also survives when its database is deleted or restored from a backup. Each node caches
+//! the table, and reads it again when that database has changed.
+//!
+//! A name that contains `*` is also a pattern, with the same syntax as in access rights. A limit for the
+//! exact name takes precedence. Otherwise the smallest limit of all matching patterns applies.
 
 use std::collections::HashMap;
 
@@ -18,13 +27,14 @@ use crate::config::{LIMITS_DATABASE, PAGE_SIZE};
 use crate::sqlite::{self, Step, Value, ffi};
 use crate::wire::rights::Pattern;
 
-/// Copy of the table. Its lock is never held while another one is taken.
+/// The cached content of the table `size_limits`. Its mutex is never held while another lock is taken.
 #[derive(Default)]
 pub(super) struct SizeLimits(Mutex<Loaded>);
 
 #[derive(Default)]
 struct Loaded {
-    /// Index and digest of the database before the table was read; `None` if it did not exist.
+    /// The index of the last change and the digest of the limits database, from just before the table was
+    /// read. `None` if that database did not exist.
     version: Option<(u64, u64)>,
     sizes: Sizes,
 }
@@ -37,7 +47,8 @@ struct Sizes {
 
 impl Sizes {
     fn of(&self, name: &[u8]) -> Option<u64> {
-        // An administrator must always be able to change the limits.
+        // The limits database has no limit, because an administrator must always be able to change the
+        // limits. A lock database has a fixed limit instead.
         if name == LIMITS_DATABASE.as_bytes() || is_lock_database(name) {
             return None;
         }
@@ -47,7 +58,8 @@ impl Sizes {
 }
 
 impl Registry {
-    /// Returns the number of pages to which a database may grow. The caller must hold no lock.
+    /// Returns the number of pages to which the database `name` may grow. This may run SQL to refresh the
+    /// cache, so the caller must not hold any of the node's mutexes.
     pub(super) fn size_limit_pages(&self, name: &[u8]) -> Result<u32, Failure> {
         if is_lock_database(name) {
             return Ok(LOCK_DATABASE_PAGES_MAX);
@@ -56,18 +68,20 @@ impl Registry {
         Ok(limit.and_then(|size| u32::try_from(size / PAGE_SIZE as u64).ok()).unwrap_or(u32::MAX))
     }
 
-    /// Returns the limit of a database in bytes as it was last read, for a caller that may hold any lock.
+    /// Returns the cached limit of a database in bytes, for the status tables. This never runs SQL, so the
+    /// caller may hold any lock.
     pub fn shown_size_limit(&self, name: &[u8]) -> Option<u64> {
         self.size_limits.0.lock().sizes.of(name)
     }
 
-    /// Updates the results of [`Registry::shown_size_limit`]. The caller must hold no lock.
+    /// Refreshes the cache that [`Registry::shown_size_limit`] reads. The caller must not hold any of the
+    /// node's mutexes.
     pub fn refresh_shown_size_limits(&self) {
         // After a failure the earlier limits are shown, and the next call tries again.
         let _ = self.with_size_limits(|_| ());
     }
 
-    /// Runs a function on the committed limits, which are read again if they have changed.
+    /// Calls `read` with the committed limits. First reloads the cache if the limits database has changed.
     fn with_size_limits<T>(&self, read: impl FnOnce(&Sizes) -> T) -> Result<T, Failure> {
         let head = self.get(LIMITS_DATABASE.as_bytes()).map(|database| database.vfs.head());
         let version = head.filter(|head| head.exists).map(|head| (head.last_change, head.digest));

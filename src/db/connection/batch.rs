@@ -1,7 +1,16 @@
-//! Requests with a list of statements: see [`crate::wire::batch`].
+//! Executes a batch: a list of SQL statements that a client sends in one request.
 //!
-//! The connection keeps the lane from one statement to the next, and waits for commits only at the end. So a
-//! transaction in one request costs other writers no more than its execution, and shares its sync with them.
+//! A database has one writer at a time. If a client sends a transaction as one request per statement, it
+//! holds the write lock during every network round trip, and all other writers wait. A batch can contain the
+//! whole transaction, from BEGIN to COMMIT.
+//!
+//! The connection keeps the write lock from one statement of the batch to the next, and normally waits for
+//! Raft only at the end, after it has released the lock. So the transaction delays other writers only for its
+//! execution time, and can share a disk sync with their transactions.
+//!
+//! The results are buffered until the commit, because they may show changes that are never committed. The
+//! first statement that fails ends the batch, and rolls back a transaction that was started in the batch.
+//! [`crate::wire::batch`] describes the messages.
 
 use bytes::BytesMut;
 
@@ -17,12 +26,12 @@ use crate::wire::failure;
 use crate::wire::outcome::Receipt;
 use crate::wire::response;
 
-/// Number of statements of batches that a connection keeps compiled.
+/// The number of compiled batch statements that a connection caches.
 const COMPILED_MAX: usize = 32;
-/// Longest text of such a statement, in bytes.
+/// The longest SQL text of a statement that is cached, in bytes.
 const COMPILED_TEXT_MAX: usize = 4 << 10;
 
-/// Statement that is kept for later batches, which name it by its text.
+/// A compiled statement that is cached for later batches. The cache is searched by SQL text.
 pub(super) struct Compiled {
     sql: Box<[u8]>,
     schema_version: u64,
@@ -30,18 +39,20 @@ pub(super) struct Compiled {
     columns: Columns,
 }
 
-/// Response to a batch while it grows.
+/// The reply to a batch while it is being built.
 pub struct BatchAnswer<'a> {
-    /// Buffer of the session, which is empty at first.
+    /// The session's send buffer, which is empty at the start of the batch.
     pub out: &'a mut BytesMut,
-    /// Function that decides whether there is memory for a response of this size in bytes.
+    /// Returns whether the session's memory budget allows a reply of the given size in bytes.
     pub fits: &'a mut (dyn FnMut(usize) -> bool + Send),
-    /// Whether the client has asked for exact values.
+    /// Whether the client has asked for exact values, without the lossy conversions of C dqlite's protocol.
     pub is_exact: bool,
 }
 
 impl DatabaseConnection {
-    /// Executes a batch, and appends RESULTS. If a statement fails, appends FAILED_AT instead.
+    /// Executes a batch, and appends a RESULTS frame with the results of all statements to the reply. If a
+    /// statement fails, appends a FAILED_AT frame with the statement's position instead, and returns the
+    /// error.
     pub async fn exec_batch(&mut self, batch: Batch, mut answer: BatchAnswer<'_>) -> Result<(), Failure> {
         let mut statements = batch.peekable();
         let mut may_roll_back = false;
@@ -65,7 +76,7 @@ impl DatabaseConnection {
         match self.finish(outcome).await {
             Ok(_) => Ok(batch::end_results(answer.out, start).map_err(|_| failure::TOO_BIG)?),
             Err(failure) => {
-                // The results may show changes that will never be committed.
+                // Discard the results so far, because they may show changes that will never be committed.
                 *answer.out = BytesMut::from(&answer.out[..start]);
                 if failed == Some(failure.code) {
                     batch::failed_at(answer.out, position);
@@ -75,7 +86,8 @@ impl DatabaseConnection {
         }
     }
 
-    /// Executes one statement, which `next` follows, and appends its result.
+    /// Executes one statement of the batch and appends its result. `next` is the SQL of the following
+    /// statement, and is empty for the last statement.
     async fn exec_listed(
         &mut self,
         BatchStatement { sql, mut params, expected_changes }: BatchStatement,
@@ -113,11 +125,12 @@ impl DatabaseConnection {
             return Err(Failure { code: failure::UNEXPECTED_CHANGES.code, text: text.into() });
         }
         response::result(answer.out, counters);
-        // Nothing may fail after the last statement, which may have committed.
+        // Nothing may fail after the last statement, because that statement may have committed the
+        // transaction.
         if next.is_empty() { Ok(()) } else { answer.check_size() }
     }
 
-    /// Executes a statement that has columns, and appends all its rows.
+    /// Executes a statement that has result columns, and appends all its rows.
     async fn collect(
         &mut self,
         query: &mut Query,
@@ -143,7 +156,8 @@ impl DatabaseConnection {
         filled.and(ended)
     }
 
-    /// Returns the statement with this text, which it compiles unless it has kept it.
+    /// Takes the statement with this text out of the cache. Compiles the statement if it is not cached or the
+    /// schema has changed.
     async fn compiled(&mut self, sql: &[u8]) -> Result<Compiled, Failure> {
         let schema_version = self.database.vfs.schema_version();
         if let Some(position) = self.compiled.iter().rposition(|compiled| *compiled.sql == *sql) {
@@ -157,7 +171,7 @@ impl DatabaseConnection {
         if sqlite::has_statement(&sql[tail_offset..]) {
             return Err(failure::NONEMPTY_TAIL.into());
         }
-        // A pragma that takes effect while it is compiled must be compiled each time.
+        // A pragma that takes effect during its compilation must be compiled each time, so it is not cached.
         let is_kept = sql.len() <= COMPILED_TEXT_MAX && !statement.acts();
         let sql = if is_kept { sql.into() } else { Box::default() };
         Ok(Compiled { sql, schema_version, statement: self.acting(statement)?, columns: Columns::default() })
@@ -173,7 +187,8 @@ impl DatabaseConnection {
         self.compiled.push(compiled);
     }
 
-    /// Rolls back a transaction that the client does not know, and so would never end.
+    /// Rolls back a transaction that a failed batch has started. The client does not know of this
+    /// transaction, and so would never end it.
     fn roll_back(&mut self) {
         let is_done =
             self.sqlite().is_ok_and(|sqlite| self.budget.end_call(|| sqlite.execute(b"ROLLBACK")).is_ok());
@@ -185,7 +200,7 @@ impl DatabaseConnection {
 }
 
 impl BatchAnswer<'_> {
-    /// Fails if the response is too large to be held until the commit.
+    /// Fails if the reply is too large to be buffered until the commit.
     fn check_size(&mut self) -> Result<(), Failure> {
         match self.out.len() {
             size if size > HELD_ROWS_SIZE_MAX => Err(failure::RESULTS_TOO_LARGE.into()),

@@ -1,5 +1,17 @@
-//! Compilation of statements. Those that may take long wait for each other: SQLite cannot be interrupted
-//! while it compiles, and many compilations at once would delay all other statements.
+//! Compiles the SQL of a client, and limits how many slow compilations run at the same time.
+//!
+//! A short statement can take very long to compile, because SQLite inserts a copy of every view and trigger
+//! that the statement uses. SQLite cannot be paused during a compilation, and it constantly takes the
+//! process-wide lock of its memory allocator. Many slow compilations at once would therefore delay all other
+//! statements on the node.
+//!
+//! So the connection first estimates the size of the statement with those copies inserted. Above
+//! [`LONG_COMPILATION_SIZE`], it waits for one of a few node-wide permits ([`CompilationPlace`]). Ordinary
+//! statements compile at once.
+//!
+//! Some pragmas take effect while they are compiled, which is too early for a statement that a client only
+//! prepares. Statements are therefore compiled with such effects suppressed, and these pragmas are compiled
+//! again just before they run.
 
 use super::DatabaseConnection;
 use super::wait_pragma::WaitPragma;
@@ -9,13 +21,14 @@ use crate::db::fairness::turns::{CompilationPlace, Stopped};
 use crate::sqlite::Statement;
 use crate::wire::failure;
 
-/// Such a size above which a session hands the others of its thread over before the compilation, in bytes. A
-/// request with several statements then also releases the write lane, which costs it a wait for the commit of
-/// its earlier statements.
+/// The expanded size of a statement, in bytes, above which a session moves the other sessions of its thread
+/// to another thread before it compiles. A request with several statements then also releases the write lane,
+/// and so has to wait for the commit of its earlier statements.
 const VERY_LONG_COMPILATION_SIZE: usize = 16 * LONG_COMPILATION_SIZE;
 
 impl DatabaseConnection {
-    /// Takes a prepared statement for its execution. A pragma takes effect now, and not when it was prepared.
+    /// Takes a prepared statement out of its slot in order to execute it. A pragma that takes effect during
+    /// compilation is compiled again, so that it takes effect at this point and not when it was prepared.
     pub(super) fn take_to_run(&mut self, id: u32) -> Result<Statement, Failure> {
         let slot = self.statements.get(id as usize).and_then(Option::as_ref);
         if slot.is_some_and(Statement::acts) {
@@ -31,16 +44,19 @@ impl DatabaseConnection {
         }
     }
 
-    /// Prepares the execution of a statement that was compiled without side effects. If it is a pragma that
-    /// takes effect during compilation, compiles it again.
+    /// Returns the statement to execute for a statement that was compiled without side effects. That is the
+    /// statement itself, unless it is a pragma that takes effect during compilation. Such a pragma is
+    /// compiled again.
     pub(super) fn acting(&self, statement: Statement) -> Result<Statement, Failure> {
         let acting = if statement.acts() { self.budget.call(|| statement.acting())?? } else { None };
         Ok(acting.unwrap_or(statement))
     }
 
-    /// Waits for a place if SQLite may take long to compile the first statement of a text. A session with the
-    /// lane does not wait. If the compilation takes very long, it releases the lane first, unless a write
-    /// transaction is open.
+    /// Waits for a compilation permit if SQLite may take long to compile the first statement of `sql`.
+    ///
+    /// A session that holds the write lane does not wait, because other writers would wait with it. If the
+    /// statement exceeds [`VERY_LONG_COMPILATION_SIZE`] and no write transaction is open, the session
+    /// releases the lane and then waits like any other.
     pub(super) async fn place_to_compile(&mut self, sql: &[u8]) -> Result<CompilationPlace, Failure> {
         if self.definitions.0 != self.database.vfs.schema_version() {
             self.show_committed()?;
@@ -60,9 +76,10 @@ impl DatabaseConnection {
         self.budget.begin_compilation().await.map_err(|Stopped| Failure::interrupted())
     }
 
-    /// Waits for a place like [`DatabaseConnection::place_to_compile`] if the schema has changed since a
-    /// statement was prepared. SQLite then compiles it again in its first step. The budget keeps the place
-    /// until the statement executes or waits.
+    /// Waits for a permit like [`DatabaseConnection::place_to_compile`] if the schema has changed since the
+    /// statement `id` was prepared. SQLite then compiles the statement again in its first step. The
+    /// connection's `Budget` keeps the permit until the statement starts to execute, or the request waits for
+    /// something.
     pub(super) async fn wait_to_compile_again(&mut self, id: u32) -> Result<(), Failure> {
         let number = id as usize;
         let version = self.database.vfs.schema_version();
@@ -73,7 +90,8 @@ impl DatabaseConnection {
         let Some(Some(statement)) = self.statements.get(number) else { return Ok(()) };
         let sql = statement.sql()?;
         if !statement.writes() && self.lane.is_none() {
-            // A later wait for the confirmation would free the place before the compilation.
+            // Confirm the read first. Any later wait releases the permit, and the compilation would run
+            // without one.
             self.confirm_read().await?;
         }
         let place = self.place_to_compile(&sql).await?;
@@ -81,8 +99,12 @@ impl DatabaseConnection {
         Ok(())
     }
 
-    /// Compiles the first statement of a text. If this fails, confirms that the committed view may be read
-    /// and tries again, because another leader may have a newer schema. Otherwise the execution confirms it.
+    /// Waits for a compilation permit if necessary, and compiles the first statement of `sql`. Returns the
+    /// statement and the offset of the remaining text.
+    ///
+    /// A compilation error may only mean that this node has a stale schema, because another leader has
+    /// replaced it. So after an error, this confirms that the committed view is fresh and compiles again.
+    /// After a success, the confirmation is left to the execution.
     pub(super) async fn compile_confirmed(
         &mut self,
         sql: &[u8],
@@ -91,7 +113,7 @@ impl DatabaseConnection {
         self.compile_or_confirm(sql).await
     }
 
-    /// Does the same for a caller that has its place.
+    /// Like [`DatabaseConnection::compile_confirmed`], for a caller that has already waited for its permit.
     pub(super) async fn compile_or_confirm(
         &mut self,
         sql: &[u8],
@@ -107,11 +129,12 @@ impl DatabaseConnection {
         self.compile_first(sql)
     }
 
-    /// Compiles the first statement of a text without side effects. Skips blanks, comments and semicolons.
-    /// Returns `None` if the text contains no statement.
+    /// Compiles the first statement of `sql` without side effects, skipping blanks, comments and semicolons.
+    /// Returns the statement, or `None` if the text contains none, and the offset of the remaining text.
     pub(super) fn compile_first(&self, sql: &[u8]) -> Result<(Option<Statement>, usize), Failure> {
         if WaitPragma::first_in(sql).is_some() {
-            // It follows another statement of its request, and SQLite would ignore it.
+            // The session handles `PRAGMA dqlite_wait` only if it is alone in its request. Here it is one of
+            // several statements, and SQLite would silently ignore it.
             return Err(failure::WAIT_NOT_ALONE.into());
         }
         let mut offset = 0;

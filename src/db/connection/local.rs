@@ -1,5 +1,12 @@
-//! Connections that read the copy of this node, whatever its role. They never write, and outlive changes of
-//! the leader. [`LocalCopy`](crate::db::LocalCopy) decides when they may read.
+//! Implements follower reads: read-only SQL connections that use this node's own copy of a database, even if
+//! the node is not the leader.
+//!
+//! An ordinary connection works only on the leader, and ends with the leadership. A *local* connection lets a
+//! client spread its reads over the cluster. It never writes, and it survives changes of the leader.
+//!
+//! A follower's copy may lag behind the leader. The client therefore states how stale the data may be, and
+//! the highest log index that it has already seen. Before each read transaction, the connection waits until
+//! [`LocalCopy`](crate::db::LocalCopy) reports that the copy meets these demands.
 
 use super::DatabaseConnection;
 use super::progress::Stage;
@@ -11,15 +18,17 @@ use crate::wire::reads::{Freshness, Seen};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// State of a connection that reads the copy of this node.
+/// The additional state of a local connection.
 pub(super) struct Local {
     freshness: Freshness,
-    /// See [`Seen::is_lowered`].
+    /// Whether the client has named a log index beyond the end of the leader's log, and must be told to
+    /// forget that index. See [`Seen::is_lowered`].
     is_lowered: bool,
 }
 
 impl DatabaseConnection {
-    /// Opens a database that this node has, for reads that are at least this fresh.
+    /// Opens a local connection to a database that exists on this node. Its reads see a state that meets
+    /// `freshness`.
     pub fn open_local(
         resources: &Arc<Resources>,
         name: &Bytes,
@@ -28,7 +37,8 @@ impl DatabaseConnection {
     ) -> Result<DatabaseConnection, Failure> {
         let database = resources.registry.get(name).filter(|database| database.vfs.exists());
         database.ok_or(failure::NO_SUCH_DATABASE)?;
-        // Statements end with the leadership that they are given, and this one never ends.
+        // A connection's statements are interrupted when its `Leadership` ends. A local connection must
+        // survive that, so it gets a private `Leadership` that never ends.
         let mut connection = DatabaseConnection::open_in(resources, Arc::default(), name, watch)?;
         connection.database.vfs.let_readers_yield();
         connection.local = Some(Local { freshness, is_lowered: false });
@@ -36,38 +46,41 @@ impl DatabaseConnection {
         Ok(connection)
     }
 
-    /// Sets the oldest state that later reads accept.
+    /// Changes how fresh the state must be for later reads. Has no effect on a connection that is not local.
     pub fn set_freshness(&mut self, freshness: Freshness) {
         if let Some(local) = &mut self.local {
             *local = Local { freshness, is_lowered: false };
         }
     }
 
-    /// Returns what the client must pass to another node, so that it reads no older state there.
+    /// Returns the log index up to which this connection has shown the database. The client passes the index
+    /// to the next node that it reads from, so that it never sees an older state there.
     pub fn seen(&self) -> Seen {
         let is_lowered = self.local.as_ref().is_some_and(|local| local.is_lowered);
         Seen { index: self.database.vfs.changed_by(), is_lowered }
     }
 
-    /// Waits until a read transaction may begin.
+    /// Waits until this node's copy is fresh enough for a new read transaction.
     pub(super) async fn confirm_local(&mut self) -> Result<(), Failure> {
         let Some(Local { freshness, .. }) = self.local else { return Ok(()) };
         if !self.resources.copy.is_fresh(freshness) || !self.database.vfs.exists() {
             self.budget.suspend();
             let stage = self.progress.enter(Stage::Leadership);
-            // The box keeps the timers out of the future of every statement.
+            // Boxing keeps the timers of this wait from enlarging the future of every statement.
             Box::pin(self.resources.reach_database(&self.database.name, freshness)).await?;
             self.progress.enter(stage);
             self.budget.restart();
         }
-        // Only the word of a leader lets a read begin before the entry that its client has seen.
+        // The copy is accepted although it lacks the entry that the client has seen. That happens only if the
+        // leader has confirmed the copy as current, so the client's index is beyond the end of the log.
         if freshness.seen > self.resources.registry.vfs().index() {
             self.local = Some(Local { freshness: Freshness { seen: 0, ..freshness }, is_lowered: true });
         }
         Ok(())
     }
 
-    /// Whether this is the BEGIN of a linearizable reader. It reads nothing, so it is not worth a round trip.
+    /// Whether `statement` is a BEGIN on a local connection with linearizable reads. BEGIN reads nothing, so
+    /// it can skip the round trip to the leader.
     pub(super) fn begins_locally(&self, statement: &Statement) -> bool {
         let is_begin = |sql: Vec<u8>| {
             sql.trim_ascii_start().get(..5).is_some_and(|word| word.eq_ignore_ascii_case(b"BEGIN"))
@@ -76,7 +89,8 @@ impl DatabaseConnection {
             && statement.sql().is_ok_and(is_begin)
     }
 
-    /// Returns the reason why this connection may not write.
+    /// Returns the error for a write on this read-only connection: either the connection is local, or its
+    /// client has no right to write.
     pub(super) fn why_read_only(&self) -> Failure {
         if self.local.is_some() { failure::COPY_IS_READ_ONLY } else { failure::MAY_ONLY_READ }.into()
     }

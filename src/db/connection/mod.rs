@@ -1,11 +1,49 @@
-//! SQLite connection of one client: prepared statements, transactions, and the path of a write through the
-//! write lane and the speculative view to the log.
+//! Executes the requests of one SQL client on its SQLite connection, and replicates the transactions that
+//! result.
 //!
-//! A statement that writes has these steps: [`DatabaseConnection::enter`] waits for the lane and switches to
-//! the speculative view. The statement is executed. [`DatabaseConnection::propose`] sends the closed
-//! transaction to Raft while the lane is still held, so that the log has the order of execution.
-//! [`DatabaseConnection::leave`] releases the lane, and waits until the speculative state on which the
-//! response depends is committed.
+//! On the leader, SQLite executes a write before Raft has committed it. The result must stay hidden until the
+//! commit, but the next writer should not have to wait that long. So a database has two views. Readers use
+//! the *committed view*. Writers use the *speculative view*, which also contains the transactions that are
+//! executed but not yet committed. [`DatabaseConnection`] chooses the view for each statement, and delays
+//! each reply until everything that the reply reveals is committed.
+//!
+//! # Writes
+//!
+//! 1. [`DatabaseConnection::enter`] waits for the database's *write lane*, a FIFO lock for writers, and
+//!    switches to the speculative view.
+//! 2. SQLite executes the statement.
+//! 3. If the statement has completed a transaction, [`DatabaseConnection::propose`] sends the changed pages
+//!    to Raft. The lane is still held, so the log has the transactions in the order of their execution.
+//! 4. [`DatabaseConnection::leave`] releases the lane, unless a write transaction is still open. It then
+//!    waits until the speculative state on which the reply depends is committed.
+//!
+//! The wait in step 4 also applies to errors and rows. For example, client A inserts key 7, and Raft has not
+//! committed that yet. Client B also inserts key 7, and SQLite reports a constraint violation. B gets this
+//! error only after A's transaction is committed. If the leadership ends first, key 7 may never exist, so B
+//! gets "not leader" and retries.
+//!
+//! A write that changes nothing needs no log entry. The leadership is then confirmed as for a read.
+//!
+//! # Reads
+//!
+//! A read uses the committed view and does not take the lane. To be linearizable, it needs proof that this
+//! node is still the leader: a valid leader lease, or else a round of heartbeats.
+//!
+//! # Submodules
+//!
+//! | module | job |
+//! |---|---|
+//! | `compilation` | compiles statements, and limits the number of slow compilations |
+//! | `waiting` | waits for the write lane and for earlier commits |
+//! | `proposing` | sends completed transactions to Raft |
+//! | `query` | encodes the rows of a query |
+//! | `batch` | executes a list of statements in one request |
+//! | `undo_point` | wraps a statement in a savepoint if it may have to be undone |
+//! | `local` | read-only connections that also work on a follower |
+//! | `wait_pragma` | parses `PRAGMA dqlite_wait` |
+//! | `state` | reports the counters and the memory use of the connection |
+//! | `progress`, `totals`, `shape` | timing of requests, and statistics for each kind of statement |
+//! | `timeouts` | timeouts that can be changed at run time |
 
 use super::blockers::WriteTransaction;
 use super::connection::progress::{Progress, Stage, Text, shortened};
@@ -46,112 +84,120 @@ mod undo_point;
 pub mod wait_pragma;
 mod waiting;
 
-/// Time that a request with many statements may keep the write lane while others wait, in milliseconds. After
-/// that the request waits for the commit of its finished statements.
+/// How long a request with many statements may keep the write lane while other writers wait, in milliseconds.
+/// After that, the request releases the lane between two statements, and waits for the commit of its finished
+/// statements.
 const LANE_SHARE_MS: u64 = 5;
 /// Number of virtual machine instructions between two calls of SQLite's progress handler.
 const PROGRESS_OPCODES: i32 = 4000;
 
-/// Response to PREPARE.
+/// The reply to a PREPARE request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Prepared {
-    /// Id of the statement.
+    /// The id by which the client names the statement in EXEC, QUERY and FINALIZE requests.
     pub id: u32,
-    /// Number of parameters of the statement.
+    /// The number of parameters that the statement takes.
     pub parameters: u64,
-    /// Offset of the text after the statement.
+    /// The offset in the SQL text at which the rest after the prepared statement starts.
     pub tail_offset: usize,
 }
 
-/// Events of the current request. Each request begins without any.
+/// The events of the current request so far. They are reset at the start of each request.
 #[derive(Default)]
 struct CurrentRequest {
-    /// Whether it was confirmed that the committed view may be read.
+    /// Whether the committed view is known to be fresh enough for this request to read.
     is_confirmed: bool,
-    /// Whether transactions of the request have been committed.
+    /// Whether the request has already committed transactions. If so, the client must not be told to retry
+    /// it.
     has_committed: bool,
-    /// Whether the request had the lane and has released it for others.
+    /// Whether the request has held the write lane and has released it between two statements.
     has_released_lane: bool,
-    /// Whether the order to end a transaction came so late that it is committed.
+    /// Whether an operator asked to end the transaction, but so late that the transaction was proposed
+    /// anyway.
     has_outrun_order: bool,
 }
 
 /// Conditions that must hold before the response to the current request is sent.
 #[derive(Default)]
 struct AnswerConditions {
-    /// Newest transaction in the speculative view when the request entered it. It must be published first.
+    /// The number of the newest speculative transaction at the time when the request entered the speculative
+    /// view. The reply may depend on that transaction, so the transaction must be published first.
     base: Option<u64>,
-    /// Whether it is not yet confirmed that this node was still the leader at that time. The commit of an own
-    /// transaction confirms it, too.
+    /// Whether it remains to be confirmed that this node was still the leader when the request entered the
+    /// speculative view. The commit of one of the request's own transactions also confirms that.
     unconfirmed: bool,
-    /// Result of the newest transaction of this request.
+    /// Receives the result of the newest transaction that this request has proposed.
     own: Option<oneshot::Receiver<Result<(), Refused>>>,
-    /// Number of transactions of this request.
+    /// The number of transactions that this request has proposed.
     proposals: usize,
-    /// Whether the speculative transactions became invalid while this request wrote. If the last one was
-    /// dropped before it was proposed, no other result shows it.
+    /// Whether the speculative transactions of the database were dropped while this request was writing. The
+    /// flag is needed because the request's last transaction may have been dropped before it was proposed,
+    /// and `own` then does not report the loss.
     is_void: bool,
 }
 
-/// Text of a prepared statement.
+/// The information that the connection keeps about a prepared statement, besides SQLite's compiled form.
 #[derive(Default)]
 struct PreparedText {
-    /// Shortened text, for operators.
+    /// The start of the SQL text, which operators see while the statement runs.
     shown: Box<[u8]>,
     totals: Option<Arc<Totals>>,
-    /// Version of the schema with which SQLite has compiled the statement.
+    /// The version of the schema against which SQLite has compiled the statement.
     schema_version: u64,
-    /// Arguments of the statement if it is `PRAGMA dqlite_wait`, which the session executes.
+    /// The arguments, if the statement is `PRAGMA dqlite_wait`. The session executes that pragma, not SQLite.
     wait: Option<WaitPragma>,
-    /// Columns of its last query.
+    /// The result columns of the statement's last execution as a query.
     columns: Columns,
 }
 
-/// Connection of one client to a database. The order in which it is closed matters: see `drop`.
+/// The connection of one SQL client to a database. Its parts must be closed in a certain order, which its
+/// `Drop` implementation explains.
 pub struct DatabaseConnection {
     statements: Vec<Option<Statement>>,
     texts: Vec<PreparedText>,
-    /// Statements of earlier batches. The last one was used last.
+    /// Compiled statements of earlier batches, with the most recently used statement last.
     compiled: Vec<batch::Compiled>,
     sqlite: Option<VfsConnection>,
     lane: Option<LaneGuard>,
-    /// Time at which this request got the lane.
+    /// When the connection last took the write lane.
     lane_since: Instant,
     lane_time: Option<WriteLockTime>,
     transaction: Arc<WriteTransaction>,
     database: Arc<ReplicatedDatabase>,
-    /// Definitions by which long compilations are recognised.
+    /// The expanded sizes of the schema's views, triggers and generated columns. They predict which
+    /// statements take long to compile.
     definitions: SchemaDefinitions,
     resources: Arc<Resources>,
     budget: Arc<Budget>,
     progress: Arc<Progress>,
-    /// Value of [`ReplicatedDatabase::void_count`] when the connection got the lane.
+    /// The value of [`ReplicatedDatabase::void_count`] when the connection took the write lane.
     void_count: u64,
     conditions: AnswerConditions,
     request: CurrentRequest,
     /// Whether the client must not write.
     is_read_only: bool,
-    /// Longest wait for other writers that the client has asked for.
+    /// The client's own limit on how long a request waits for other writers, if the client has set one.
     max_wait: Option<Duration>,
-    /// Ids of the requests, if the client has asked for them.
+    /// The ids of the requests, if the client wants to be able to ask for the outcome of a lost reply.
     ids: Option<proposing::RequestIds>,
-    /// State of a connection that reads the copy of this node, whatever its role.
+    /// Set if this is a read-only connection that may also run on a follower.
     local: Option<local::Local>,
 }
 
 impl Drop for DatabaseConnection {
     fn drop(&mut self) {
-        // A request without an answer also counts: its client may have given up.
+        // A request that got no reply also counts in the statistics: its client may have given up waiting.
         self.progress.end();
-        // Closing rolls an open transaction back, which releases SQLite's write lock. The lane may be
-        // released only after that.
+        // Closing the SQLite connection rolls an open transaction back, which releases SQLite's write lock.
+        // The lane may be released only after that, or the next writer would find SQLite's lock taken.
         self.close_sqlite();
-        // If a statement has committed a transaction, the log must get it, whatever has ended the session.
+        // If SQLite has completed a transaction, the transaction must be proposed, however the session has
+        // ended. Otherwise it would block all later transactions of the database.
         self.propose(|| Receipt::PART);
         let operator = self.transaction.finish();
         self.pass_lane();
         if let Some(operator) = operator {
-            // The operator may have left.
+            // Sending fails if the operator has stopped waiting.
             let _ = operator.send(Ok(None));
         }
         self.database.end_reading();
@@ -160,7 +206,8 @@ impl Drop for DatabaseConnection {
 }
 
 impl DatabaseConnection {
-    /// Opens a database. Creates it if it does not exist.
+    /// Opens a connection to the database `name`, and creates the database if it does not exist. `watch` lets
+    /// long statements notice that the client has left.
     pub fn open(
         resources: &Arc<Resources>,
         name: &Bytes,
@@ -220,12 +267,15 @@ impl DatabaseConnection {
         Ok(self.sqlite()?.set_may_write_schema(access == Access::Admin)?)
     }
 
-    /// Puts a table in the place of the table about the node that has its name.
+    /// Replaces the status table that has the same name as `table`, for this connection only. Sessions use
+    /// this to hide rows and columns that their client has no right to see.
     pub fn replace_table(&self, table: &Arc<sqlite::Table>) -> Result<(), Failure> {
         Ok(self.sqlite()?.add_table(table)?)
     }
 
-    /// Must be called when no statement runs until the next request, or until the client has read its rows.
+    /// Records that the connection is waiting for its client, and gives up the resources of a running
+    /// statement. Must be called when no statement runs until the next request, or until the client has read
+    /// the rows sent so far.
     pub fn suspend(&self) {
         self.progress.enter(Stage::Client);
         self.budget.suspend();
@@ -234,7 +284,7 @@ impl DatabaseConnection {
         }
     }
 
-    /// Must be called when a query continues after [`DatabaseConnection::suspend`].
+    /// Records that a query is executing again after [`DatabaseConnection::suspend`].
     pub fn continue_query(&self) {
         self.progress.enter(Stage::Execution);
         if let Some(lane) = &self.lane {
@@ -242,18 +292,18 @@ impl DatabaseConnection {
         }
     }
 
-    /// Must be called when the answer to a request is complete.
+    /// Adds the current request to the statistics. Must be called when the reply is complete.
     pub fn end_request(&self) {
         self.progress.end();
     }
 
-    /// Returns the progress of the requests of this connection.
+    /// Returns the timing record of this connection's requests, which the status tables read.
     pub fn progress(&self) -> &Arc<Progress> {
         &self.progress
     }
 
-    /// Returns the write transaction of this connection. The order to end it is carried out by dropping the
-    /// connection; until then, every statement fails.
+    /// Returns the handle through which an operator can ask to end this connection's write transaction. The
+    /// session carries out such a request by dropping the connection. Until then, every statement fails.
     pub fn transaction(&self) -> &Arc<WriteTransaction> {
         &self.transaction
     }
@@ -277,7 +327,8 @@ impl DatabaseConnection {
         self.sqlite.as_ref().ok_or_else(|| failure::NO_DATABASE.into())
     }
 
-    /// Executes PREPARE. If `allow_tail` is false, fails if the text contains a second statement.
+    /// Executes PREPARE: compiles the first statement of `sql` and keeps it under an id. If `allow_tail` is
+    /// false, fails if the text contains a second statement.
     pub async fn prepare(&mut self, sql: &[u8], allow_tail: bool) -> Result<Prepared, Failure> {
         self.begin_request(Text::Uncounted(sql));
         if self.local.is_none() {
@@ -315,12 +366,12 @@ impl DatabaseConnection {
         Ok(Prepared { id: id as u32, parameters, tail_offset })
     }
 
-    /// Executes FINALIZE.
+    /// Executes FINALIZE: frees the prepared statement with this id.
     pub fn finalize(&mut self, id: u32) -> Result<(), Failure> {
         self.take_statement(id).map(drop)
     }
 
-    /// Executes EXEC.
+    /// Executes EXEC: runs a prepared statement that returns no rows, and waits for the commit of its writes.
     pub async fn exec(&mut self, id: u32, mut params: Params) -> Result<ExecResult, Failure> {
         self.begin_prepared(id);
         self.wait_to_compile_again(id).await?;
@@ -330,7 +381,8 @@ impl DatabaseConnection {
         self.finish(outcome).await
     }
 
-    /// Executes EXEC_SQL: all statements of the text. Each takes its parameters from the rest of one list.
+    /// Executes EXEC_SQL: compiles and runs all statements of the text in order. The statements share one
+    /// list of parameters, from which each takes as many as it needs.
     pub async fn exec_sql(&mut self, sql: Bytes, params: Params) -> Result<ExecResult, Failure> {
         self.begin_request(Text::Sql(sql.strip_suffix(b"\0").unwrap_or(&sql)));
         let outcome = self.exec_all(&sql, params).await;
@@ -354,9 +406,12 @@ impl DatabaseConnection {
         }
     }
 
-    /// Lets other sessions run between two statements of a long request. Also releases the write lane if
-    /// others wait for it and no write transaction is open. Then waits for the commit, because without the
-    /// lane, this session must not see its own uncommitted writes.
+    /// Lets other sessions run between two statements of a long request.
+    ///
+    /// Unless a write transaction is open, this also releases the write lane if other writers have been kept
+    /// waiting, or if too many transactions are uncommitted. The session must then wait for the commit of its
+    /// statements so far. Without the lane it reads the committed view, which would otherwise lack its own
+    /// writes.
     async fn pause(&mut self) -> Result<(), Failure> {
         // Without a multi-threaded runtime, as in tests, no other sessions can run.
         if blocking_runtime().is_none() {
@@ -379,8 +434,9 @@ impl DatabaseConnection {
         Ok(())
     }
 
-    /// Executes QUERY. Returns the running statement, from which the caller takes the rows. The caller must
-    /// then call [`DatabaseConnection::end_query`].
+    /// Executes QUERY: starts a prepared statement that returns rows. The caller takes the rows from the
+    /// returned [`Query`], and must then call [`DatabaseConnection::end_query`] or
+    /// [`DatabaseConnection::undo_query`].
     pub async fn query(&mut self, id: u32, params: Params) -> Result<Query, Failure> {
         self.begin_prepared(id);
         self.wait_to_compile_again(id).await?;
@@ -390,7 +446,8 @@ impl DatabaseConnection {
         self.begin_query(query, params).await
     }
 
-    /// Executes QUERY_SQL, whose text must contain exactly one statement.
+    /// Executes QUERY_SQL: like [`DatabaseConnection::query`], but compiles the statement first. The text
+    /// must contain exactly one statement.
     pub async fn query_sql(&mut self, sql: &[u8], params: Params) -> Result<Query, Failure> {
         self.begin_request(Text::Sql(sql));
         let (statement, tail_offset) = self.compile_confirmed(sql).await?;
@@ -429,8 +486,8 @@ impl DatabaseConnection {
         Ok(())
     }
 
-    /// Continues a query after the client has read the previous rows. Waits until the state on which those
-    /// rows depend is committed.
+    /// Prepares a query for its next chunk of rows. Waits until the speculative state on which the query's
+    /// rows depend is committed, and lets other sessions run if the query has used up its time budget.
     pub async fn resume_query(&mut self) -> Result<(), Failure> {
         self.settle_base().await?;
         if self.budget.is_spent() {
@@ -462,7 +519,9 @@ impl DatabaseConnection {
         ended
     }
 
-    /// Resets the statement of a query, and ends its savepoint. Returns how the statement has really ended.
+    /// Resets the statement of a query and ends its savepoint, if it has one. Returns how the statement has
+    /// really ended, which is [`Ending::Failed`] instead of `ending` if its last step failed, and the result
+    /// of ending the savepoint.
     fn reset_query(&mut self, query: &mut Query, ending: Ending) -> (Ending, Result<(), Failure>) {
         let has_failed = !self.budget.end_call(|| query.statement.reset());
         let ending = if has_failed { Ending::Failed } else { ending };
@@ -483,7 +542,8 @@ impl DatabaseConnection {
         })
     }
 
-    /// Returns a prepared statement to its slot, which is gone if the connection had to be closed meanwhile.
+    /// Returns a prepared statement to its slot after an execution. The slot is gone if the SQLite connection
+    /// had to be closed meanwhile.
     fn put_back(&mut self, slot: usize, statement: Statement) {
         if let Some(slot) = self.statements.get_mut(slot) {
             *slot = Some(statement);
@@ -499,18 +559,21 @@ impl DatabaseConnection {
         self.leave().await?;
         match outcome {
             Ok(()) => result,
-            // Earlier statements of the same request may have been committed.
+            // The client would retry the whole request, but earlier statements of the request may have been
+            // committed. So report an unknown outcome instead.
             Err(failure) if wrote && self.is_for_next_leader(&failure) => Err(Refused::LeadershipLost.into()),
             Err(failure) => Err(self.explain(failure)),
         }
     }
 
-    /// Returns the error for the client. If a statement was interrupted because the leadership had ended, the
-    /// client gets `NotLeader`, so that it retries the statement on the new leader.
+    /// Replaces an error of SQLite with an error that names the real cause, if the connection knows that
+    /// cause. For example, if a statement was interrupted because the leadership ended, the client gets
+    /// `NotLeader`, so that it retries the statement on the new leader.
     pub fn explain(&self, failure: Failure) -> Failure {
         let lost_view = self.sqlite.as_ref().is_some_and(|sqlite| sqlite.take_lost_view());
         match failure.code {
-            // SQLite also calls the progress hook after a commit. The client must not retry the statement.
+            // SQLite also calls the progress hook after a commit, so an interrupted statement may have
+            // committed. The client must not retry the statement.
             INTERRUPT if self.request.has_outrun_order => Refused::LeadershipLost.into(),
             INTERRUPT if self.budget.leadership_ended() => Refused::NotLeader.into(),
             INTERRUPT if self.budget.was_refused() => failure::TOO_MANY_STATEMENTS.into(),
@@ -525,7 +588,8 @@ impl DatabaseConnection {
             || failure.code == INTERRUPT && self.budget.leadership_ended()
     }
 
-    /// Executes a statement, after which the request has the text `tail`.
+    /// Binds and executes one statement, and proposes the transactions that it completes. `tail` is the SQL
+    /// that follows the statement in the request.
     async fn exec_statement(
         &mut self,
         statement: &mut Statement,
@@ -548,8 +612,8 @@ impl DatabaseConnection {
         outcome
     }
 
-    /// Executes a statement that may have to be undone. EXEC fails because of a row, and then changes
-    /// nothing.
+    /// Executes a statement inside a savepoint. EXEC fails if its statement returns a row, as
+    /// `INSERT ... RETURNING` does, and the savepoint ensures that the failed request changes nothing.
     fn step_with_undo_point(&mut self, statement: &mut Statement) -> Result<(), Failure> {
         let sqlite = self.sqlite()?;
         let undo_point = self.budget.call(|| UndoPoint::begin(sqlite, statement))??;
@@ -571,14 +635,16 @@ impl DatabaseConnection {
         })?;
         match stepped? {
             Step::Done => Ok(()),
-            // Many programs begin with this statement, and most drivers discard its row.
+            // Many applications start with `PRAGMA journal_mode = WAL`, and most drivers discard the row that
+            // it returns.
             Step::Row if statement.asks_for_wal() => Ok(()),
             Step::Row => Err(failure::ROWS_YIELDED.into()),
         }
     }
 
-    /// Prepares the execution of a statement. If it writes, waits for the lane and switches to the
-    /// speculative view, unless an open transaction of this connection has done this already.
+    /// Prepares the connection to execute a statement. If the statement `writes`, waits for the write lane
+    /// and switches to the speculative view, unless the connection still holds the lane from an earlier
+    /// statement. Otherwise confirms that the committed view may be read.
     async fn enter(&mut self, writes: bool) -> Result<(), Failure> {
         if self.transaction.is_ordered_to_end() {
             return Err(failure::ENDED_BY_OPERATOR.into());
@@ -595,14 +661,16 @@ impl DatabaseConnection {
         let lane = self.wait_for_lane().await?;
         let base = database.proposed();
         let upgrade = self.sqlite()?.transaction_state() == TransactionState::Read;
-        // A transaction that has read the committed view may write only if the speculative view is the same.
+        // A transaction that has already read the committed view cannot change its view. It may write only
+        // when both views are equal, that is, when all earlier transactions are published.
         let may_write = || !database.has_backlog() && (!upgrade || database.published() == base);
         if !may_write() {
-            // The box keeps the timer out of the future of every statement.
+            // Boxing keeps the timer of this rare wait from enlarging the future of every statement.
             Box::pin(self.wait_for_commits(&lane, may_write)).await?;
         }
         self.sqlite()?.set_size_limit(self.resources.registry.size_limit_pages(&database.name)?);
-        // With both checks, only the leadership in which the connection was opened accepts its transactions.
+        // Together, these two checks ensure that a connection's transactions are accepted only during the
+        // leadership in which the connection was opened.
         if database.void_count() != self.void_count || self.budget.leadership_ended() {
             return Err(Refused::NotLeader.into());
         }
@@ -624,8 +692,10 @@ impl DatabaseConnection {
         Ok(())
     }
 
-    /// Prepares a statement that reads the committed view, which must contain everything that was ever
-    /// confirmed to a client. Within a read transaction the view is already determined.
+    /// Prepares a statement that reads the committed view. For a linearizable read, that view must contain
+    /// every commit that was ever acknowledged to a client, so this confirms the leadership unless the leader
+    /// lease is valid. Inside a read transaction nothing is confirmed, because the transaction already has
+    /// its snapshot.
     async fn confirm_read(&mut self) -> Result<(), Failure> {
         self.show_committed()?;
         if self.database.vfs.has(DatabaseDefect::ReadUnconfirmed) {
@@ -674,8 +744,8 @@ impl DatabaseConnection {
         Ok(())
     }
 
-    /// Releases the lane after the last statement of a request, unless a write transaction is open. Then
-    /// waits until the state on which the response depends is committed and published.
+    /// Releases the write lane after the last statement of a request, unless a write transaction is open.
+    /// Then waits until the state on which the reply depends is committed and published.
     async fn leave(&mut self) -> Result<(), Failure> {
         let mut reads = false;
         if let Some(lane) = &self.lane {
@@ -683,8 +753,8 @@ impl DatabaseConnection {
             if state == Some(TransactionState::Write) {
                 lane.keep_for_transaction(self.budget.client());
             } else {
-                // Outside of a transaction, the connection stays in the speculative view until
-                // `show_committed` precedes its next read.
+                // Outside of a transaction, the connection simply stays in the speculative view.
+                // `show_committed` switches the view before the next read.
                 if let Some(sqlite) = &self.sqlite {
                     sqlite.revoke_permit();
                     reads = state == Some(TransactionState::Read) && sqlite.view() == View::Speculative;
@@ -696,30 +766,33 @@ impl DatabaseConnection {
         if reads { self.leave_speculative_view(settled) } else { settled }
     }
 
-    /// Ends the use of the speculative view by a read transaction without the lane. Such a transaction is
-    /// left by statements that take part in the order of writes and then change nothing, such as `CREATE
-    /// TABLE IF NOT EXISTS`. Its client may be silent for ever, and must not block followers and checkpoints
-    /// meanwhile.
+    /// Moves an open read transaction from the speculative view to the committed view, after the lane was
+    /// released. `settled` is the result of the wait for the commit of the state that the transaction sees.
+    ///
+    /// Such a transaction results from a statement that takes the lane because it might write, and then
+    /// changes nothing, such as `CREATE TABLE IF NOT EXISTS`. The client may leave the transaction open
+    /// indefinitely. In the speculative view, the transaction would block checkpoints, and would keep this
+    /// node from following another leader.
     fn leave_speculative_view(&mut self, settled: Result<(), Failure>) -> Result<(), Failure> {
         let left = settled.and_then(|()| Ok(self.sqlite()?.continue_committed()?));
         if left.is_err() {
-            // The transaction sees what may never be committed.
+            // The transaction sees data that may never be committed, so it must not read again.
             self.close_sqlite();
         }
         self.database.end_reading();
         left
     }
 
-    /// Closes the connection to SQLite, because its view must not be read any more. The client gets an error
-    /// for every further request.
+    /// Closes the SQLite connection, for example because its view must not be read again. Every further
+    /// request of the client fails.
     fn close_sqlite(&mut self) {
         self.statements.clear();
         self.compiled.clear();
         self.sqlite = None;
     }
 
-    /// Switches to the committed view, unless the connection holds the lane. Must be called before every
-    /// read, including that of the schema.
+    /// Switches to the committed view, unless the connection holds the write lane or SQLite has a transaction
+    /// open. Must be called before every read, including a read of the schema.
     fn show_committed(&mut self) -> Result<(), Failure> {
         let sqlite = self.sqlite()?;
         let keeps = self.lane.is_some() || sqlite.view() == View::Committed;
@@ -734,8 +807,9 @@ impl DatabaseConnection {
         Ok(())
     }
 
-    /// Notes that the write transaction is over. Unless it has committed, an order to end it stays in force:
-    /// its client may have further statements for it.
+    /// Records that the write transaction is over. If an operator has asked to end the transaction and it has
+    /// not committed, the end request stays in force. The client may still send statements that were meant
+    /// for the transaction, and these must fail.
     fn finish_transaction(&mut self, has_committed: bool) {
         if has_committed || !self.transaction.is_ordered_to_end() {
             self.request.has_outrun_order |= self.transaction.finish().is_some();
@@ -752,7 +826,8 @@ impl DatabaseConnection {
         self.lane_time = None;
     }
 
-    /// Waits until the state on which the response depends is committed and published.
+    /// Waits until all [`AnswerConditions`] hold: the state on which the reply depends is committed and
+    /// published.
     async fn settle(&mut self) -> Result<(), Failure> {
         self.budget.suspend();
         let conditions = std::mem::take(&mut self.conditions);
@@ -771,7 +846,8 @@ impl DatabaseConnection {
         match outcome {
             Ok(()) if conditions.is_void => Err(Refused::LeadershipLost.into()),
             Ok(()) => Ok(()),
-            // An earlier transaction of the same request may have been committed.
+            // An earlier transaction of the same request may have been committed, so the client must not
+            // retry.
             Err(Refused::NotLeader) if conditions.proposals > 1 || self.request.has_committed => {
                 Err(Refused::LeadershipLost.into())
             }
@@ -789,7 +865,8 @@ impl DatabaseConnection {
             self.database.wait_published(self.void_count, |published| published >= base).await?;
             self.progress.enter(Stage::Execution);
         }
-        // An error, or a write that changed no rows, also contains information about the database.
+        // An error, or a write that changed no rows, also reveals something about the database. Such a reply
+        // needs the same confirmation as a read.
         if std::mem::take(&mut self.conditions.unconfirmed) {
             self.confirm().await?;
         }
@@ -802,8 +879,9 @@ impl DatabaseConnection {
     }
 }
 
-/// Refuses names with a special meaning in C: SQLite's private databases, and the WAL or journal of another
-/// database. Such a name in the log would stop all C servers of the cluster.
+/// Refuses database names that have a special meaning to C dqlite: the names of SQLite's private databases,
+/// and names that look like the WAL or journal of another database. Such a name in the log would stop all C
+/// dqlite servers of the cluster.
 pub(super) fn check_name(name: &[u8]) -> Result<(), Failure> {
     let reserved = name.is_empty() || name == b":memory:";
     if reserved || name.ends_with(b"-wal") || name.ends_with(b"-journal") {
@@ -813,7 +891,8 @@ pub(super) fn check_name(name: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Binds the next parameters of the list to a statement. Missing ones are NULL.
+/// Binds the next parameters of the list to a statement. If the list is too short, the remaining parameters
+/// are NULL.
 fn bind(statement: &mut Statement, params: &mut Params) -> Result<(), Failure> {
     statement.clear_bindings();
     for (number, value) in (1..=statement.parameter_count()).zip(params) {

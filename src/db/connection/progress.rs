@@ -1,8 +1,14 @@
-//! Progress of the requests of a connection: in which stage a request is, and how long each stage has taken.
+//! Measures where the requests of a connection spend their time.
 //!
-//! Only the session writes, and without waiting, so each change of the stage costs one look at the clock.
-//! Other threads read the progress for the table `dqlite_statements`. Each statement that ends is added to
-//! its [totals](super::totals).
+//! An operator who sees a slow request needs to know whether it waits for other writers, for SQLite, for Raft
+//! or for its own client. So each connection records the [`Stage`] of its current request, and the time spent
+//! in each stage. The status table `dqlite_statements` shows this for the requests that are running. A
+//! finished request is added to the node's latency histograms, and each of its statements to the
+//! [per-statement totals](super::totals). Slow requests are also reported one by one.
+//!
+//! Measuring must not slow requests down. Only the task that serves the connection writes its [`Progress`],
+//! so a change of stage costs one clock read and a few relaxed atomic operations. Other threads only read,
+//! and may see values from slightly different moments.
 
 use super::shape::{SCANNED_SIZE_MAX, shape_of};
 use super::totals::{ClientName, Subject, Totals, TotalsTable, WriteLockTime};
@@ -15,32 +21,34 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use twox_hash::XxHash3_64;
 
-/// Longest part of the text of a request that operators see, in bytes.
+/// How much of a request's SQL text operators can see, in bytes.
 const SQL_SHOWN_SIZE_MAX: usize = 200;
-/// Number of shapes whose totals a connection finds without the table.
+/// The number of slots in a connection's cache of statement totals. A hit avoids the lock of the node-wide
+/// table.
 const RECENT_TEXTS: usize = 32;
 
-/// Stage of a request. All stages of a request together last as long as the request.
+/// The activity of a request at a given moment. A request is always in exactly one stage, so its stage times
+/// add up to its duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// The request waits until it may write, because of other writers of the database.
+    /// The request waits for other writers of the database, before it may write.
     Lane,
-    /// SQLite works, or waits for a processor.
+    /// SQLite is working on the request, or is waiting for a processor.
     Execution,
-    /// The session waits for other servers to confirm that this one still leads.
+    /// The session waits for other servers to confirm that this node is still the leader.
     Leadership,
     /// The session waits until a transaction is committed and published.
     Commit,
-    /// The session waits until the client accepts the rows that were found so far.
+    /// The session waits until the client has accepted the rows that were produced so far.
     Client,
 }
 
 impl Stage {
-    /// All stages, in the order of their numbers.
+    /// All stages, in the order of their discriminants.
     pub const ALL: [Stage; 5] =
         [Stage::Lane, Stage::Execution, Stage::Leadership, Stage::Commit, Stage::Client];
 
-    /// Returns the name for operators.
+    /// Returns the name of the stage in status tables and logs.
     pub fn name(self) -> &'static str {
         match self {
             Stage::Lane => "lane",
@@ -52,104 +60,109 @@ impl Stage {
     }
 }
 
-/// Durations that the threads of a node have measured since its start.
+/// The timing statistics of a node since its start.
 #[derive(Default)]
 pub struct Latency {
-    /// Requests that use a database, from their arrival to the answer.
+    /// The durations of requests that use a database, from their arrival to the reply.
     pub request: Histogram,
-    /// Stages of these requests, each only if a request had it.
+    /// The time that those requests spent in each stage, indexed by [`Stage`]. A request counts only for the
+    /// stages that it entered.
     pub stages: [Histogram; Stage::ALL.len()],
-    /// Times from the execution of a transaction until a majority of the voters has stored it.
+    /// The times from the execution of a transaction until a quorum has stored it.
     pub quorum: Histogram,
-    /// Times for making a committed transaction visible.
+    /// The times needed to make a committed transaction visible to readers.
     pub publishing: Histogram,
-    /// Writes to the log on the disk of this server. The store measures them.
+    /// The durations of log writes on this server's disk. The store measures them and supplies the histogram.
     pub disk: OnceLock<Arc<Histogram>>,
-    /// Totals of each statement.
+    /// The totals for each kind of statement.
     pub totals: TotalsTable,
-    /// Number of slow requests.
+    /// The number of requests that exceeded the threshold for slow requests.
     pub slow: AtomicU64,
-    /// Receives each of them when it has ended. Must not wait.
+    /// Called with each slow request when the request has ended. The callback must not block.
     pub report_slow: OnceLock<ReportSlow>,
 }
 
-/// Function that receives slow requests.
+/// A callback that receives slow requests.
 pub type ReportSlow = Box<dyn Fn(RunningRequest) + Send + Sync>;
 
-/// Value of [`Progress::stage`] between two requests.
+/// The value of [`Progress::stage`] between two requests.
 const IDLE: usize = Stage::ALL.len();
 
-/// Progress of the current request.
+/// The stage and the timing of a connection's current request. The session writes it, and status tables read
+/// it.
 pub struct Progress {
     database: Bytes,
     latency: Arc<Latency>,
     timeouts: Arc<Timeouts>,
     origin: Instant,
-    /// Number of the stage, or [`IDLE`].
+    /// The discriminant of the current [`Stage`], or [`IDLE`].
     stage: AtomicUsize,
-    /// Begin of the request, in nanoseconds after `origin`, as all times here.
+    /// The start of the request. Like all points in time here, it is in nanoseconds after `origin`.
     begun_ns: AtomicU64,
-    /// Begin of the stage.
+    /// The start of the current stage.
     entered_ns: AtomicU64,
-    /// Durations of the stages that have ended. 0 for stages that the request did not have.
+    /// The time spent in each stage, without the current visit. 0 for a stage that the request has not been
+    /// in.
     spent_ns: [AtomicU64; Stage::ALL.len()],
-    /// Rows and pages of the statement so far.
+    /// The numbers of rows and pages that the current statement has handled so far.
     rows: AtomicU64,
     pages: AtomicU64,
     current: Mutex<Current>,
 }
 
-/// Statement that is being executed, and its client.
+/// The statement that is being executed, and the client that sent it.
 #[derive(Default)]
 struct Current {
-    /// Shortened text.
+    /// The start of the SQL text.
     sql: Vec<u8>,
     totals: Option<Arc<Totals>>,
-    /// Time of the earlier statements of the request, and its part in SQLite.
+    /// The part of the request's time that was already added to the totals of its earlier statements: the
+    /// whole time, and the time in SQLite.
     counted_ns: (u64, u64),
     client: ClientName,
-    /// Time for which the client has held the write lock, also of databases that it had open earlier.
+    /// The client's total time with a write lock, including databases that the client had open earlier.
     write_lock_ns: Arc<AtomicU64>,
-    /// Totals of recent shapes with their hashes, each at the place that its hash gives.
+    /// A direct-mapped cache of the totals of recent statements. Each slot has the hash of a normalized
+    /// statement text, and the totals for that text.
     recent: Vec<Option<(u64, Arc<Totals>)>>,
 }
 
-/// Text of a request.
+/// Describes a request: which text operators see, and to which totals the request is added.
 pub enum Text<'a> {
-    /// SQL that is executed.
+    /// SQL that is executed directly. Its totals are found by its normalized text.
     Sql(&'a [u8]),
-    /// Shortened text of a prepared statement, and its totals.
+    /// The shortened text of a prepared statement, and the totals that were looked up when it was prepared.
     Prepared(&'a [u8], &'a mut Arc<Totals>),
-    /// Name of a request without SQL.
+    /// The name of a request that has no SQL, such as a page client's COMMIT.
     Label(&'static str),
-    /// Text that is only shown.
+    /// A text that operators see, for a request that is added to no totals.
     Uncounted(&'a [u8]),
 }
 
-/// Request that is being executed.
+/// A snapshot of a request, for the table `dqlite_statements` and for reports of slow requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningRequest {
-    /// Name of the database.
+    /// The name of the database that the request uses.
     pub database: Bytes,
-    /// Current stage.
+    /// The stage that the request is in.
     pub stage: Stage,
-    /// Time since the begin of the request.
+    /// The time since the start of the request.
     pub running: Duration,
-    /// Durations of all stages, in the order of [`Stage::ALL`].
+    /// The time spent in each stage, in the order of [`Stage::ALL`].
     pub spent: [Duration; Stage::ALL.len()],
-    /// Shortened text; empty if operators must not see it.
+    /// The start of the SQL text. Empty if the node is configured to hide SQL from operators.
     pub sql: Vec<u8>,
-    /// Client that has sent it.
+    /// The client that sent the request.
     pub client: ClientName,
 }
 
-/// Returns the first part of a text, which is shown to operators.
+/// Returns the start of a SQL text, which is as much as operators get to see.
 pub fn shortened(sql: &[u8]) -> &[u8] {
     &sql[..sql.len().min(SQL_SHOWN_SIZE_MAX)]
 }
 
 impl Progress {
-    /// Creates the progress of a connection to this database. Its durations are added to `latency`.
+    /// Creates the record for a connection to `database`. Finished requests are added to `latency`.
     pub fn new(database: &Bytes, latency: Arc<Latency>, timeouts: Arc<Timeouts>) -> Progress {
         Progress {
             // The name is copied, because a slice would keep the whole request in memory.
@@ -175,7 +188,8 @@ impl Progress {
         u64::try_from(time.saturating_duration_since(self.origin).as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Names the client of the later requests, and the sum of its times with the write lock.
+    /// Sets the client to which later requests are attributed. Their time with the write lock is added to the
+    /// counter `write_lock_ns`.
     pub fn set_client(&self, client: ClientName, write_lock_ns: &Arc<AtomicU64>) {
         let mut current = self.current.lock();
         current.client = client;
@@ -183,7 +197,7 @@ impl Progress {
         current.recent.clear();
     }
 
-    /// Returns the totals of a statement that is prepared.
+    /// Looks up the totals for a statement that is being prepared, so that its executions need no lookup.
     pub fn totals_of(&self, sql: &[u8]) -> Arc<Totals> {
         self.find_totals(&mut self.current.lock(), sql, shape_of)
     }
@@ -197,7 +211,8 @@ impl Progress {
             Some((known, _)) if *known == hash => None,
             _ => Some(shape(text)),
         };
-        // Texts with values in them seldom repeat, but their shapes do.
+        // A text that contains literal values seldom repeats, but its normalized form does. So the cache is
+        // keyed by the normalized form.
         let hash = shape.as_deref().map_or(hash, XxHash3_64::oneshot);
         let recent = &mut current.recent[place(hash)];
         let (_, totals) = match recent {
@@ -230,7 +245,7 @@ impl Progress {
         }
     }
 
-    /// Notes that the request goes on with another statement, which has totals of its own.
+    /// Records that the request continues with another statement, which is added to its own totals.
     pub fn continue_with(&self, sql: &[u8]) {
         if let Some(stage) = Stage::ALL.get(self.stage.load(Relaxed)) {
             self.end_stage(*stage, self.now_ns());
@@ -240,17 +255,18 @@ impl Progress {
         self.set_text(&mut current, Text::Sql(sql));
     }
 
-    /// Counts rows that the statement has returned or changed.
+    /// Adds to the number of rows that the current statement has returned or changed.
     pub fn count_rows(&self, rows: u64) {
         self.rows.store(self.rows.load(Relaxed) + rows, Relaxed);
     }
 
-    /// Counts pages that it has read for a page client, or written.
+    /// Adds to the number of pages that the current statement has written, or has read for a page client.
     pub fn count_pages(&self, pages: usize) {
         self.pages.store(self.pages.load(Relaxed) + pages as u64, Relaxed);
     }
 
-    /// Notes that the statement has taken the write lock at this time. Dropping the result ends that.
+    /// Starts to measure how long the write lock is held, from `since` until the result is dropped. Returns
+    /// `None` if the current statement has no totals.
     pub fn hold_write_lock(&self, since: Instant) -> Option<WriteLockTime> {
         let current = self.current.lock();
         Some(WriteLockTime {
@@ -260,7 +276,7 @@ impl Progress {
         })
     }
 
-    /// Adds the statement to its totals. Its last stage must have ended.
+    /// Adds the current statement to its totals. The time of its last stage must already be in `spent_ns`.
     fn end_statement(&self, current: &mut Current) {
         let Some(totals) = current.totals.take() else { return };
         let spent_ns = |stage: Stage| self.spent_ns[stage as usize].load(Relaxed);
@@ -281,7 +297,7 @@ impl Progress {
         }
     }
 
-    /// Notes that a request begins at this time, with its execution.
+    /// Records that a request starts at `now`, in [`Stage::Execution`].
     pub fn begin(&self, text: Text<'_>, now: Instant) {
         let mut current = self.current.lock();
         current.counted_ns = (0, 0);
@@ -294,7 +310,8 @@ impl Progress {
         self.stage.store(Stage::Execution as usize, Relaxed);
     }
 
-    /// Notes that another stage begins, unless there is no request. Returns the previous stage.
+    /// Switches the current request to `stage`, and returns the previous stage. Does nothing between
+    /// requests.
     pub fn enter(&self, stage: Stage) -> Stage {
         let Some(before) = Stage::ALL.get(self.stage.load(Relaxed)) else { return stage };
         if *before != stage {
@@ -306,13 +323,14 @@ impl Progress {
 
     fn end_stage(&self, stage: Stage, now_ns: u64) {
         let spent = &self.spent_ns[stage as usize];
-        // A stage that was shorter than the clock can measure has taken place all the same.
+        // Count at least 1 ns, because 0 means that the request was never in this stage.
         let took = now_ns.saturating_sub(self.entered_ns.load(Relaxed)).max(1);
         spent.store(spent.load(Relaxed) + took, Relaxed);
         self.entered_ns.store(now_ns, Relaxed);
     }
 
-    /// Notes that the answer is complete, or that there will be none.
+    /// Records that the reply is complete, or that there will be no reply, and adds the request to the
+    /// statistics.
     pub fn end(&self) {
         let Some(stage) = Stage::ALL.get(self.stage.load(Relaxed)) else { return };
         let now = self.now_ns();
@@ -348,7 +366,8 @@ impl Progress {
         }
     }
 
-    /// Returns the current request. Its parts may be of different moments, since nobody waits for the reader.
+    /// Returns a snapshot of the current request, or `None` between requests. The session keeps running
+    /// meanwhile, so the fields may be from slightly different moments.
     pub fn running(&self) -> Option<RunningRequest> {
         let stage = *Stage::ALL.get(self.stage.load(Relaxed))?;
         let now = self.now_ns();

@@ -1,5 +1,14 @@
-//! Proposals of a connection. If the client has asked for it, each one carries the id and the result of its
-//! request. So any later leader can answer a client that has lost the response: see [`crate::db::outcomes`].
+//! Hands the transactions that a SQL connection has executed to Raft, tagged with the id of their request.
+//!
+//! When SQLite commits a transaction on the leader, the changed pages are only in memory.
+//! [`DatabaseConnection::propose`] collects them after each statement, and sends them to the thread that runs
+//! Raft, to become a log entry.
+//!
+//! A client that loses its connection during a write does not know whether the write was committed, and a
+//! retry could execute it twice. A client can therefore ask that its requests get ids. Each log entry then
+//! carries the id of its request, and a *receipt* with the request's result: the last row id, the number of
+//! changed rows and a result code. Because both are in the log, any later leader can tell the client what
+//! happened. [`crate::db::outcomes`] implements that lookup.
 
 use super::DatabaseConnection;
 use super::undo_point::Ending;
@@ -13,20 +22,23 @@ use crate::wire::result_code::CONSTRAINT;
 use crate::wire::rights::Rights;
 use std::sync::Arc;
 
-/// Ids of the requests of a connection.
+/// The ids of a connection's requests. Client and server both count the requests, so the ids need not be
+/// sent.
 pub(super) struct RequestIds {
-    /// First id; 0 if the connection cannot write.
+    /// The random number from which the ids count up. 0 if the connection cannot write.
     first: u64,
-    /// Id of the current request.
+    /// The id of the current request.
     current: u64,
     registration: Option<Arc<Registration>>,
 }
 
 impl DatabaseConnection {
-    /// Gives the requests ids from now on, unless they have some. `first_id` must be random, and not 0.
-    /// Returns `None` if that is not possible.
+    /// Starts to give this connection's requests ids, unless they already have ids. `first_id` must be
+    /// random, and not 0. Returns `None` if ids are not possible, for example because the connection's
+    /// leadership has ended.
     pub fn track_commits(&mut self, first_id: u64, rights: &Rights) -> Option<Tracking> {
-        // In this order, the two checks show that the current leadership is that of the connection.
+        // First check that the node leads, and then that no leadership has ended since the connection was
+        // opened. In this order, the two checks show that the current leadership is the connection's.
         let leads = || self.resources.leadership.is_leading() && !self.budget.leadership_ended();
         if self.ids.is_none() && self.is_read_only {
             self.ids = Some(RequestIds { first: 0, current: 0, registration: None });
@@ -40,28 +52,32 @@ impl DatabaseConnection {
         self.tracking()
     }
 
-    /// Must be called for each request of a type that executes SQL, also if it is refused.
+    /// Advances the request id. Must be called for each request of a type that executes SQL, even if the
+    /// request is refused, because the client counts in the same way.
     pub fn count_request(&mut self) {
         if let Some(ids) = &mut self.ids {
             ids.current = ids.current.wrapping_add(1);
         }
     }
 
-    /// Returns what the client needs to ask for the outcome of later requests, if they have ids.
+    /// Returns what the client needs in order to ask for the outcome of later requests: the first id, and a
+    /// log index after which their entries would be. Returns `None` if the requests have no ids.
     pub fn tracking(&self) -> Option<Tracking> {
         let first_id = self.ids.as_ref()?.first;
         let index = if first_id == 0 { 0 } else { self.resources.registry.vfs().index() };
         Some(Tracking { first_id, index })
     }
 
-    /// Sends the transactions that a statement has closed to the Raft thread. `code` returns the code for the
-    /// receipt of the last one. Never waits: if the session ended meanwhile, the transaction would stay in
-    /// the pipeline and never be published.
+    /// Sends the transactions that the last statement has completed to the Raft thread. `code` returns the
+    /// result code for the receipt of the last of these transactions.
+    ///
+    /// This function never waits. If the session were cancelled during a wait, a transaction would stay in
+    /// the speculative view and never be published.
     pub(super) fn propose(&mut self, code: impl Fn() -> u16) {
         if self.lane.is_none() {
             return;
         }
-        // One step may close several transactions: `PRAGMA optimize` commits after each table.
+        // One step may complete several transactions: `PRAGMA optimize` commits after each table.
         let mut next = self.database.vfs.take_transaction();
         let has_committed = next.is_some();
         let writes = |sqlite: &VfsConnection| sqlite.transaction_state() == TransactionState::Write;
@@ -76,7 +92,7 @@ impl DatabaseConnection {
         self.conditions.is_void |= self.database.void_count() != self.void_count;
     }
 
-    /// Returns the id of the current request with its receipt, if it has one.
+    /// Returns the id and the receipt of the current request, or `None` if the requests have no ids.
     fn mark(&self, code: impl FnOnce() -> u16) -> Option<Mark> {
         let id = self.ids.as_ref()?.current;
         let receipt = self.state().map_or(Receipt::NONE, |state| Receipt::new(state.counters, code()));
@@ -89,7 +105,9 @@ impl DatabaseConnection {
             receipt: mark.map(|mark| mark.receipt),
             has_page_clients: self.database.vfs.has_page_clients(),
         };
-        // Behind a transaction of several requests there are probably others, which need its commit.
+        // The proposal may be held back to form a group with the waiting writers. But if this transaction
+        // spanned several requests, theirs probably do too, and they need this commit before they can
+        // proceed. So report no waiting writers in that case.
         let began_earlier = self.conditions.base.is_none();
         let writers = if began_earlier { 0 } else { self.database.lane.waiting() };
         let (mut proposal, outcome) = Proposal::new(&self.database, transaction.id, self.void_count);
@@ -100,14 +118,16 @@ impl DatabaseConnection {
         self.resources.propose(proposal, transaction, additions, writers);
     }
 
-    /// Replaces SQLite's text for a transaction that has grown too large by one with limit and remedy.
+    /// If a transaction has failed because it exceeded one of our size limits, replaces SQLite's generic
+    /// message with a message that names the limit and the remedy.
     pub(super) fn name_limit(&self, failure: Failure) -> Failure {
         let limit = self.sqlite.as_ref().and_then(VfsConnection::take_exceeded_limit);
         limit.map(Failure::from).filter(|named| named.code == failure.code).unwrap_or(failure)
     }
 }
 
-/// Returns the code for the receipt of a statement of EXEC or EXEC_SQL, after which the request has `tail`.
+/// Returns the result code for the receipt of a statement in EXEC or EXEC_SQL. `tail` is the SQL that follows
+/// the statement in the request.
 pub(super) fn code_of_exec(outcome: &Result<(), Failure>, tail: &[u8]) -> u16 {
     match outcome {
         Ok(()) if sqlite::has_statement(tail) => Receipt::PART,
@@ -116,12 +136,13 @@ pub(super) fn code_of_exec(outcome: &Result<(), Failure>, tail: &[u8]) -> u16 {
     }
 }
 
-/// Returns the code for the receipt of a query.
+/// Returns the result code for the receipt of a query that has written.
 pub(super) fn code_of_query(ending: Ending, has_columns: bool) -> u16 {
     match ending {
         Ending::Keep if has_columns => Receipt::ROWS,
         Ending::Keep => Receipt::DONE,
-        // After other failures, SQLite keeps no changes.
+        // A failed statement has something to commit only after a constraint violation with `OR FAIL`. After
+        // other failures, SQLite keeps no changes.
         Ending::Failed => CONSTRAINT as u16,
         Ending::Undo => Receipt::PART,
     }

@@ -1,4 +1,11 @@
-//! Query whose rows are encoded directly into the send buffer.
+//! Steps a SQL query and encodes its rows for the client.
+//!
+//! A result can be much larger than the memory that the node wants to spend on it. [`Query::fill`] therefore
+//! produces only about 64 KiB of rows at a time, and encodes them directly into the connection's send buffer.
+//! The caller writes that chunk to the socket, and then asks for the next chunk.
+//!
+//! The encoding is that of C dqlite, the original C implementation, so that existing drivers understand it.
+//! In that encoding, values in columns that are declared as dates or booleans have types of their own.
 
 use super::undo_point::UndoPoint;
 use crate::config::{ANSWER_MEMORY_MAX, COLUMN_NAMES_SIZE_MAX, ROWS_CHUNK_SIZE};
@@ -11,7 +18,7 @@ use crate::wire::tuple::{Unfit, Value};
 use bytes::BytesMut;
 use std::sync::Arc;
 
-/// Declared type of a column. It changes the encoding of some values.
+/// The declared type of a column, as far as it changes the encoding of the column's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Declared {
     Date,
@@ -31,8 +38,8 @@ impl Declared {
         }
     }
 
-    /// Converts a value of the column. Values that do not fit the declared type keep the type of SQLite,
-    /// because the type is encoded in each row.
+    /// Converts a value of this column for the wire. A value that does not fit the declared type keeps its
+    /// SQLite type, which is possible because each row encodes the types of its values.
     fn value(self, value: sqlite::Value<'_>) -> Value<&[u8]> {
         match (self, value) {
             (Declared::Date, sqlite::Value::Integer(n)) => Value::UnixTime(n),
@@ -48,8 +55,9 @@ impl Declared {
         }
     }
 
-    /// Does the same without the three losses of C's protocol: the rest of a text after a NUL, an empty text
-    /// in a column of dates, and NULL in a BOOLEAN column.
+    /// Like [`Declared::value`], but preserves three things that C dqlite's protocol loses: the rest of a
+    /// text after a NUL, an empty text in a date column (which looks like NULL), and NULL in a BOOLEAN column
+    /// (which looks like false).
     fn exact_value(self, value: sqlite::Value<'_>) -> Value<&[u8]> {
         match (self, value) {
             (_, sqlite::Value::Text(text)) if text.is_empty() || text.contains(&0) => Value::exact_text(text),
@@ -59,11 +67,11 @@ impl Declared {
     }
 }
 
-/// Names and declared types of the columns of a statement. Asking SQLite for them costs as much as reading a
-/// row, so a prepared statement keeps them.
+/// The names and declared types of a statement's result columns. Asking SQLite for them costs as much as
+/// reading a row, so they are cached with a prepared statement.
 #[derive(Default)]
 pub struct Columns {
-    /// Value of [`Statement::recompilations`] for which they are valid.
+    /// The value of [`Statement::recompilations`] for which the cached columns are valid.
     recompilations: Option<u32>,
     names: Vec<Vec<u8>>,
     declared: Vec<Declared>,
@@ -86,44 +94,47 @@ impl Columns {
     }
 }
 
-/// Function that decides whether there is memory for a row of this size in bytes.
+/// A callback that returns whether the memory budget allows a row of the given size in bytes.
 pub(super) type Fits<'a> = dyn FnMut(usize) -> bool + 'a;
 
-/// Result of [`Query::fill`].
+/// The result of [`Query::fill`].
 #[derive(Debug)]
 pub enum Fill {
-    /// The last frame is complete, and the statement has ended.
+    /// The statement has ended, and the buffer contains the last frame.
     Done,
-    /// The buffer contains enough for one write to the socket. There are more rows.
+    /// The buffer contains enough for one write to the socket, and there are more rows.
     Part,
     /// The statement failed. The buffer contains all complete frames, and not the frame that was under
     /// construction.
     Failed(Failure),
 }
 
-/// Running statement that returns rows.
+/// A running statement that returns rows.
 pub struct Query {
-    /// Statement with bound parameters. Only [`Query::fill`] steps it.
+    /// The statement, with its parameters bound. Only [`Query::fill`] may step it.
     pub statement: Statement,
-    /// Slot of a prepared statement, to which it must be returned.
+    /// For a prepared statement, the slot of the connection to which the statement is returned when the query
+    /// ends.
     pub slot: Option<usize>,
     /// Whether the statement may write, so that the response must wait for the commit.
     pub writes: bool,
-    /// Whether the client has asked for exact values.
+    /// Whether the client has asked for exact values, without the lossy conversions of C dqlite's protocol.
     pub is_exact: bool,
-    /// Savepoint of a statement that may have to be undone.
+    /// The savepoint around the statement, if its writes may have to be undone.
     pub undo_point: Option<UndoPoint>,
-    /// Columns of the result, or of an earlier one before the first step.
+    /// The columns of the result. Before the first step, these are the cached columns of an earlier
+    /// execution.
     pub columns: Columns,
-    /// Number of rows so far.
+    /// The number of rows that were produced so far.
     pub rows: u64,
-    /// Result of the last step if its row is not encoded yet. `None` before the first step.
+    /// The result of a step that was made ahead of the next frame, and whose row is not encoded yet. `None`
+    /// before the first step.
     stepped: Option<Step>,
     budget: Arc<Budget>,
 }
 
 impl Query {
-    /// Creates a query. The parameters of the statement must be bound.
+    /// Creates a query. The statement's parameters must be bound before the first call of [`Query::fill`].
     pub fn new(statement: Statement, slot: Option<usize>, budget: Arc<Budget>) -> Query {
         let writes = statement.writes();
         Query {
@@ -139,13 +150,15 @@ impl Query {
         }
     }
 
-    /// Whether other clients cannot write before this query has ended.
+    /// Whether this query is a write transaction of its own, so that other clients cannot write until the
+    /// query has ended.
     pub fn blocks_writers(&self) -> bool {
         self.undo_point.as_ref().is_some_and(|undo_point| undo_point.commits)
     }
 
-    /// Steps the statement and appends complete ROWS frames to `out`, until they are worth a write to the
-    /// socket. Before a row grows beyond [`ANSWER_MEMORY_MAX`], `fits` must accept its size in bytes.
+    /// Steps the statement and appends complete ROWS frames to `out`, until the statement ends or there is
+    /// enough for a write to the socket. A row that grows beyond [`ANSWER_MEMORY_MAX`] fails the query unless
+    /// `fits` accepts its size.
     pub fn fill(&mut self, out: &mut BytesMut, fits: &mut Fits<'_>) -> Fill {
         let budget = self.budget.clone();
         budget.call(|| self.fill_chunk(out, fits)).unwrap_or_else(|refused| Fill::Failed(refused.into()))
@@ -156,8 +169,8 @@ impl Query {
         loop {
             match self.fill_frame(out, fits) {
                 Ok(RowsEnd::Done) => return Fill::Done,
-                // If there are no more rows, the last frame follows at once, so that the query can end before
-                // the client has read its rows.
+                // If there are no more rows, add the last frame at once. The query can then end before the
+                // client has read its rows.
                 Ok(RowsEnd::Part)
                     if out.len() - begin >= ROWS_CHUNK_SIZE && self.stepped != Some(Step::Done) =>
                 {
@@ -234,7 +247,7 @@ impl Query {
             }
         }
         if end == RowsEnd::Part {
-            // As in C, the statement is stepped before the next frame begins.
+            // Step the statement before the next frame starts, as C dqlite does.
             self.stepped = Some(self.statement.step()?);
         }
         Ok(end)
@@ -250,7 +263,8 @@ fn encode_row(
 ) -> Result<(), sqlite::Error> {
     let mut outcome = Ok(());
     let mut size = 0_usize;
-    // Many columns may share one value in SQLite, so the limit of its heap is none for the row.
+    // Many columns of a row can share one large value inside SQLite, so SQLite's heap limit does not bound
+    // the size of the encoded row.
     let mut admit = |value| {
         if let sqlite::Value::Text(bytes) | sqlite::Value::Blob(bytes) = value {
             size = size.saturating_add(bytes.len());

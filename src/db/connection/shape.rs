@@ -1,16 +1,27 @@
-//! Shape of a statement: its text without values and comments, under which its totals are kept.
+//! Normalizes a SQL statement by removing its values and comments.
+//!
+//! The node keeps statistics for each kind of statement, much like PostgreSQL's `pg_stat_statements`. If the
+//! raw text were the key, every different literal would create a new row, and operators would see the
+//! application's data. So the key is the normalized text, which we call the statement's *shape*.
+//!
+//! Each literal and each parameter becomes `?`. Lists of values and of rows are collapsed, so that their
+//! length does not matter. For example, `SELECT a FROM t WHERE b IN (1, 2, 3) AND c =
+//! 'x'` has the shape `SELECT a FROM t WHERE b IN (?, ...) AND c = ?`.
 
 use crate::sql_tokens::{Token, is_one_of, next_token};
 
-/// Longest part of a text that is looked at, in bytes.
+/// How much of a SQL text is examined, in bytes.
 pub const SCANNED_SIZE_MAX: usize = 16 << 10;
-/// Longest shape in bytes. Queries of frameworks differ only after long lists of columns.
+/// The longest shape, in bytes. It is this long because the queries that frameworks generate often differ
+/// only after a long list of columns.
 const SHAPE_SIZE_MAX: usize = 2000;
 const LIST: &[u8] = b"?, ...";
-/// Words before the INTO of an INSERT. That of VACUUM precedes a value.
+/// The keywords that can precede the INTO of an INSERT, which is followed by a table name. The INTO of
+/// `VACUUM INTO` is followed by a value instead.
 const BEFORE_INTO: [&str; 6] = ["INSERT", "REPLACE", "IGNORE", "ABORT", "FAIL", "ROLLBACK"];
 
-/// Returns the text with `?` for each value and parameter. Lists of them, and of rows, lose their length.
+/// Returns the text with `?` for each literal and parameter, and with lists of values and of rows collapsed.
+/// A text that is too long is cut off and ends with ` ...`.
 pub fn shape_of(sql: &[u8]) -> Vec<u8> {
     let mut shape = Vec::with_capacity(sql.len().min(SHAPE_SIZE_MAX));
     let mut rest = sql;
@@ -28,7 +39,7 @@ pub fn shape_of(sql: &[u8]) -> Vec<u8> {
                 rest = &from_token[number_length(from_token)..];
                 push_value(&mut shape);
             }
-            // The quoted part of the blob follows.
+            // Drop the `x` of a blob literal. The quoted part is the next token, and becomes `?`.
             (Token::Word(b"x" | b"X"), [_, b'\'', ..]) => {}
             (_, [b'\'' | b'?' | b':' | b'@' | b'$', ..]) => push_value(&mut shape),
             (_, [b'"', ..]) if !is_name => push_value(&mut shape),
@@ -41,19 +52,21 @@ pub fn shape_of(sql: &[u8]) -> Vec<u8> {
     shape
 }
 
-/// Finds the places at which only a name can stand. Elsewhere, SQLite may take a word in double quotes for a
-/// string.
+/// Decides whether a word in double quotes is an identifier. SQLite may take such a word for a string
+/// literal, which must not appear in a shape. So the word is kept only in positions where nothing but an
+/// identifier can stand.
 #[derive(Default)]
 struct Names<'a> {
-    /// The two tokens before the next one.
+    /// The last two tokens, oldest first.
     earlier: [&'a [u8]; 2],
-    /// Whether the tokens are the table or the columns of an INSERT.
+    /// Whether the current tokens are the table name or the column list of an INSERT.
     is_in_target: bool,
     has_set: bool,
 }
 
 impl<'a> Names<'a> {
-    /// Takes the next token, which `rest` follows. Returns whether its place is that of a name.
+    /// Consumes the next token, which is followed by the text `rest`. Returns whether the token is in double
+    /// quotes and certainly an identifier.
     fn take(&mut self, token: &'a [u8], mut rest: &[u8]) -> bool {
         const BEFORE_NAME: [&str; 9] =
             [".", "JOIN", "UPDATE", "SET", "AS", "TABLE", "INDEX", "VIEW", "EXISTS"];
@@ -84,7 +97,7 @@ fn number_length(text: &[u8]) -> usize {
     1 + text.windows(2).take_while(|pair| belongs(pair)).count()
 }
 
-/// Returns the text before the comma at its end, if it has one.
+/// If `shape` ends with a comma, returns the text before that comma.
 fn before_comma(shape: &[u8]) -> Option<&[u8]> {
     shape.trim_ascii_end().strip_suffix(b",").map(<[u8]>::trim_ascii_end)
 }
@@ -97,7 +110,8 @@ fn push_value(shape: &mut Vec<u8>) {
     }
 }
 
-/// Appends a closing parenthesis, and drops the row that it ends if the one before is the same.
+/// Appends a closing parenthesis. If that ends a row which equals the previous row of a list, drops the new
+/// row.
 fn close_row(shape: &mut Vec<u8>) {
     shape.push(b')');
     let Some(start) = shape.iter().rposition(|byte| *byte == b'(') else { return };

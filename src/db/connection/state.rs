@@ -1,4 +1,11 @@
-//! State of the SQLite connection that a client mirrors, so that it can continue on another connection.
+//! Gives access to the state of a client's SQLite connection: its counters and its memory use.
+//!
+//! When the leader changes, our client library reconnects, and gets a new SQLite connection on the new
+//! leader. The application should not notice that. So the node reports the last row id, the number of changed
+//! rows and whether a transaction is open, and the client restores the last row id on its new connection.
+//!
+//! The other two functions let the node measure the connection's memory, and shrink its page caches when
+//! memory is short.
 
 use super::DatabaseConnection;
 use crate::db::Failure;
@@ -6,7 +13,8 @@ use crate::wire::options::ConnectionState;
 use crate::wire::response::ExecResult;
 
 impl DatabaseConnection {
-    /// Returns the state, or `None` if the connection to SQLite had to be closed.
+    /// Returns the state that the client keeps a copy of, or `None` if the SQLite connection had to be
+    /// closed.
     pub fn state(&self) -> Option<ConnectionState> {
         let sqlite = self.sqlite.as_ref()?;
         let counters =
@@ -14,17 +22,19 @@ impl DatabaseConnection {
         Some(ConnectionState { counters, is_in_transaction: !sqlite.autocommit() })
     }
 
-    /// Frees the pages in SQLite's caches that can be read again.
+    /// Frees the pages in SQLite's caches that can be read again when they are needed.
     pub fn shrink_caches(&self) {
         self.sqlite.iter().for_each(|sqlite| sqlite.shrink_caches());
     }
 
-    /// See [`crate::sqlite::Connection::estimate_memory`].
+    /// Estimates the memory of the SQLite connection in bytes. See
+    /// [`crate::sqlite::Connection::estimate_memory`] for the arguments, and for when the result is `None`.
     pub fn estimate_memory(&self, heap_size: &mut u64, step: u64) -> Option<u64> {
         self.sqlite.as_ref()?.estimate_memory(heap_size, step)
     }
 
-    /// Sets the result of `last_insert_rowid()`.
+    /// Sets the value that `last_insert_rowid()` returns, so that a client can carry it over from an earlier
+    /// connection.
     pub fn set_last_insert_id(&self, id: i64) -> Result<(), Failure> {
         self.sqlite()?.set_last_insert_rowid(id);
         Ok(())

@@ -1,10 +1,15 @@
-//! Timeouts of client sessions, and which requests are reported. The application may change them at any time.
+//! Holds the timeouts that apply to all clients of a node, and the settings for reporting their requests.
+//!
+//! There are four settings: how long a write waits for other writers, how long a client may be silent in an
+//! open transaction, from which duration a request is reported as slow, and whether operators may see SQL
+//! texts. The program that embeds this library may change them while the node runs, so they are atomics that
+//! are read each time they are needed.
 
 use crate::config::SLOW_REQUEST_MS;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-/// Timeouts of client sessions.
+/// The node-wide timeouts and reporting settings for client sessions.
 #[derive(Debug)]
 pub struct Timeouts {
     busy_ms: AtomicU32,
@@ -25,23 +30,25 @@ impl Default for Timeouts {
 }
 
 impl Timeouts {
-    /// Returns how long a session waits for the transactions of others before it may write.
+    /// Returns the busy timeout: how long a session waits for the transactions of other clients before its
+    /// write fails with `SQLITE_BUSY`.
     pub fn busy(&self) -> Duration {
         Duration::from_millis(self.busy_ms.load(Ordering::Relaxed).into())
     }
 
-    /// See [`Timeouts::busy`].
+    /// Sets the busy timeout, which [`Timeouts::busy`] describes.
     pub fn set_busy_ms(&self, timeout_ms: u32) {
         self.busy_ms.store(timeout_ms, Ordering::Relaxed);
     }
 
-    /// Returns how long a client may send nothing while it has an open transaction. `None` means no limit.
+    /// Returns the transaction timeout: how long a client may send nothing while it has an open transaction.
+    /// `None` means no limit.
     pub fn transaction(&self) -> Option<Duration> {
         let timeout_ms = self.transaction_ms.load(Ordering::Relaxed);
         (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()))
     }
 
-    /// See [`Timeouts::transaction`]. 0 means no limit.
+    /// Sets the transaction timeout, which [`Timeouts::transaction`] describes. 0 means no limit.
     pub fn set_transaction_ms(&self, timeout_ms: u32) {
         self.transaction_ms.store(timeout_ms, Ordering::Relaxed);
     }
@@ -52,7 +59,7 @@ impl Timeouts {
         slow_ms > 0 && duration >= Duration::from_millis(slow_ms.into())
     }
 
-    /// See [`Timeouts::is_slow`]. 0 means that no request is slow.
+    /// Sets the duration from which a request is reported as slow. 0 turns these reports off.
     pub fn set_slow_ms(&self, slow_ms: u32) {
         self.slow_ms.store(slow_ms, Ordering::Relaxed);
     }
@@ -62,7 +69,7 @@ impl Timeouts {
         self.hides_sql.load(Ordering::Relaxed)
     }
 
-    /// See [`Timeouts::hides_sql`].
+    /// Sets whether status tables and reports omit the SQL text of requests.
     pub fn set_hides_sql(&self, hides_sql: bool) {
         self.hides_sql.store(hides_sql, Ordering::Relaxed);
     }

@@ -1,7 +1,16 @@
-//! Totals of each statement of each program since the start of the node, for the table `dqlite_totals`.
+//! Accumulates statistics for each kind of statement, so that operators can see which statements load the
+//! node.
 //!
-//! A connection keeps the totals of its recent statements, and adds to them without a lock. The table is
-//! locked only for a statement that the connection has not had lately.
+//! The status table `dqlite_totals` shows the result, much like PostgreSQL's `pg_stat_statements`. It has one
+//! row for each combination of database, client program, client machine and SQL text, with the literal values
+//! removed from the text. A row sums calls, times, rows and pages since the start of the node.
+//!
+//! Every statement updates its row, so a node-wide lock would be a bottleneck. Each connection therefore
+//! caches references to the rows that it has used recently, and adds to their atomic counters. It locks the
+//! table only on a cache miss.
+//!
+//! The table holds at most [`TOTALS_MAX`] rows. When it is full, the rows that have recently taken the least
+//! time are evicted.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -14,22 +23,23 @@ use parking_lot::Mutex;
 
 use crate::wire::program::Program;
 
-/// Largest number of rows. The tenth that has lately taken the least time then makes room.
+/// The largest number of rows. When the table is full, the tenth of the rows that have recently taken the
+/// least time is evicted.
 const TOTALS_MAX: usize = 2000;
 
-/// Client of a connection, as operators see it.
+/// Identifies the client of a connection to operators.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClientName {
-    /// Address, or an empty text for a Unix socket.
+    /// The client's network address, or an empty string for a Unix socket.
     pub address: String,
-    /// Names in its certificate.
+    /// The names in the client's TLS certificate, if it has presented one.
     pub certificate: Option<String>,
-    /// Program that it has named.
+    /// The program name and process id that the client has reported about itself.
     pub program: Option<Program>,
 }
 
 impl fmt::Display for ClientName {
-    /// Quotes what the client has chosen.
+    /// Quotes and escapes the parts that the client has chosen itself.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the client at {}", if self.address.is_empty() { "a Unix socket" } else { &self.address })?;
         if let Some(certificate) = &self.certificate {
@@ -44,18 +54,19 @@ impl fmt::Display for ClientName {
     }
 }
 
-/// Subject of one row. All connections and processes of a program on one machine share it.
+/// The key of one row. It contains no port or process id, so all connections and processes of a program on
+/// one machine share a row.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Subject {
-    /// Name of the database.
+    /// The name of the database that the statement uses.
     pub database: Bytes,
-    /// Name of the program; empty if it has told none.
+    /// The name of the client program. Empty if the client has not reported one.
     pub program: Vec<u8>,
-    /// Address of the client without its port.
+    /// The client's address without the port.
     pub host: String,
-    /// Names in its certificate.
+    /// The names in the client's TLS certificate, if it has presented one.
     pub certificate: Option<String>,
-    /// Statement without its values; empty if operators must not see it.
+    /// The statement without its literal values. Empty if the node is configured to hide SQL from operators.
     pub shape: Vec<u8>,
 }
 
@@ -71,29 +82,31 @@ impl Subject {
     }
 }
 
-/// Sums for one subject.
+/// The counters of one row.
 #[derive(Debug)]
 pub struct Totals {
-    /// Statement and program.
+    /// The statement and the client program that this row describes.
     pub subject: Arc<Subject>,
-    /// Number of executions.
+    /// The number of executions.
     pub calls: AtomicU64,
-    /// Their time, without that in which the client did not read.
+    /// The total time of the executions, without the time spent waiting for the client to read rows.
     pub total_ns: AtomicU64,
-    /// Part of it in SQLite.
+    /// The part of `total_ns` that was spent in SQLite.
     pub execution_ns: AtomicU64,
-    /// Time of the longest one.
+    /// The time of the longest execution.
     pub longest_ns: AtomicU64,
-    /// Time for which the write lock was held after the statement had taken it.
+    /// The total time for which the write lock was held after this statement had taken it. For
+    /// `BEGIN IMMEDIATE`, that covers the whole transaction.
     pub write_lock_ns: AtomicU64,
-    /// Rows that were returned or changed.
+    /// The number of rows that were returned or changed.
     pub rows: AtomicU64,
-    /// Pages that were committed, or sent to a page client.
+    /// The number of pages that were committed, or sent to a page client.
     pub pages: AtomicU64,
     is_evicted: AtomicBool,
 }
 
-/// Hold on the write lock, which is added to the sums of its statement and its client when it is dropped.
+/// Measures how long the write lock is held. When this is dropped, the time is added to the totals of the
+/// statement that took the lock, and to the total of its client.
 pub struct WriteLockTime {
     pub(super) totals: Arc<Totals>,
     pub(super) client_ns: Arc<AtomicU64>,
@@ -108,20 +121,21 @@ impl Drop for WriteLockTime {
     }
 }
 
-/// Totals of all subjects.
+/// All rows of a node's statement statistics.
 #[derive(Default)]
 pub struct TotalsTable(Mutex<HashMap<Arc<Subject>, Kept>>);
 
 struct Kept {
     totals: Arc<Totals>,
-    /// Its time at the last eviction.
+    /// The row's total time at the last eviction. The next eviction subtracts it to get the time since.
     earlier_ns: u64,
-    /// Its recent time, of which each eviction forgets a tenth.
+    /// The row's recent time, which decides whether the row is evicted. Each eviction reduces it by a tenth,
+    /// and adds the time since the previous eviction.
     weight_ns: u64,
 }
 
 impl TotalsTable {
-    /// Returns the totals of a subject, which begin at zero.
+    /// Returns the row for `subject`. Creates the row with all counters at zero if it does not exist.
     pub(super) fn of(&self, subject: Arc<Subject>) -> Arc<Totals> {
         let mut all = self.0.lock();
         if all.len() >= TOTALS_MAX && !all.contains_key(&subject) {
@@ -144,14 +158,14 @@ impl TotalsTable {
         all.entry(subject).or_insert_with_key(new).totals.clone()
     }
 
-    /// Replaces totals that a connection has kept, if they have left the table.
+    /// Replaces a connection's cached reference with a row of the table, if the cached row has been evicted.
     pub(super) fn refresh(&self, totals: &mut Arc<Totals>) {
         if totals.is_evicted.load(Relaxed) {
             *totals = self.of(totals.subject.clone());
         }
     }
 
-    /// Returns the totals of all that was executed, with the most time first.
+    /// Returns all rows whose statement has been executed, sorted by descending total time.
     pub fn all(&self) -> Vec<Arc<Totals>> {
         let mut all: Vec<_> = self.0.lock().values().map(|kept| kept.totals.clone()).collect();
         all.retain(|totals| totals.calls.load(Relaxed) > 0);

@@ -1,54 +1,58 @@
-//! Savepoint around a statement that writes and returns rows, such as INSERT with RETURNING.
+//! Wraps a statement in a savepoint, so that its changes can be undone after SQLite has made them.
 //!
-//! SQLite makes all changes of such a statement before its first row, and commits them when the statement
-//! ends, for whatever reason. But a client that gets an error instead of the rows must be able to retry the
-//! statement. With the savepoint, the changes can be undone until the end, also in a transaction of the
-//! client.
+//! Two kinds of statement need this. The first kind writes and returns rows, such as `INSERT ... RETURNING`.
+//! SQLite makes all changes before it returns the first row, and keeps them when the statement is reset, for
+//! whatever reason. If the node then fails to deliver the rows, for example because they are too large, the
+//! client gets an error although the insert has happened. A retry would insert twice. With a savepoint, the
+//! node can undo the statement before it reports the error, even inside a transaction of the client.
 //!
-//! A statement that may make the schema too deep for the stack has such a savepoint, too. Its result is
-//! checked before the savepoint ends.
+//! The second kind changes the schema, such as `CREATE VIEW`, and may nest views so deeply that SQLite would
+//! overflow its stack on the next query. The new schema can be checked only after the statement has run. If
+//! the check fails, the savepoint is rolled back.
 
 use crate::sqlite::{self, Connection, Statement};
 
-/// Savepoint that must be ended with [`UndoPoint::end`].
+/// An open savepoint around one statement. It must be ended with [`UndoPoint::end`].
 #[derive(Debug)]
 pub struct UndoPoint {
-    /// Whether the savepoint has begun the transaction, so that its end commits.
+    /// Whether the savepoint was opened outside of a transaction. Releasing such a savepoint commits.
     pub commits: bool,
-    /// Number of rows that the connection had changed before.
+    /// The connection's total number of changed rows before the statement.
     changes: u64,
-    /// Whether the schema must be checked unless the statement is undone.
+    /// Whether the nesting of the schema must be checked before the statement's changes are kept.
     checks_schema: bool,
 }
 
-/// Decision about the changes of a statement.
+/// Decides what becomes of a statement's changes when the statement ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
     /// The changes stay, because the client gets the rows or does not want them.
     Keep,
-    /// The changes must be undone, because the client gets an error.
+    /// The changes must be undone, because the client gets an error instead of the rows.
     Undo,
-    /// The statement has failed by itself. SQLite has undone the changes, or some of them (`OR FAIL`).
+    /// The statement has failed inside SQLite. SQLite has undone its changes, or with `OR FAIL` only some of
+    /// them.
     Failed,
 }
 
-/// Failure at the end of a savepoint.
+/// The error of [`UndoPoint::end`].
 #[derive(Debug)]
 pub struct EndError {
-    /// Error for the client.
+    /// The error to report to the client.
     pub error: sqlite::Error,
-    /// Whether the connection must be closed, because a rollback has failed, for instance for lack of memory.
-    /// It has a transaction that its client does not know, or a schema that must not be used.
+    /// Whether the connection must be closed because a rollback has failed, for example for lack of memory.
+    /// The connection then has a transaction that its client does not know of, or a schema that must not be
+    /// used.
     pub is_fatal: bool,
 }
 
 impl UndoPoint {
-    /// Whether a statement needs a savepoint.
+    /// Whether `statement` needs a savepoint: it may deepen the schema, or it both writes and returns rows.
     pub fn is_needed(statement: &Statement) -> bool {
         statement.deepens_schema() || statement.writes() && statement.column_count() > 0
     }
 
-    /// Begins the savepoint. Must be called before the first step of the statement.
+    /// Opens the savepoint. Must be called before the first step of the statement.
     pub fn begin(connection: &Connection, statement: &Statement) -> Result<UndoPoint, sqlite::Error> {
         let commits = connection.autocommit();
         let changes = connection.total_changes();
@@ -56,7 +60,8 @@ impl UndoPoint {
         Ok(UndoPoint { commits, changes, checks_schema: statement.deepens_schema() })
     }
 
-    /// Ends the savepoint after the statement was reset.
+    /// Releases or rolls back the savepoint, according to `ending` and the check of the schema. The statement
+    /// must have been reset.
     pub fn end(self, connection: &Connection, ending: Ending) -> Result<(), EndError> {
         if connection.autocommit() {
             // An error has already rolled the whole transaction back.
@@ -65,7 +70,8 @@ impl UndoPoint {
         let undoes = match ending {
             Ending::Keep => false,
             Ending::Undo => true,
-            // A commit would write pages that are the same as before, and the error would wait for the log.
+            // If the failed statement has kept no changes, roll back. A commit would replicate pages that are
+            // the same as before, and the error would have to wait for that log entry.
             Ending::Failed => self.commits && connection.total_changes() == self.changes,
         };
         let checked = if self.checks_schema && !undoes { connection.check_schemas() } else { Ok(()) };

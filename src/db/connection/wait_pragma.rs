@@ -1,10 +1,18 @@
-//! Syntax of `PRAGMA dqlite_wait`, with which a client waits for the next commit. SQLite would ignore it like
-//! every unknown pragma, so the node recognises it first.
+//! Parses `PRAGMA dqlite_wait`, with which a client waits for the next commit to a database instead of
+//! polling.
+//!
+//! The pragma is our own extension. SQLite silently ignores pragmas that it does not know, so the node must
+//! recognise this pragma before SQLite sees the text. This module only parses; `node::session` does the
+//! waiting.
 //!
 //! ```text
 //! PRAGMA [main.]dqlite_wait [= ARGUMENT | (ARGUMENT)]
 //! ARGUMENT: INDEX | 'INDEX' | 'INDEX,MS'
 //! ```
+//!
+//! The pragma returns the Raft log index of the database's last change. Without an argument it returns at
+//! once. `INDEX` is the index that the client already knows: the pragma then waits until the index of the
+//! last change is different, but for at most `MS` milliseconds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,20 +24,22 @@ use crate::sql_tokens::{Token, next_token};
 use crate::sqlite::has_statement;
 use crate::wire::failure::{self, Failure};
 
-/// Statement that SQLite compiles in the place of the pragma, so that it gets an id like any other.
+/// The placeholder statement that SQLite compiles when a client prepares the pragma, so that the pragma gets
+/// an id like any other prepared statement.
 pub(super) const STAND_IN: &[u8] = b"SELECT 0";
 
-/// Arguments of `PRAGMA dqlite_wait`.
+/// The arguments of `PRAGMA dqlite_wait`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WaitPragma {
-    /// Index of the last change that the client knows. Without one, it does not wait.
+    /// The log index of the last change that the client knows. If this is `None`, the pragma does not wait.
     pub seen: Option<u64>,
-    /// Longest wait.
+    /// The longest time to wait for a commit.
     pub limit: Duration,
 }
 
 impl WaitPragma {
-    /// Returns the pragma that is the only statement of a text, or `None` if the text begins with another.
+    /// Parses a text that consists only of the pragma. Returns `None` if the text starts with another
+    /// statement, and an error if the pragma is malformed or is followed by another statement.
     pub fn alone_in(sql: &[u8]) -> Option<Result<WaitPragma, Failure>> {
         Some(WaitPragma::first_in(sql)?.and_then(|(pragma, tail)| match has_statement(&sql[tail..]) {
             true => Err(failure::WAIT_NOT_ALONE),
@@ -37,7 +47,8 @@ impl WaitPragma {
         }))
     }
 
-    /// Returns the pragma with which a text begins, and the offset of the text after it.
+    /// Parses the pragma at the start of a text, and also returns the offset of the remaining text. Returns
+    /// `None` if the text starts with another statement.
     pub(super) fn first_in(sql: &[u8]) -> Option<Result<(WaitPragma, usize), Failure>> {
         let mut rest = sql;
         let is = |token: Token, name: &str| token.name().eq_ignore_ascii_case(name.as_bytes());
@@ -45,7 +56,8 @@ impl WaitPragma {
         if !first.text().eq_ignore_ascii_case(b"PRAGMA") {
             return None;
         }
-        // The longest form has six tokens, so seven are a mistake.
+        // The longest valid form has six more tokens. Taking seven is enough to detect a text that is too
+        // long.
         let tokens = std::iter::from_fn(|| next_token(&mut rest)).take_while(|token| token.text() != b";");
         let tokens: Vec<Token> = tokens.take(7).collect();
         let (is_of_main, name, arguments) = match &tokens[..] {
@@ -71,7 +83,7 @@ impl WaitPragma {
         if matches!(argument, Token::Other([open, .., close]) if open != close && [*open, *close] != *b"[]") {
             return None;
         }
-        // The parser of the standard library would accept a sign.
+        // `str::parse` would accept a leading plus sign.
         let number = |text: &str| if text.contains('+') { None } else { text.trim().parse::<u64>().ok() };
         let text = std::str::from_utf8(argument.name()).ok()?;
         let (seen, limit_ms) = match text.split_once(',') {
@@ -89,7 +101,7 @@ impl DatabaseConnection {
         self.texts[id as usize].wait
     }
 
-    /// Returns the database for whose commits that pragma waits.
+    /// Returns this connection's database, whose commits `PRAGMA dqlite_wait` waits for.
     pub fn waited_for(&self) -> Arc<ReplicatedDatabase> {
         self.database.clone()
     }

@@ -1,4 +1,12 @@
-//! Waits of a statement before it may write, and the errors that name what it has waited for in vain.
+//! Makes a SQL statement wait until it may write, and reports the cause if the wait times out.
+//!
+//! A write can have to wait for two things. First, it needs the database's *write lane*, the FIFO lock that
+//! admits one writer at a time. Second, it may have to wait for Raft to commit earlier transactions: either
+//! too many are uncommitted, or the writer's transaction has already read committed data and cannot continue
+//! on top of uncommitted changes.
+//!
+//! A bare "database is locked" would not tell the user what to fix. So a wait that times out fails with
+//! `SQLITE_BUSY` and a message that names the obstacle, such as another client's open transaction.
 
 use super::DatabaseConnection;
 use crate::db::lane::{Busy, LaneGuard, LaneRequest};
@@ -8,12 +16,14 @@ use crate::wire::failure;
 use std::time::Duration;
 
 impl DatabaseConnection {
-    /// Limits how long each later request waits for other writers.
+    /// Limits how long each later request waits for other writers. A client sets this so that it gets a
+    /// definite error before its own timeout expires.
     pub fn set_max_wait(&mut self, max_wait: Duration) {
         self.max_wait = Some(max_wait);
     }
 
-    /// Enters the write lane, and returns it.
+    /// Waits for the write lane and returns its guard. Also checks that the node can still accept this
+    /// connection's write.
     pub(super) async fn wait_for_lane(&mut self) -> Result<LaneGuard, Failure> {
         let DatabaseConnection { resources, database, progress, budget, .. } = &*self;
         budget.suspend();
@@ -30,7 +40,8 @@ impl DatabaseConnection {
         let acquire = || database.reservation.pass(&resources.registry, max_wait, acquire);
         let still_wanted = || {
             if budget.leadership_ended() {
-                // This node may be the leader again, but the session must begin anew.
+                // This node may be the leader again, but a connection from an earlier leadership must not
+                // write. The client has to open a new connection.
                 return Err(Refused::NotLeader.into());
             }
             // The client may have given up during the wait.
@@ -42,7 +53,8 @@ impl DatabaseConnection {
         Ok(entered.lane)
     }
 
-    /// Waits with the lane until enough earlier transactions are committed.
+    /// Waits, while holding the write lane, until `is_enough` returns true. `is_enough` is checked again
+    /// after each commit of an earlier transaction.
     pub(super) async fn wait_for_commits(
         &mut self,
         lane: &LaneGuard,
@@ -60,8 +72,9 @@ impl DatabaseConnection {
         }
     }
 
-    /// Returns a future that ends when another writer has waited in vain for the rows that the client of this
-    /// connection reads, but not before `grace` is over.
+    /// Returns a future that completes when another writer has timed out because this connection's client is
+    /// slow to read the rows of a writing query. The future does not complete before `grace` has passed. The
+    /// session then rolls the query back.
     pub fn writer_refused(&self, grace: Duration) -> impl Future<Output = ()> + use<> {
         let lane = self.database.lane.clone();
         Box::pin(async move {
@@ -71,10 +84,12 @@ impl DatabaseConnection {
     }
 }
 
-/// Returns the error for a writer with these limits that has waited in vain.
+/// Returns the error for a writer that has timed out because of `busy`, given the node's busy timeout and the
+/// client's own limit.
 fn locked(busy: Busy, busy_timeout: Duration, max_wait: Option<Duration>) -> failure::Failure {
     match busy {
-        // The write has not waited, and its client may know only the text of C.
+        // The write was not configured to wait, and its client may recognise only the exact message of C
+        // dqlite.
         Busy::Transaction if busy_timeout.is_zero() && max_wait.is_none() => failure::DATABASE_LOCKED,
         busy => busy.failure(),
     }

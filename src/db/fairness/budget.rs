@@ -1,14 +1,21 @@
-//! Time limit after which a statement no longer blocks other sessions. SQLite calls [`Budget::check`] every
-//! few thousand instructions.
+//! Limits how long a SQL statement can block the other clients that share its thread.
 //!
-//! A statement runs in the client thread that has read its request. When its budget is used up, and
-//! periodically after that, the thread ensures that another one serves its other sessions: an idle client
-//! thread, or a new thread that replaces this one. The statement continues where it is. So no statement is
-//! restarted, and no number of long statements delays short ones. Long statements then take turns with each
-//! other.
+//! A statement runs on the tokio worker thread that read its request. That is fastest for short statements,
+//! but a long statement would stall all other connections of that worker. Nobody knows in advance which
+//! statements are long.
 //!
-//! The budget is that of a request. A request with many short statements counts like one long statement, and
-//! other sessions run between two of its statements ([`Budget::pause`]).
+//! So each request starts with a time budget of [`STATEMENT_BUDGET_US`] (1 ms), and SQLite's progress
+//! callback calls [`Budget::check`] every few thousand bytecode instructions. When the budget is used up, and
+//! periodically after that, `check` makes sure that another thread serves the worker's other connections.
+//! That is an idle worker, or a new thread that takes over the role of this worker (`block_in_place`). The
+//! statement itself continues on its thread. No statement is restarted, and long statements do not hold up
+//! short ones, however many there are. Long statements then share the processors through [`Turns`].
+//!
+//! The same callback interrupts a statement if its client has left, the node has lost the leadership, or the
+//! node stops.
+//!
+//! The budget belongs to a whole request. A request with many short statements counts as one long statement,
+//! and yields to other tasks between two statements ([`Budget::pause`]).
 
 use super::turns::{CompilationPlace, Place, Stopped, TimeSlice, Turns, blocking_runtime};
 use crate::config::{CLIENT_CHECK_INTERVAL_MS, STATEMENT_BUDGET_US, STATEMENT_STACK_SIZE};
@@ -22,34 +29,35 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Interval at which a long statement makes sure that another thread runs the other sessions, in
+/// The interval at which a long statement makes sure again that another thread serves the other sessions, in
 /// milliseconds.
 const HAND_OVER_INTERVAL_MS: u64 = 5;
-/// Time that a long statement runs before it yields its processor, in microseconds.
+/// How long a long statement runs before it yields its processor to the kernel's scheduler, in microseconds.
 const LONG_YIELD_US: u64 = 200;
 
-/// State of the client while its statement runs.
+/// Whether a client still wants the result of its running statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientState {
-    /// The client waits for the response.
+    /// The client is waiting for the reply.
     Waiting,
-    /// The client has sent an INTERRUPT or closed the connection.
+    /// The client has sent an INTERRUPT request or closed the connection.
     Stop,
 }
 
-/// Client of a connection, as the database sees it. No method waits.
+/// Lets the database layer observe a connection's client without knowing about sockets. No method may block.
 pub trait WatchedClient: Send + Sync {
-    /// Checks the client while its statement runs.
+    /// Returns whether the client still wants the result. Called periodically while a long statement runs.
     fn client_state(&self) -> ClientState;
 
-    /// Whether the client has sent something that was not read, or has closed the connection.
+    /// Whether the client has sent bytes that the session has not read yet, or has closed the connection.
     fn has_input(&self) -> bool;
 
-    /// Lets the session end soon, because its client has given it up.
+    /// Asks the session to close soon. Used when the client has abandoned this connection, or its fencing
+    /// token is no longer valid.
     fn dismiss(&self) {}
 }
 
-/// Client that is silent between its requests, for tests and simulators.
+/// Lets a closure stand for a client that never has unread input, for tests and simulators.
 impl<F: Fn() -> ClientState + Send + Sync> WatchedClient for F {
     fn client_state(&self) -> ClientState {
         self()
@@ -60,28 +68,31 @@ impl<F: Fn() -> ClientState + Send + Sync> WatchedClient for F {
     }
 }
 
-/// Client that a connection shares with the lane.
+/// A shared handle for observing a client. The write lane also uses it, to see whether an idle holder has
+/// sent its next request.
 pub type ClientWatch = Arc<dyn WatchedClient>;
 
-/// Budget of one connection.
+/// The time budget of one connection's requests, and the permits that its long statements hold.
 pub struct Budget {
     state: Mutex<BudgetState>,
     leadership: Arc<Leadership>,
     turns: Turns,
     /// Whether the connection holds the write lane. Its statements then do not wait for a turn, because other
-    /// writers wait for them.
+    /// writers are waiting for them.
     urgent: AtomicBool,
-    /// Whether the calls of SQLite for the current statement are known to take long.
+    /// Whether the SQLite calls of the current statement are known in advance to take long.
     takes_long: AtomicBool,
-    /// Number of the leadership in which the connection was opened.
+    /// The value of [`Leadership::current_period`] when the connection was opened.
     period: u64,
     watch: ClientWatch,
     call: Mutex<Call>,
-    /// Means to interrupt the connection from another thread.
+    /// Interrupts the connection's statement from another thread. It is set once the SQLite connection is
+    /// open.
     pub interrupter: OnceLock<Interrupter>,
 }
 
-/// Call of SQLite that a connection is in, as the [watchdog](super::watchdog) knows it.
+/// Whether a connection is inside a call to SQLite, for the [watchdog](super::watchdog). A call is `New`
+/// until the watchdog has found it once, and `Seen` after that.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Call {
     None,
@@ -90,19 +101,19 @@ enum Call {
 }
 
 struct BudgetState {
-    /// Time at which the thread must ensure that another one serves its sessions.
+    /// When the thread must next make sure that another thread serves its other sessions.
     next_hand_over: Instant,
-    /// Time at which the client must be checked.
+    /// When to check next whether the client has left.
     next_look: Instant,
-    /// Time at which a long statement yields the processor.
+    /// When a long statement next yields the processor.
     next_yield: Instant,
-    /// Turn of a long statement while it runs.
+    /// The turn that a long statement holds while it runs.
     turn: Option<TimeSlice>,
-    /// Place of a long statement among those that may run at the same time.
+    /// The permit of a long statement to occupy a thread.
     place: Option<Place>,
-    /// Place of a prepared statement that SQLite compiles again in its first step.
+    /// The compilation permit of a prepared statement that SQLite will compile again in its first step.
     compilation: CompilationPlace,
-    /// Whether the statement was interrupted because no place was free.
+    /// Whether the statement was interrupted because it could not get a thread of its own.
     refused: bool,
 }
 
@@ -125,12 +136,13 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(CLIENT_CHECK_INTERVAL_MS);
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(HAND_OVER_INTERVAL_MS);
 
 impl Budget {
-    /// Returns the client of the connection.
+    /// Returns the handle for observing the connection's client.
     pub fn client(&self) -> ClientWatch {
         self.watch.clone()
     }
 
-    /// Creates the budget of a new connection. `watch` checks its client.
+    /// Creates the budget of a new connection, which is tied to the current leadership. `watch` observes the
+    /// connection's client.
     pub fn new(leadership: Arc<Leadership>, turns: Turns, watch: ClientWatch) -> Budget {
         let period = leadership.current_period();
         Budget {
@@ -146,17 +158,18 @@ impl Budget {
         }
     }
 
-    /// Restarts the budget, when a request continues after it has waited.
+    /// Gives the request a fresh budget, and releases its turn and permits. Called when a request continues
+    /// after a wait.
     pub fn restart(&self) {
         self.restart_at(Instant::now());
     }
 
-    /// Restarts the budget, when a request begins at this time.
+    /// Like [`Budget::restart`], for a request that starts at `now`.
     pub fn restart_at(&self, now: Instant) {
         *self.state.lock() = BudgetState::starting(now);
     }
 
-    /// Releases turn and places, when a request has ended or starts to wait.
+    /// Releases the turn and the permits. Called when a request has ended or is about to wait.
     pub fn suspend(&self) {
         let mut state = self.state.lock();
         state.turn = None;
@@ -164,7 +177,7 @@ impl Budget {
         state.compilation = None;
     }
 
-    /// Whether the budget is used up.
+    /// Whether the request has run for so long that it should let other sessions run.
     pub fn is_spent(&self) -> bool {
         Instant::now() >= self.state.lock().next_hand_over
     }
@@ -189,7 +202,7 @@ impl Budget {
         Ok(())
     }
 
-    /// Waits until a long compilation may begin. Fails if the request must end.
+    /// Waits for a permit to run a slow compilation. Fails if the request must end.
     pub async fn begin_compilation(&self) -> Result<CompilationPlace, Stopped> {
         self.suspend();
         let place = self.turns.begin_compilation(|| self.must_end()).await;
@@ -197,13 +210,15 @@ impl Budget {
         place
     }
 
-    /// Keeps the place of a compilation until the statement executes or the request waits.
+    /// Keeps a compilation permit until the statement starts to execute, or the request waits for something.
     pub fn keep_while_compiling(&self, place: CompilationPlace) {
         self.state.lock().compilation = place;
     }
 
-    /// Calls SQLite, which may run for long without calling [`Budget::check`]. Fails if the call would need
-    /// another thread and the limit is reached.
+    /// Runs `call`, which calls SQLite and may run for long without reaching [`Budget::check`].
+    ///
+    /// If the call is known to take long, or the spare worker is in use, the call needs a thread of its own.
+    /// Fails if too many statements already have one.
     pub fn call<T>(&self, call: impl FnOnce() -> T) -> Result<T, failure::Failure> {
         let takes_long = self.takes_long.load(Ordering::Relaxed);
         if takes_long || self.turns.reserve.is_in_use() {
@@ -221,10 +236,11 @@ impl Budget {
         Ok(result)
     }
 
-    /// Interrupts a call of SQLite that has lasted since the last time, if its request must end.
+    /// Interrupts the current SQLite call if the watchdog's previous pass already found it, and the request
+    /// must end.
     pub(super) fn interrupt_if_stuck(&self) {
-        // The lock keeps the session in its call, so that no other reads the socket, and no later call is
-        // hit.
+        // While this lock is held, the session cannot return from its call. So the session does not read the
+        // socket while `must_end` inspects it, and the interrupt cannot hit a later call.
         let mut call = self.call.lock();
         match *call {
             Call::New => *call = Call::Seen,
@@ -235,34 +251,38 @@ impl Budget {
         }
     }
 
-    /// Calls SQLite to end a statement, which must never fail for lack of a thread.
+    /// Like [`Budget::call`], for a call that ends a statement. Such a call must never fail for lack of a
+    /// thread.
     pub fn end_call<T>(&self, call: impl FnOnce() -> T) -> T {
         self.turns.reserve.call(false, call)
     }
 
-    /// Whether the statement was interrupted because too many long ones are running.
+    /// Whether the statement was interrupted because too many long statements are running.
     pub fn was_refused(&self) -> bool {
         self.state.lock().refused
     }
 
-    /// Sets whether the calls of SQLite for the next statement are known to take long. Other sessions of the
-    /// thread would otherwise wait for them, even if another thread has nothing to do.
+    /// Sets whether the SQLite calls of the next statement are known to take long. If so, each call first
+    /// moves the thread's other sessions to another thread. They would otherwise wait for the call, even if
+    /// another thread is idle.
     pub fn set_takes_long(&self, takes_long: bool) {
         self.takes_long.store(takes_long, Ordering::Relaxed);
     }
 
-    /// Sets whether the connection holds the write lane.
+    /// Sets whether the connection holds the write lane, in which case its statements never wait for a turn.
     pub fn set_urgent(&self, urgent: bool) {
         self.urgent.store(urgent, Ordering::Relaxed);
     }
 
-    /// Whether the leadership in which the connection was opened has ended. Its statements are then
-    /// interrupted.
+    /// Whether the leadership in which the connection was opened has ended. The connection's statements are
+    /// then interrupted.
     pub fn leadership_ended(&self) -> bool {
         self.leadership.current_period() != self.period
     }
 
-    /// Whether the statement must be interrupted. SQLite calls this between two instructions.
+    /// Returns whether the statement must be interrupted. SQLite's progress callback calls this between two
+    /// bytecode instructions. If the budget is used up, this also hands the thread's other sessions over, and
+    /// may block until the statement gets a turn.
     pub fn check(&self) -> bool {
         if self.is_over() {
             return true;
@@ -271,8 +291,9 @@ impl Budget {
         let mut state = self.state.lock();
         state.compilation = None;
         if now < state.next_hand_over {
-            // The threads that take part in a write need microseconds each. Without yielding, the kernel
-            // would let this thread finish its time slice of some milliseconds first.
+            // The threads that take part in a write each need only microseconds. If this thread did not
+            // yield, the kernel would let it finish its time slice of several milliseconds before it runs
+            // them.
             let yields = state.turn.is_some() && now >= state.next_yield;
             if yields {
                 state.next_yield = now + Duration::from_micros(LONG_YIELD_US);
@@ -305,16 +326,17 @@ impl Budget {
         self.client_left()
     }
 
-    /// Whether the request must end: because of its client, or because this node cannot answer it any more.
+    /// Whether the request must end, because its client has left or because this node can no longer answer
+    /// it.
     ///
-    /// This is all that is checked while SQLite compiles a statement. Compilations take no turns. They
-    /// allocate memory all the time, and SQLite counts it under a lock of the process. With turns, other
-    /// sessions waited for this lock for seconds.
+    /// This is the only check while SQLite compiles a statement; compilations do not take turns. A
+    /// compilation allocates memory all the time, and SQLite counts allocations under a process-wide lock. If
+    /// compilations take turns, other sessions can wait for that lock for seconds.
     pub fn must_end(&self) -> bool {
         self.is_over() || self.client_left()
     }
 
-    /// Whether statements must end for a reason other than the client.
+    /// Whether all statements of the connection must end, because the node stops or has lost the leadership.
     fn is_over(&self) -> bool {
         self.turns.are_stopped() || self.leadership_ended()
     }
@@ -326,7 +348,8 @@ impl Budget {
         self.turns.take(turn, || self.must_end())
     }
 
-    /// Whether the client has gone or sent an INTERRUPT. Checks this only every [`LOOK_INTERVAL`].
+    /// Whether the client has disconnected or sent an INTERRUPT request. Checks at most once per
+    /// [`LOOK_INTERVAL`], and returns false in between.
     fn client_left(&self) -> bool {
         let now = Instant::now();
         let mut state = self.state.lock();
@@ -339,18 +362,22 @@ impl Budget {
     }
 }
 
-/// Ensures that another thread serves the sessions of this client thread while it is busy.
+/// Ensures that another thread serves the sessions of this worker thread while this thread is busy.
 ///
-/// `block_in_place` offers the role of this thread to a new one. If the new thread does not take it in time,
-/// this thread keeps it at the end. So the function starts a task and waits until it has run: then either the
-/// new thread has taken over, or another client thread has time for such tasks. Returns false if neither is
-/// possible because the system refuses a new thread: the statement would block all others.
+/// `block_in_place` only offers the worker's role to a new thread. If the new thread does not take the role
+/// in time, this thread gets it back at the end of the closure. So the function spawns a task and waits
+/// inside `block_in_place` until the task has run. Then either the new thread has taken over, or another
+/// worker has time for such tasks.
+///
+/// Returns false if neither happens and the system refuses to start a new thread. The statement must then be
+/// interrupted, because it would block all other sessions.
 fn hand_over_worker() -> bool {
     let Some(runtime) = blocking_runtime() else { return true };
     let (ran, seen) = mpsc::sync_channel::<()>(1);
     runtime.spawn(async move { drop(ran) });
     let seen = tokio::task::block_in_place(|| seen.recv_timeout(HAND_OVER_INTERVAL));
-    // The channel is disconnected when the task has run. A timeout may only mean that there is much to do.
+    // The channel is disconnected once the task has run. A timeout is no proof of a problem, because the
+    // machine may only be busy.
     seen != Err(RecvTimeoutError::Timeout) || can_start_threads()
 }
 

@@ -1,14 +1,20 @@
-//! Keeps one processor free of threads that are stuck in a single instruction of SQLite.
+//! Keeps one processor free of threads that are stuck inside SQLite.
 //!
-//! Such threads cannot take [turns](super::turns). If dozens of them run on every processor, each step of a
-//! short request waits for the scheduler of the kernel. So a thread whose call shows no progress for
-//! [`CONFINED_AFTER_MS`] loses the first of its processors, until the call progresses or ends. Unlike a lower
-//! priority, this can be undone without privileges. Only calls that begin while the
-//! [reserve](super::reserve) is in use are watched, and only until they take a turn. Other calls are no more
-//! than the workers and turns together.
+//! Long statements normally [take turns](super::turns) on the processors, and give way from SQLite's progress
+//! callback. But SQLite does not call that callback during a single bytecode instruction, and one instruction
+//! can take minutes, for example `instr` on megabytes of text. If dozens of such threads run on every
+//! processor, each step of a short request has to wait for the kernel's scheduler.
 //!
-//! Nothing is confined under a seccomp filter, because the filter may end the process for this system call,
-//! as systemd's `SystemCallFilter=~@resources` does.
+//! So if a call into SQLite shows no progress for [`CONFINED_AFTER_MS`], its thread is *confined*: the first
+//! processor is removed from the thread's CPU affinity mask. The mask is restored when the call makes
+//! progress or ends. We use affinity because, unlike a lower priority, it can be undone without privileges.
+//!
+//! A call is watched only if it starts while all regular worker threads are stuck (see [`super::reserve`]),
+//! and only until it first reaches the progress callback and takes a turn. The other calls need no watching,
+//! because there are at most as many of them as there are workers and turns.
+//!
+//! Nothing is confined if the process runs under a seccomp filter. The filter might kill the process for
+//! calling `sched_setaffinity`, as systemd's `SystemCallFilter=~@resources` does.
 
 use crate::config::CONFINED_AFTER_MS;
 use parking_lot::Mutex;
@@ -16,7 +22,7 @@ use rustix::thread::{CpuSet, Pid, gettid, sched_getaffinity, sched_setaffinity};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// Threads that are in a watched call of SQLite.
+/// The threads that are currently inside a watched call to SQLite.
 #[derive(Debug, Default)]
 pub struct Confinement(Mutex<HashMap<Pid, CallState>>);
 
@@ -25,11 +31,11 @@ enum CallState {
     Free {
         since: Instant,
     },
-    /// Contains the processors that the thread had before.
+    /// The thread is confined. Contains its original affinity mask.
     Confined(CpuSet),
 }
 
-/// Watched call of the current thread. Ends when dropped.
+/// Guard for a watched call of the current thread. Dropping it calls [`Confinement::release`].
 pub struct WatchedCall<'a>(&'a Confinement);
 
 impl Drop for WatchedCall<'_> {
@@ -39,14 +45,14 @@ impl Drop for WatchedCall<'_> {
 }
 
 impl Confinement {
-    /// Watches the call that the current thread begins.
+    /// Starts to watch the call to SQLite that the current thread is about to make.
     pub fn watch_call(&self) -> WatchedCall<'_> {
         let thread = gettid();
         self.0.lock().entry(thread).or_insert(CallState::Free { since: Instant::now() });
         WatchedCall(self)
     }
 
-    /// Stops watching the current thread, and gives its processors back.
+    /// Stops watching the current thread, and restores its affinity mask if it was confined.
     pub fn release(&self) {
         let thread = gettid();
         let state = self.0.lock().remove(&thread);
@@ -55,12 +61,12 @@ impl Confinement {
         }
     }
 
-    /// Confines the threads whose calls have lasted too long at `now`.
+    /// Confines each watched thread whose call has lasted for at least [`CONFINED_AFTER_MS`] at `now`.
     pub fn confine_stuck(&self, now: Instant) {
         if self.0.lock().is_empty() || may_have_filter() {
             return;
         }
-        // The lock keeps each thread in its call, so that its id stays valid.
+        // While this lock is held, no thread can leave its call and exit, so the thread ids stay valid.
         for (thread, state) in self.0.lock().iter_mut() {
             let CallState::Free { since } = *state else { continue };
             if now.saturating_duration_since(since) < Duration::from_millis(CONFINED_AFTER_MS) {
@@ -79,7 +85,8 @@ fn may_have_filter() -> bool {
     status.map_or(true, |status| status.contains("\nSeccomp:\t2"))
 }
 
-/// Takes the first processor from a thread that has several. Returns the processors that it had.
+/// Removes the first processor from a thread's affinity mask, and returns the original mask. Returns `None`
+/// if the thread has only one processor or a system call fails.
 fn take_first_processor(thread: Pid) -> Option<CpuSet> {
     let all = sched_getaffinity(Some(thread)).ok().filter(|all| all.count() > 1)?;
     let mut others = all;

@@ -1,19 +1,25 @@
-//! Keeps one client thread in reserve, for the case that all others are blocked in SQLite.
+//! Keeps a spare worker thread, so that clients are still served when all other workers are stuck inside
+//! SQLite.
 //!
-//! SQLite does not call [`Budget::check`](super::budget::Budget::check) while it compiles a statement or
-//! executes a single instruction, and either can take minutes: views that refer to each other twice, `instr`
-//! on megabytes of text, the removal of a large table. The thread then cannot hand over its other sessions,
-//! and a few such statements would block all clients.
+//! SQL statements run directly on the worker threads of a tokio runtime. A long statement normally moves its
+//! worker's other tasks to another thread, from SQLite's progress callback
+//! ([`Budget::check`](super::budget::Budget::check)). But SQLite does not call that callback while it
+//! compiles a statement or executes a single bytecode instruction, and either can take minutes. Examples are
+//! views that each use the previous view twice, `instr` on megabytes of text, and dropping a large table. A
+//! few such statements would block all workers, and with them all clients.
 //!
-//! So the client runtime has one thread more than it needs. The task [`Reserve::watch`] occupies it, and
-//! checks every few milliseconds whether the other threads begin statements or, if not, run a task. If they
-//! do neither, it releases its thread, which then serves sessions. Until the others respond again, every call
-//! of SQLite hands over the other sessions of its thread first ([`Reserve::call`]), so that no further thread
-//! is blocked. This costs a switch of threads for each call, which is too much for normal operation.
+//! So the runtime has one worker more than it needs. The task [`Reserve::watch`] deliberately blocks that
+//! worker, so that no statement can get stuck on it. Every few milliseconds, the task checks whether the
+//! other workers are starting SQLite calls, or else whether they can run a trivial task. If they do neither,
+//! the task frees its worker, which then serves clients. The reserve is now *in use*.
 //!
-//! The threads in such calls keep their priority. With a lower one, they would hold the locks of the memory
-//! allocator for longer, and on a busy machine short statements of others would wait for them for seconds.
-//! They leave one processor to the others instead: see [`Confinement`].
+//! The spare worker must not get stuck as well. So until the other workers respond again, every call to
+//! SQLite first moves the tasks of its thread to another thread ([`Reserve::call`]). That costs a thread
+//! switch for each call, which is why it is not done in normal operation.
+//!
+//! Threads in such calls keep their scheduling priority. With a lower priority they would hold the memory
+//! allocator's locks for longer, and on a busy machine the short statements of other clients would wait
+//! seconds for those locks. Instead, [`Confinement`] keeps stuck threads off one processor.
 
 use super::confinement::Confinement;
 use super::turns::blocking_runtime;
@@ -27,23 +33,23 @@ use std::task::{Context, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-/// Interval at which it is checked whether all client workers are stuck in SQLite, in milliseconds.
+/// The interval between two checks whether all other workers are stuck in SQLite, in milliseconds.
 const RESERVE_LOOK_MS: u64 = 5;
-/// Time in which one of them must start a task to prove that it is not stuck, in milliseconds. The kernel may
-/// stop a thread for longer than 10 ms when other processes are busy. Together with [`RESERVE_LOOK_MS`], a
-/// client waits about 50 ms until the worker in reserve serves it.
+/// The time in which another worker must run a task to prove that it is not stuck, in milliseconds. It is
+/// this long because the kernel may suspend a thread for more than 10 ms when other processes are busy.
+/// Together with [`RESERVE_LOOK_MS`], a client waits about 50 ms until the spare worker serves it.
 const RESERVE_ANSWER_MS: u64 = 40;
-/// Value of [`RESERVE_ANSWER_MS`] while the worker in reserve serves clients, in milliseconds.
+/// The shorter limit that replaces [`RESERVE_ANSWER_MS`] while the reserve is in use, in milliseconds.
 const RESERVE_ANSWER_IN_USE_MS: u64 = 10;
-/// Number of checks without any activity, a fifth of a second, after which the checks pause. The next
-/// statement resumes them, which costs it some microseconds.
+/// The number of consecutive checks without any activity after which the checks pause. That is a fifth of a
+/// second. The next statement resumes the checks, which costs it a few microseconds.
 const RESERVE_LOOKS_AWAKE: u32 = 40;
-/// Time for which the worker in reserve serves clients before it checks whether the others are available
-/// again, in milliseconds. If they are not, the check has cost [`RESERVE_ANSWER_IN_USE_MS`].
+/// How long the spare worker serves clients before it checks whether the other workers are available again,
+/// in milliseconds. If they are not, the check has delayed clients by [`RESERVE_ANSWER_IN_USE_MS`].
 const RESERVE_USE_MS: u64 = 500;
 
-/// Counter that all threads increase at each call of SQLite. Each thread has one of its parts, in a cache
-/// line of its own. With a single number, the processors would wait for its cache line at each call.
+/// A counter that all threads increment at each call to SQLite. It is sharded, and each shard has its own
+/// cache line. With a single atomic, the processors would contend for its cache line at each call.
 #[derive(Debug, Default)]
 struct CallCounter([CallCounterPart; 8]);
 
@@ -52,7 +58,7 @@ struct CallCounter([CallCounterPart; 8]);
 struct CallCounterPart(AtomicU64);
 
 thread_local! {
-    /// Number of this thread, which selects its part.
+    /// The number of this thread, which selects its shard of a [`CallCounter`].
     static THREAD_NUMBER: usize = {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         THREADS.fetch_add(1, Ordering::Relaxed)
@@ -70,31 +76,32 @@ impl CallCounter {
     }
 }
 
-/// State that the watching task shares with the sessions of a node.
+/// The state that the task [`Reserve::watch`] shares with the sessions of a node.
 #[derive(Debug, Default)]
 pub struct Reserve {
-    /// Number of calls of SQLite that have begun.
+    /// The number of calls to SQLite that have started.
     begun: CallCounter,
-    /// Number of times that long statements have reported progress.
+    /// The number of times that long statements have reported progress.
     running: AtomicU64,
-    /// Whether the thread in reserve serves sessions.
+    /// Whether no worker is being held in reserve, because the spare worker serves sessions.
     in_use: AtomicBool,
-    /// Whether the watching task sleeps until there is progress.
+    /// Whether the watching task has paused its checks until there is activity.
     asleep: AtomicBool,
     is_over: AtomicBool,
-    /// Thread that the watching task occupies.
+    /// The thread that the watching task blocks.
     watcher: Mutex<Option<Thread>>,
     confinement: Confinement,
 }
 
-/// Values of the progress counters, which are the first two fields of [`Reserve`].
+/// A reading of the activity counters [`Reserve::begun`] and [`Reserve::running`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Progress {
     begun: u64,
     running: u64,
 }
 
-/// Reason why the watching task releases its thread.
+/// The reason why the watching task frees its thread: the other workers are `Stuck`, or the node stops and
+/// the task is `Over`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Finding {
     Stuck,
@@ -102,14 +109,15 @@ enum Finding {
 }
 
 impl Reserve {
-    /// Calls SQLite. If the call is known to take long, or the reserve is in use, hands over the other
-    /// sessions of this thread first.
+    /// Runs `call`, which calls SQLite or does other blocking work. If the call is known to take long, or the
+    /// reserve is in use, first moves the other sessions of this thread to another thread.
     pub fn call<T>(&self, takes_long: bool, call: impl FnOnce() -> T) -> T {
         self.begun.increase();
         self.wake();
         if (takes_long || self.is_in_use()) && blocking_runtime().is_some() {
             tokio::task::block_in_place(|| {
-                // A long compilation often holds the lock of SQLite's allocator, so it must not be slowed.
+                // A call that is known to take long is not confined. A long compilation often holds the lock
+                // of SQLite's allocator, so slowing it down would delay all other statements.
                 let _watched = (!takes_long).then(|| self.confinement.watch_call());
                 call()
             })
@@ -118,14 +126,15 @@ impl Reserve {
         }
     }
 
-    /// Must be called periodically by a long statement that has handed over its sessions.
+    /// Reports that a long statement is making progress, and ends the confinement of its thread. Must be
+    /// called periodically by a statement that has handed its thread's other sessions over.
     pub fn note_running(&self) {
         self.confinement.release();
         self.running.fetch_add(1, Ordering::SeqCst);
         self.wake();
     }
 
-    /// Whether the reserve is in use, so that every call of SQLite occupies a thread.
+    /// Whether the reserve is in use, so that every call to SQLite occupies a thread of its own.
     pub fn is_in_use(&self) -> bool {
         self.in_use.load(Ordering::SeqCst)
     }
@@ -135,16 +144,19 @@ impl Reserve {
         self.is_over.load(Ordering::Relaxed)
     }
 
-    /// Ends the watching task. Otherwise the runtime could not end.
+    /// Ends the watching task. Must be called when the node stops, because the runtime cannot shut down while
+    /// the task blocks a worker.
     pub fn end(&self) {
         self.is_over.store(true, Ordering::SeqCst);
         self.asleep.store(false, Ordering::SeqCst);
         self.unpark();
     }
 
-    /// Occupies one thread of the client runtime until [`Reserve::end`] is called.
+    /// Returns the task that blocks one worker of the client runtime, and frees it whenever all other workers
+    /// are stuck. The task runs until [`Reserve::end`] is called.
     pub fn watch(self: Arc<Reserve>) -> impl Future<Output = ()> {
-        // No thread is in reserve until the task has one. Statements could otherwise block all threads first.
+        // No worker is in reserve until the task has started. Count the reserve as in use until then.
+        // Otherwise statements could block all workers first, and the task would never start.
         self.in_use.store(true, Ordering::SeqCst);
         async move {
             take_worker().await;
@@ -163,7 +175,7 @@ impl Reserve {
         }
     }
 
-    /// Blocks until the other threads serve no sessions, or the node stops.
+    /// Blocks this worker until all other workers are stuck, or the node stops.
     fn occupy_worker(&self) -> Finding {
         *self.watcher.lock() = Some(thread::current());
         let mut seen = self.progress();
@@ -171,8 +183,8 @@ impl Reserve {
         let mut idle_checks = 0;
         while !self.is_over.load(Ordering::SeqCst) {
             let now = self.progress();
-            // A thread that has begun a call since the last check was not blocked. After one successful
-            // check, the next one is necessary only when there was progress.
+            // A worker that has started a call since the last check was not stuck, so no probe is needed.
+            // After a successful probe, the next one is needed only when the counters have changed.
             if now.begun == seen.begun && answered != Some(now) {
                 if !self.others_respond(now) {
                     return Finding::Stuck;
@@ -191,21 +203,21 @@ impl Reserve {
         Finding::Over
     }
 
-    /// Whether another thread runs a task, or begins a call of SQLite, within a few milliseconds. While the
-    /// reserve is in use, clients wait during this check, so it is shorter: if it fails wrongly, the reserve
-    /// only stays in use for longer.
+    /// Whether another worker runs a probe task, or starts a call to SQLite, within a few milliseconds. While
+    /// the reserve is in use, clients wait during this check, so its timeout is shorter. A false alarm then
+    /// only keeps the reserve in use for longer.
     fn others_respond(&self, before: Progress) -> bool {
         let (ran, seen) = mpsc::sync_channel::<()>(1);
         tokio::spawn(async move { drop(ran) });
-        // A thread keeps the task that it has spawned last. This second task makes the first one available to
-        // other threads.
+        // tokio keeps the task that a worker has spawned last in a slot from which other workers cannot
+        // steal. This second task pushes the probe out of that slot.
         tokio::spawn(async {});
         let timeout_ms = if self.is_in_use() { RESERVE_ANSWER_IN_USE_MS } else { RESERVE_ANSWER_MS };
         let answer = seen.recv_timeout(Duration::from_millis(timeout_ms));
         answer == Err(RecvTimeoutError::Disconnected) || self.progress().begun != before.begun
     }
 
-    /// Sleeps until the progress counters differ from `last`.
+    /// Sleeps until the activity counters differ from `last`, or the node stops.
     fn sleep(&self, last: Progress) {
         self.asleep.store(true, Ordering::SeqCst);
         let is_quiet = || self.progress() == last && !self.is_over.load(Ordering::SeqCst);
@@ -215,7 +227,7 @@ impl Reserve {
         self.asleep.store(false, Ordering::SeqCst);
     }
 
-    /// Returns the number of calls of SQLite that have begun.
+    /// Returns the number of calls to SQLite that have started since the node started.
     pub fn calls(&self) -> u64 {
         self.begun.get()
     }
@@ -239,19 +251,20 @@ impl Reserve {
     }
 }
 
-/// Waits until this task runs on a thread of the runtime for which no other task waits.
+/// Waits until this task runs on a worker that it can block without stranding other tasks.
 async fn take_worker() {
     while !release_waiting_tasks() {
         tokio::task::yield_now().await;
     }
 }
 
-/// Makes the tasks that have yielded on this thread available to the other threads. The runtime keeps them in
-/// a list of the thread until it has nothing else to do, so they would wait as long as the thread is
-/// occupied. Returns whether this thread still runs tasks for the runtime.
+/// Makes the tasks that have yielded on this thread available to the other workers. Returns whether this
+/// thread is still a worker of the runtime.
 ///
-/// `block_in_place` wakes these tasks, and offers the role of this thread to a new one. If that has taken it,
-/// the runtime wakes a task that yields at once.
+/// tokio keeps yielded tasks in a per-thread list until the worker has nothing else to do, so they would wait
+/// for as long as the watching task blocks the thread. `block_in_place` wakes these tasks. But it also offers
+/// the worker's role to a new thread, which may take it. To find out whether that has happened, this function
+/// polls `yield_now` once: on a thread that is no longer a worker, tokio wakes a yielding task immediately.
 fn release_waiting_tasks() -> bool {
     tokio::task::block_in_place(|| ());
     let woken = Arc::new(Woken::default());
@@ -260,7 +273,7 @@ fn release_waiting_tasks() -> bool {
     !woken.0.load(Ordering::SeqCst)
 }
 
-/// Waker that only notes its use.
+/// A waker that only records that it was woken.
 #[derive(Default)]
 struct Woken(AtomicBool);
 

@@ -1,12 +1,20 @@
-//! Turns of long statements. However many statements run, one processor stays free for other work, unless the
-//! machine has only one.
+//! Makes long SQL statements take turns, so that one processor stays free for other work.
 //!
-//! The threads of a node wait for each other: a write wakes the Raft thread, which wakes the disk thread, and
-//! so on. If a long statement ran on every processor, each of these steps would wait some milliseconds for
-//! the kernel's scheduler, and a write has a dozen steps. So on N processors, at most N - 1 long statements
-//! run at the same time, and always at least one. The others wait. A statement keeps its turn for
-//! [`LONG_TURN_MS`], then it waits for the next one. A statement that holds the write lane does not wait for
-//! a turn, because other sessions wait for it.
+//! The threads of a node wait for each other: a write wakes the thread that runs Raft, which wakes the thread
+//! that writes the log, and so on. If a long statement were running on every processor, each of these
+//! wake-ups would wait some milliseconds for the kernel's scheduler, and a write involves about a dozen of
+//! them.
+//!
+//! So a statement that has run for more than a millisecond needs a *turn*, which is a semaphore permit, to
+//! continue. With N processors there are N - 1 turns, and always at least one. A statement keeps its turn for
+//! [`LONG_TURN_MS`], and then queues for the next turn. For example, with two processors and three long
+//! queries, one query runs at a time, and each runs for 20 ms out of every 60 ms.
+//!
+//! A statement that holds a database's write lock does not wait for a turn, because other writers are waiting
+//! for that statement.
+//!
+//! This module also limits the number of threads that long statements occupy, and the number of slow
+//! compilations that run at the same time.
 
 use super::reserve::Reserve;
 use crate::config::{CLIENT_CHECK_INTERVAL_MS, LONG_STATEMENTS_MAX};
@@ -22,41 +30,42 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Number of waiting long statements that each check their client every [`CLIENT_CHECK_INTERVAL_MS`]. With
-/// more, each checks less often, which limits the total to about a thousand checks a second.
+/// The number of waiting long statements that can each check their client every [`CLIENT_CHECK_INTERVAL_MS`].
+/// If more statements wait, each checks less often, which limits the total to about a thousand checks a
+/// second.
 const TURN_LOOKS_TOGETHER: usize = 64;
-/// Time that a long statement runs before another one gets its turn, in milliseconds.
+/// How long a long statement runs before it passes its turn on, in milliseconds.
 const LONG_TURN_MS: u64 = 20;
-/// Time after which another long compilation may begin although the last one has not ended, in milliseconds.
-/// It limits how long one client can delay them.
+/// The time after the start of the last slow compilation at which the next one may start even without a
+/// permit, in milliseconds. This limits how long one client can delay the compilations of other clients.
 const LONG_COMPILATION_MS: u64 = 1000;
 
-/// Turns of the long statements in all databases of a node.
+/// The permits that long statements and slow compilations need. All databases of a node share them.
 #[derive(Debug, Clone)]
 pub struct Turns {
-    /// Free turns. Waiting statements get them in order.
+    /// The free turns. Waiting statements get them in FIFO order.
     free: Arc<Semaphore>,
-    /// Number of statements that block their thread while they wait.
+    /// The number of statements that are blocking their thread while they wait for a turn.
     waiting: Arc<AtomicUsize>,
-    /// Places for long statements, each of which needs a thread.
+    /// Limits the number of long statements, running or waiting, because each occupies a thread.
     places: Arc<Semaphore>,
-    /// Places for long compilations, as many as turns. SQLite cannot be interrupted while it compiles, and
-    /// other statements wait for the locks of its memory allocator, the longer the more threads compile.
+    /// The permits for slow compilations; there are as many as turns. A compilation cannot be paused, and the
+    /// more threads compile, the longer other statements wait for the locks of SQLite's memory allocator.
     compilations: Arc<Semaphore>,
-    /// Time at which the last long compilation began.
+    /// When the last slow compilation started.
     compilation_began: Arc<Mutex<Option<tokio::time::Instant>>>,
-    /// Client thread in reserve.
+    /// The spare worker thread, which serves clients when all other workers are stuck.
     pub reserve: Arc<Reserve>,
 }
 
-/// Turn of a long statement. Ends when dropped.
+/// One turn of a long statement. Dropping it passes the turn on.
 #[derive(Debug)]
 pub struct TimeSlice {
     _permit: OwnedSemaphorePermit,
     ends: Instant,
 }
 
-/// One of [`LONG_STATEMENTS_MAX`] places for long statements. Released when dropped.
+/// A permit for a long statement to occupy a thread. There are [`LONG_STATEMENTS_MAX`] permits.
 pub type Place = OwnedSemaphorePermit;
 
 impl Default for Turns {
@@ -67,6 +76,7 @@ impl Default for Turns {
 }
 
 impl Turns {
+    /// Creates `count` turns and as many compilation permits, for at most `places` long statements at a time.
     pub fn of(count: usize, places: usize) -> Turns {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
         Turns {
@@ -79,7 +89,8 @@ impl Turns {
         }
     }
 
-    /// Interrupts all statements, because the node stops. Also ends the task of the reserve.
+    /// Makes all statements fail at their next check, because the node stops. Also ends the task that holds
+    /// the spare worker.
     pub fn stop(&self) {
         self.reserve.end();
     }
@@ -89,13 +100,16 @@ impl Turns {
         self.reserve.has_ended()
     }
 
-    /// Returns a place for a long statement, or `None` if all are taken.
+    /// Returns a permit for a long statement to occupy a thread, or `None` if all permits are taken.
     pub fn place(&self) -> Option<Place> {
         self.places.clone().try_acquire_owned().ok()
     }
 
-    /// Waits for a turn. If `turn` has time left, returns it immediately. Calls `stop` periodically and fails
-    /// if it returns true. Blocks the thread, so another thread must serve its other sessions.
+    /// Returns `turn` if it has time left, and otherwise waits for a new turn. Returns `None` if this thread
+    /// must not wait, in which case the statement runs without a turn.
+    ///
+    /// The wait blocks the thread, so another thread must serve the thread's other sessions. `stop` is called
+    /// periodically, and the wait fails if it returns true.
     pub fn take(
         &self,
         turn: Option<TimeSlice>,
@@ -108,16 +122,16 @@ impl Turns {
         if let Ok(permit) = self.free.clone().try_acquire_owned() {
             return Ok(Some(TimeSlice::begin(permit)));
         }
-        // If SQLite is in single-thread mode, this thread holds the lock for all SQLite calls of the process.
-        // The statement that has the turn could then not run.
+        // If SQLite is in single-thread mode, this thread holds the process-wide lock for all SQLite calls.
+        // The statement that has the turn could not run, so waiting for it would deadlock.
         if blocking_runtime().is_none() || !can_wait() {
             return Ok(None);
         }
         tokio::task::block_in_place(|| self.wait(stop))
     }
 
-    /// Waits without a timer of the runtime, because a client thread that is blocked may be the one that
-    /// drives the timers.
+    /// Blocks until a turn is free. Does not use the runtime's timers, because a blocked worker may be the
+    /// thread that drives those timers.
     fn wait(&self, mut stop: impl FnMut() -> bool) -> Result<Option<TimeSlice>, Stopped> {
         let mut permit = pin!(tokio::task::unconstrained(self.free.clone().acquire_owned()));
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
@@ -140,7 +154,8 @@ impl Turns {
         outcome
     }
 
-    /// Waits until a long compilation may begin. Calls `stop` periodically and fails if it returns true.
+    /// Waits until a slow compilation may start. `stop` is called periodically, and the wait fails if it
+    /// returns true.
     pub async fn begin_compilation(&self, stop: impl Fn() -> bool) -> Result<CompilationPlace, Stopped> {
         if let Ok(place) = self.compilations.clone().try_acquire_owned() {
             *self.compilation_began.lock() = Some(tokio::time::Instant::now());
@@ -162,8 +177,8 @@ impl Turns {
         }
     }
 
-    /// Waits for a turn like [`Turns::take`], but without blocking the thread. For sessions between two
-    /// statements.
+    /// Waits for a turn like [`Turns::take`], but without blocking the thread. Used between two statements of
+    /// a long request.
     pub async fn take_async(&self, turn: Option<TimeSlice>) -> Option<TimeSlice> {
         match turn {
             Some(turn) if turn.goes_on() => {
@@ -178,11 +193,12 @@ impl Turns {
     }
 }
 
-/// Place of a long compilation. `None` if it begins without one, because the last one takes too long.
+/// The permit of a slow compilation. `None` if the compilation needs no permit, or starts without one because
+/// the previous compilation takes too long.
 pub type CompilationPlace = Option<OwnedSemaphorePermit>;
 
-/// Returns the time between two checks of a waiting statement's client. It grows with the number of waiting
-/// statements, so that the checks do not take much processor time.
+/// Returns how often a waiting statement checks whether its client has left. The interval grows with the
+/// number of `waiting` statements, so that the checks do not take much processor time.
 fn look_interval(waiting: usize) -> Duration {
     let times = 1 + waiting / TURN_LOOKS_TOGETHER;
     Duration::from_millis(CLIENT_CHECK_INTERVAL_MS * times as u64)
@@ -197,7 +213,7 @@ impl Wake for Unpark {
     }
 }
 
-/// The waiting statement must be interrupted.
+/// The error of a wait that was abandoned because the request must end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stopped;
 
@@ -215,7 +231,7 @@ fn can_wait() -> bool {
     sqlite::threading() == sqlite::Threading::PerConnection
 }
 
-/// Returns the runtime of this thread if its tasks may block.
+/// Returns the current tokio runtime if it is multi-threaded, so that `block_in_place` is allowed.
 pub fn blocking_runtime() -> Option<Handle> {
     Handle::try_current().ok().filter(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
 }

@@ -1,19 +1,24 @@
-//! Interrupts statements that must end, but are stuck in a single instruction of SQLite.
+//! Interrupts SQL statements that should end, but are stuck in a single bytecode instruction of SQLite.
 //!
-//! SQLite calls [`Budget::check`] only between two instructions. `SELECT count(*)` is one instruction, and a
-//! forged b-tree whose pages have the same children makes it endless. It would keep its thread and its
-//! transaction for ever, and this node from following another leader. Such instructions do look at the flag
-//! of `sqlite3_interrupt`, which another thread must set.
+//! A statement should end when its client has left, or when the node stops or loses the leadership. Normally
+//! SQLite's progress callback ([`Budget::check`]) notices that, but SQLite calls it only between two
+//! instructions. `SELECT count(*)` scans its table in one instruction, and a forged b-tree whose pages share
+//! their children makes that scan practically endless. The statement would keep its thread and its
+//! transaction forever, and the open transaction would keep this node from following a new leader.
+//!
+//! Such instructions do check the flag that `sqlite3_interrupt` sets, but another thread has to set it. The
+//! watchdog is a task that inspects all connections once a second. If it finds a connection in the same
+//! SQLite call twice, and the statement should end, it calls `sqlite3_interrupt`.
 
 use super::budget::Budget;
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Time between two looks. A call is stuck if both find it.
+/// The time between two passes over all connections. A call counts as stuck if two passes find it.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Budgets of all connections of a node.
+/// The list of a node's SQL connections, each represented by its [`Budget`].
 #[derive(Default)]
 pub struct Watchdog(Mutex<Vec<Weak<Budget>>>);
 
@@ -27,7 +32,7 @@ impl Watchdog {
         all.push(Arc::downgrade(budget));
     }
 
-    /// Looks at all connections periodically.
+    /// Inspects all connections every [`LOOK_INTERVAL`]. Never returns.
     pub async fn run(self: Arc<Watchdog>) {
         loop {
             tokio::time::sleep(LOOK_INTERVAL).await;

@@ -1,8 +1,14 @@
-//! Checks of the pages of a client, for everything that replication depends on: each server, also one of C,
-//! must be able to apply them and to restore a snapshot that contains them.
+//! Validates the database pages that a client submits as a commit, before they enter the Raft log.
 //!
-//! Pages bypass the authorizer, so writing them needs the right write-pages. No b-tree is checked but that of
-//! the [schema](super::schema).
+//! A *page client* runs its own SQLite and sends the leader changed pages instead of SQL. A buggy or hostile
+//! client can send anything. Every server must be able to apply a committed entry, and to restore a snapshot
+//! that contains its pages. That includes servers that run C dqlite, the original C implementation. An entry
+//! that cannot be applied would stop them all.
+//!
+//! So this module checks everything that replication depends on: the page numbers, the header in page 1, and
+//! that a growing database has no gaps. It does not check b-trees; only the [schema](super::schema) is
+//! checked, separately. A page client can therefore corrupt its own database, and it bypasses the authorizer
+//! that restricts SQL. For that reason, committing pages requires a separate access right, `write-pages`.
 
 use super::upload::Upload;
 use crate::config::{PAGE_SIZE, TRANSACTION_PAGES_MAX};
@@ -12,10 +18,10 @@ use crate::wire::failure;
 use crate::wire::pages::{Commit, LOCK_BYTE_PAGE};
 use crate::wire::result_code::CORRUPT;
 
-/// Newest format of a schema, in bytes 44 to 47 of page 1.
+/// The highest schema format number that SQLite defines. The number is in bytes 44 to 47 of page 1.
 const SCHEMA_FORMAT_MAX: u32 = 4;
 
-/// Returns the refusal of a commit because of its pages.
+/// Returns the `SQLITE_CORRUPT` error with which a commit is refused because of its pages.
 pub(super) fn malformed(reason: &str) -> Failure {
     Failure { code: CORRUPT, text: format!("the pages of the transaction are refused: {reason}").into() }
 }
@@ -29,7 +35,8 @@ fn first_page(commit: &Commit) -> Option<&[u8; PAGE_SIZE]> {
     if commit.numbers.first() == Some(&1) { commit.images.first_chunk() } else { None }
 }
 
-/// Checks what does not depend on the database.
+/// Checks those properties of a commit, or of one part of it, that do not depend on the current state of the
+/// database.
 pub(super) fn check_form(commit: &Commit) -> Result<(), Failure> {
     let Commit { id, size, numbers, images, .. } = commit;
     if numbers.len() > TRANSACTION_PAGES_MAX as usize {
@@ -47,12 +54,13 @@ pub(super) fn check_form(commit: &Commit) -> Result<(), Failure> {
         is_wal_page1(page) && page[21..24] == [64, 32, 32] && format <= SCHEMA_FORMAT_MAX,
         "page 1 is not that of an unencrypted SQLite database in WAL mode with pages of 4096 bytes",
     )?;
-    // Otherwise SQLite ignores the size in the page.
+    // If the change counter and the version-valid-for number differ, SQLite ignores the size in page 1.
     require(page[24..28] == page[92..96], "the change counters in page 1 differ")?;
     require(declared_size(page) == *size, "page 1 states another size than the request")
 }
 
-/// Checks that the pages fit the state that they follow. Servers take the size from page 1, and C cannot
+/// Checks that a commit's pages fit the state `before` the commit. A change of the size must come with page
+/// 1, because servers take the size from that page. All new pages must be present, because C dqlite cannot
 /// store a database with a gap.
 pub(super) fn check_growth(commit: &Upload, before: Head) -> Result<(), Failure> {
     let keeps_size = before.exists && commit.size == before.size;

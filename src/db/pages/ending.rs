@@ -1,9 +1,15 @@
-//! End of a page client's transaction at the transaction timeout, or on the order of an operator.
+//! Ends the write transaction of a page client against the client's will, after a timeout or at an operator's
+//! request.
 //!
-//! For an operator, taking the lock away is not enough: the client would send its commit on another
-//! connection or to another leader, which accepts it if nobody has written meanwhile. So the node writes
-//! first. It commits page 1 as it is, which changes no data and makes the version of the transaction old on
-//! every server.
+//! A *page client* runs its own SQLite, takes the database's write lock on the leader, and later sends the
+//! changed pages as a commit. If the client hangs in between, it blocks all other writers. When the client
+//! has been silent for the configured transaction timeout, the leader simply takes the lock away.
+//!
+//! An operator who ends a transaction expects more: the transaction must never commit. Taking the lock away
+//! does not ensure that. The client could send its commit on another connection or to another leader, which
+//! accepts a commit whenever the database has not changed since the transaction read it. So the leader
+//! changes the database first, by committing page 1 with its current content. That alters no data, but it
+//! advances the log index of the database's last change, so every server refuses the client's commit.
 
 use super::upload::Upload;
 use super::{PageConnection, Writing};
@@ -15,18 +21,20 @@ use bytes::Bytes;
 use std::sync::Arc;
 
 impl PageConnection {
-    /// Returns the write transaction of this connection.
+    /// Returns the handle through which an operator can ask to end this connection's write transaction.
     pub fn transaction(&self) -> &Arc<WriteTransaction> {
         &self.transaction
     }
 
-    /// Releases the lane of a client that was silent for too long. Only a sole user may renew its lock.
+    /// Releases the write lock of a client that has been silent for the transaction timeout. The transaction
+    /// may renew the lock only if the client is in exclusive locking mode.
     pub fn time_out(&mut self) {
         self.is_evicted |= self.holds_lane() && !self.wants.kept_lock;
         self.unlock();
     }
 
-    /// Ends the transaction and releases the lane, if an operator has ordered that. Never waits.
+    /// If an operator has asked to end the open transaction, ends it and releases the write lock. Never
+    /// waits.
     pub fn end_if_ordered(&mut self) {
         if !self.transaction.is_ordered_to_end() {
             return;
@@ -40,14 +48,16 @@ impl PageConnection {
             self.database.reservation.release();
             drop(writing);
         } else {
-            // The transaction can still commit, so it keeps its lock.
+            // The version could not be made obsolete, so the transaction can still commit. It keeps its lock.
             self.transaction.begin();
             self.writing = Some(writing);
         }
-        // The operator may have left.
+        // Sending fails if the operator has stopped waiting.
         let _ = operator.send(ending);
     }
 
+    /// Proposes a commit that rewrites page 1 unchanged, so that the base version of the client's transaction
+    /// becomes obsolete.
     fn outdate_version(&self, writing: &Writing) -> Ending {
         let head = self.database.vfs.head();
         let base = Version { index: head.last_change, digest: head.digest };

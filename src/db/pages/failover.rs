@@ -1,31 +1,44 @@
-//! Time after a change of the leader in which an open transaction may lack the write lock that it has had.
+//! Tracks the period after a change of the leader in which an open transaction may have lost its write lock.
 //!
-//! LOCK tells its client of that time, and a link then gives way to such a transaction of its own machine.
-//! The time begins with the first lock of a leadership. It ends with a write, at a limit, and when this
-//! leader takes a lock away: the transaction that is open then must not keep anybody out.
+//! A *page client* runs its own SQLite, and takes a database's write lock on the leader for each write
+//! transaction. The lock does not survive a failover. The open transaction can still commit on the new
+//! leader, but only if nobody else writes first. Unfortunately, other processes of the same application are
+//! often waiting for the lock at just that moment.
+//!
+//! So during a grace period, the new leader sets a flag in its reply to each lock request. A client that uses
+//! our SQLite extension and sees the flag checks whether another process on its machine has an open write
+//! transaction. If so, the client releases the lock again and reports `SQLITE_BUSY`. This only avoids failed
+//! commits; every commit is still checked for conflicts.
+//!
+//! The grace period starts when this leader first grants the database's lock. It ends when the database
+//! changes, because the old transaction can then no longer commit, or after at most [`FAILOVER_GRACE_MAX`].
+//! It also ends when this leader takes the lock away from a transaction, because that transaction must not
+//! keep other writers out.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Longest such time, unless the transaction timeout is shorter. Operators cannot see who is waited for.
+/// The longest grace period. A shorter transaction timeout replaces it. The period is limited because
+/// operators cannot see which transaction the clients are yielding to.
 const FAILOVER_GRACE_MAX: Duration = Duration::from_secs(60);
 
-/// Grace of one database.
+/// The grace period of one database. `None` until this node first grants the database's write lock.
 #[derive(Debug, Default)]
 pub struct FailoverGrace(Mutex<Option<FirstLock>>);
 
 #[derive(Debug)]
 struct FirstLock {
-    /// Number of the leadership.
+    /// The value of `Leadership::current_period` when the lock was granted.
     period: u64,
     digest: u64,
     grace_end: Instant,
 }
 
 impl FailoverGrace {
-    /// Notes a lock on the state with this digest. Returns whether the time lasts.
+    /// Records that the write lock is granted in the leadership `period`, on the state with this digest.
+    /// Returns whether the grace period still lasts.
     pub(super) fn note_lock(&self, period: u64, digest: u64, transaction_timeout: Option<Duration>) -> bool {
         let now = Instant::now();
         let grace_end = now + transaction_timeout.unwrap_or(Duration::MAX).min(FAILOVER_GRACE_MAX);
@@ -35,7 +48,7 @@ impl FailoverGrace {
         first.digest == digest && now < first.grace_end
     }
 
-    /// Ends the time for this leadership.
+    /// Ends the grace period for the rest of this leadership.
     pub(super) fn end(&self) {
         self.0.lock().iter_mut().for_each(|first| first.grace_end = Instant::now());
     }

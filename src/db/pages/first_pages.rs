@@ -1,5 +1,9 @@
-//! Pages that come with a version for a client whose cache is empty. SQLite reads the whole schema before its
-//! first statement, and would pay a round trip for each of these scattered pages.
+//! Sends a database's schema pages to a client whose cache is empty, before the client asks for them.
+//!
+//! A *page client* runs its own SQLite and fetches database pages from the cluster on demand. SQLite reads
+//! the whole schema before its first statement. The schema's pages are scattered over the file, so a newly
+//! started client would pay a network round trip for each of them. The client's first request asks for the
+//! current version of the database anyway, so the server adds the schema pages to that reply.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +16,11 @@ use crate::wire::pages::{Changed, Current, Version, Wants};
 const FIRST_FLIGHT_PAGES: u32 = 3;
 
 impl PageConnection {
-    /// Adds the pages of the schema to a response that empties the cache, if the client wants them. A small
-    /// schema leaves room for the roots of the first tables, which follow page 1.
+    /// Adds the pages of the schema to a reply that invalidates the client's whole cache, if the client wants
+    /// them.
+    ///
+    /// If the schema takes fewer than [`FIRST_FLIGHT_PAGES`], the rest is filled with the pages after page 1,
+    /// which are the root pages of the first tables.
     pub fn add_first_pages(&self, current: &mut Current, wants: Wants) {
         if !wants.first_pages || current.changed != Changed::All {
             return;

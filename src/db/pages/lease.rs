@@ -1,21 +1,33 @@
-//! Read leases of page connections, which VERSION, WATCH and COMMIT grant, and the *idle lock* that a lease
-//! may include.
+//! Grants read leases and idle locks to page clients, which save these clients round trips to the leader.
 //!
-//! With an idle lock the connection keeps the write lane between transactions. Its client begins one by
-//! sending LOCK. Without this message a client that is stopped in a transaction would look idle. The leader
-//! cannot tell a late LOCK from none, so one of the two must wait:
+//! A *page client* runs its own SQLite on cached database pages. Normally it must ask the leader before each
+//! read transaction whether its cache is current, and must take the database's write lock before each write
+//! transaction. A *read lease* removes the first round trip: it is the leader's promise that the database
+//! will not change for a short time. `db::read_leases` keeps that promise. This module attaches leases to the
+//! replies to three requests: VERSION and WATCH, which ask for the current state of the database, and COMMIT.
 //!
-//! | idle lock | ends without a request | the client | a stopped client delays writers |
+//! # Idle locks
+//!
+//! For a client that is the only writer, a lease can include the write lock. The client then keeps this *idle
+//! lock* between its transactions, until another writer asks for the lock.
+//!
+//! The client must still send a LOCK request when it starts a transaction. Without that message, a client
+//! that is suspended in the middle of a transaction would look idle, and would lose its lock when the lease
+//! ends. But LOCK may be delayed in the network, and the leader cannot tell a late LOCK from none. So either
+//! the client or the leader has to wait, and the client chooses between two kinds of idle lock:
+//!
+//! | kind | if no request arrives, it ends | after sending LOCK | a hung client delays writers |
 //! |---|---|---|---|
-//! | ordinary | with its lease | waits for the answer to LOCK | for the lease |
-//! | *firm* | [`LATE_LOCK_WAIT`] later | saves that round trip | for seconds |
+//! | ordinary | with the lease | the client waits for the reply | until the lease ends |
+//! | *firm* | [`LATE_LOCK_WAIT`] after the lease | the client proceeds at once | for seconds |
 //!
-//! The idle lock adds nothing to the argument for safety. The client has the newest version because of the
-//! lease, and its commit is checked like any other.
+//! With a firm lock, a transaction needs two round trips: one from the client to the leader for COMMIT, and
+//! one from the leader to a quorum. With several writers there is no idle lock, but commits follow each other
+//! just as quickly. The next writer is already waiting in the lock's queue, and receives the changed pages
+//! together with the lock.
 //!
-//! With a firm lock, a transaction needs two round trips: one to the leader and one to the majority. With
-//! several writers, the next one waits in the lane and gets the changed pages with its lock, so commits
-//! follow each other as quickly.
+//! Safety does not depend on the idle lock. The client has the newest version because of the lease, and its
+//! commit is checked for conflicts like any other.
 
 use super::upload::Upload;
 use super::{PageConnection, Writing};
@@ -29,21 +41,24 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// Time after its lease from which the silent client of a firm lock counts as lost. TCP repeats a packet
-/// five times by then, and the writers that wait have half of their usual timeout left.
+/// How long after the end of its lease a firm idle lock is kept for a silent client. By then TCP has
+/// retransmitted a lost LOCK five times, and the waiting writers still have half of their usual timeout left.
 const LATE_LOCK_WAIT: Duration = Duration::from_secs(10);
 
-/// Read lease that a session holds for its client. Dropping it releases the idle lock at once, but the lease
-/// lasts until its end.
+/// A read lease, and possibly an idle lock, that a session holds on behalf of its client. Dropping it
+/// releases the idle lock at once. The lease still lasts until its end, because the client may still be
+/// relying on it.
 pub struct PageLease {
     read: ReadLease,
     idle_lock: Option<Writing>,
-    /// End of the idle lock if it is firm.
+    /// When the idle lock ends, if it is firm.
     firm_until: Option<Instant>,
 }
 
 impl PageLease {
-    /// Waits until the client must be asked for the lease, or for its lock.
+    /// Waits until the session must ask its client to return the lease. That is the case when a writer
+    /// recalls the lease or half of it has passed. With an idle lock, it is also the case when another writer
+    /// waits for the lock, or the leadership is about to be transferred.
     pub async fn due(&self) {
         let Some(lock) = &self.idle_lock else { return self.read.due().await };
         tokio::select! {
@@ -54,24 +69,29 @@ impl PageLease {
         }
     }
 
-    /// Waits for the end of the lease, and of the time in which a LOCK may still take up a firm lock.
+    /// Waits until the lease has expired. With a firm idle lock, also waits until the time for a late LOCK is
+    /// over.
     pub async fn over(&self) {
         sleep_until(self.read.end()).await;
         if let (Some(lock), Some(end)) = (&self.idle_lock, self.firm_until) {
-            // This wait ends only with the leadership.
+            // The condition is never true, so this future completes only when the database's speculative
+            // state is dropped, as at the end of the leadership.
             let leadership_ended = lock.database.wait_published(lock.void_count, |_| false);
             let _ = timeout_at(end, leadership_ended).await;
         }
     }
 
-    /// Ends the lease, because the client does not use it any more.
+    /// Ends the lease early, because the client has said that it no longer uses the lease.
     pub fn give_back(self) {
         self.read.give_back();
     }
 
-    /// Handles the next request of the session, which has this connection now. LOCK begins a transaction with
-    /// the idle lock, and other threads of the client go on reading under the lease. Any other request
-    /// returns both.
+    /// Handles the arrival of the client's next request, `operation`. `connection` is the page connection
+    /// that the session has open for that request.
+    ///
+    /// If the lease includes an idle lock, LOCK turns that into the lock of a new transaction. The lease then
+    /// continues, because other threads of the client go on reading under it. Any other request returns both
+    /// the lease and the lock.
     pub fn end_by(self, operation: &Operation, connection: Option<&mut PageConnection>) {
         let (Some(lock), Operation::Lock { .. }) = (self.idle_lock, operation) else {
             return self.read.give_back();
@@ -89,12 +109,13 @@ impl PageLease {
 }
 
 impl PageConnection {
-    /// Executes a VERSION that wants a lease. Its duration counts from this call, or from a later time.
+    /// Executes a VERSION request that asks for a lease. A lease is granted only if that needs no wait for
+    /// other transactions. Its duration counts from this call or from a later time.
     pub async fn version_with_lease(&self, held: Version) -> Result<(Current, Option<PageLease>), Failure> {
         let stage = self.progress.enter(Stage::Leadership);
         let mut read = None;
         match Promise::for_reader(&self.resources, &self.database) {
-            // The promise confirms the read, also if no lease comes of it.
+            // The Raft core's reply also confirms the leadership, even if no lease results from it.
             Some(promise) => read = ReadLease::grant(&self.resources, &self.database, promise.given().await?),
             None => self.confirm().await?,
         }
@@ -105,14 +126,16 @@ impl PageConnection {
         Ok((Current { lease_us, ..self.current(held) }, lease))
     }
 
-    /// Executes WATCH. The duration of the lease counts from this call.
+    /// Executes WATCH: like VERSION with a lease, but waits briefly for uncommitted transactions so that a
+    /// lease can be granted, and may grant an idle lock. The duration of the lease counts from this call.
     pub async fn watch(&self, held: Version, wants: Wants) -> Result<(Current, Option<PageLease>), Failure> {
         let stage = self.progress.enter(Stage::Leadership);
         let read = ReadLease::request(&self.resources, &self.database).await?;
         self.progress.enter(stage);
         let Some(read) = read else { return Ok((self.version(held).await?, None)) };
         let mut current = self.current(held);
-        // After a write of somebody else, the client is not the last writer any more.
+        // If the client's version is out of date, somebody else has written. The client is then not the only
+        // writer, and gets no idle lock.
         let idle_lock = wants.idle_lock && current.version.digest == held.digest;
         let lease = self.with_idle_lock(read, Wants { idle_lock, ..wants });
         current.lease_us = lease.duration_us();
@@ -121,7 +144,8 @@ impl PageConnection {
         Ok((current, Some(lease)))
     }
 
-    /// Executes COMMIT or the last PART. Its lease counts from this call, and never delays the answer.
+    /// Executes COMMIT, or the last PART of a commit. If the preceding LOCK has asked for a lease, one is
+    /// granted if that does not delay the reply. Its duration counts from this call.
     pub async fn commit(
         &mut self,
         commit: impl Into<CommitPart>,
@@ -151,7 +175,7 @@ impl PageConnection {
         Ok((committed, Some(lease)))
     }
 
-    /// Executes UNLOCK.
+    /// Executes UNLOCK: releases the write lock, and returns the lease that came with it as an idle lock.
     pub fn unlock_and_return_lease(&mut self) {
         self.return_continued_lease();
         if let Some(writing) = &mut self.writing {
@@ -173,7 +197,8 @@ impl PageConnection {
         PageLease { read, firm_until: firm_until.filter(|_| idle_lock.is_some()), idle_lock }
     }
 
-    /// Keeps the lane until `end`, unless somebody else wants it or the next write would fail.
+    /// Takes the write lane as an idle lock until `end`. Returns `None` if another writer wants the lane, or
+    /// if the client's next write would fail anyway.
     fn idle_lock(&self, end: Instant) -> Option<Writing> {
         let database = &self.database;
         if database.pollers.are_active()
@@ -196,7 +221,8 @@ impl PageConnection {
             time: None,
             _counted: locks.count(),
         };
-        // A transaction that has got the lane since the lease began is still in the pipeline.
+        // Another writer may have had the lane since the lease was granted. Its transaction would still be
+        // uncommitted, because the lease holds the commit back.
         let is_usable = database.vfs.drained() && !locks.is_paused() && self.check_period().is_ok();
         is_usable.then_some(writing)
     }

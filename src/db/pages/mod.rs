@@ -1,44 +1,104 @@
-//! Connection of a page client, which runs its own SQLite: versions, pages, the write lane, and the
-//! conditional commit. A *version* is an index with the digest of the database there.
+//! Serves *page clients*: clients that run their own SQLite and exchange database pages, not SQL, with the
+//! cluster.
 //!
-//! A commit is proposed only under the lane, with an empty pipeline, and if the database has not changed
-//! since the version that it has read. Once a copy of it is applied, that can never hold again. So a client
-//! may send it any number of times, to any leader. The lock only avoids refusals; losing it harms no data.
+//! This lets an unmodified SQLite application use a replicated database, through our SQLite extension or our
+//! FUSE file system. The client caches pages, executes transactions locally, and sends the changed pages to
+//! the leader. The leader must ensure that these pages were computed from the current content of the
+//! database, and that a commit which the client retries is applied only once.
 //!
-//! Equal digests would not prove that nothing has changed, so the index is compared too. A commit carries a
-//! random id, which goes into its FRAMES command. A leader that cannot propose the commit confirms that it
-//! leads, and answers by the ids that it has applied.
+//! A *version* names one state of a database. It consists of a Raft log index and the database's *digest* (a
+//! checksum of its content) at that index. [`PageConnection`] executes these requests:
+//!
+//! | request | purpose |
+//! |---|---|
+//! | VERSION | returns the current version, and the pages that changed since the client's version |
+//! | WATCH | does the same, and promises that the database will not change for a short time |
+//! | READ | returns pages of a given version |
+//! | LOCK, UNLOCK | take and release the database's write lock |
+//! | COMMIT | stores changed pages, and names the version on which they are based |
+//! | PART | carries a part of a COMMIT that is too large for one request |
+//!
+//! # Why commits are safe
+//!
+//! A commit is a compare-and-swap. The leader proposes it to Raft only if three conditions hold: the
+//! connection holds the write lock, no earlier transaction of the database is still uncommitted, and the
+//! database has not changed since the commit's base version. Equal digests would not prove the last
+//! condition, because the content may have changed and changed back. So the index is compared too.
+//!
+//! Once a commit is applied, the database has changed since its base version, and no duplicate of the commit
+//! can be proposed again. A client may therefore send a commit any number of times, to any leader. Each
+//! commit has a random id, which is stored in its log entry. A leader that cannot propose a commit first
+//! confirms that it is still the leader, and then looks for that id among the applied entries.
+//!
+//! For example, a client reads the version at index 40 and sends a commit with id 77. Leader S1 commits it as
+//! entry 43, and crashes before it replies. The client sends the same commit to the new leader S2. The
+//! database has changed at 43, so S2 proposes nothing. S2 finds id 77 in entry 43 and reports success. If
+//! entry 43 had come from another client, S2 would report a conflict.
 //!
 //! # The write lock
 //!
-//! The lock is *free*, *reserved* for pollers, *idle* with a client between its transactions, or *held*.
+//! A COMMIT takes the lock by itself if necessary, so safety does not depend on LOCK. Locking at the start of
+//! a transaction only avoids conflicts, which a SQLite application does not expect after `BEGIN IMMEDIATE`.
+//! Losing the lock never harms data. The lock is the same FIFO lock for which SQL writers queue (`db::lane`),
+//! and it is in one of four states:
 //!
-//! | rule | state | event | next state |
-//! |---|---|---|---|
-//! | 1 queue | free | LOCK, or the turn of one that waits | held |
-//! | | held | LOCK of another client | held; that one waits, or is refused |
-//! | | held | COMMIT, UNLOCK | free |
-//! | | idle, held | end of the connection or of the leadership | free |
-//! | 2 idle lock | free | COMMIT or WATCH wants it, and nobody waits | idle |
-//! | | idle | another writer, half of the lease, a handover | idle; it is recalled, and writers wait |
-//! | | idle | LOCK of its client, which waits for the answer unless the lock is firm | held |
-//! | | idle | any other request of its client | free |
-//! | | idle | end of the lease; if firm, 10 s or the transaction timeout later | free |
-//! | 3 pollers | free | turn of a client that was refused four times | reserved |
-//! | | reserved | its next LOCK; at most 250 ms without one | held; free |
-//! | 4 handover wait | free | LOCK while the leadership is about to end | free; it goes to the next leader |
-//! | | idle, held | a handover | the same, for up to 3 s |
-//! | 5 lost-lock grace | held | its process has a transaction that lost the lock | free, for up to 3 s |
-//! | | held | a link of its machine has one that lost it with the last leader | free, for up to 60 s |
-//! | | free | renewal by that transaction, on a mount | held, unless rule 7 has ended it |
-//! | 6 exclusive mode | held | end of a transaction | held, unless its COMMIT fails or meets a handover |
-//! | | free | another writer, while a mount claims the lock | free for its renewal, for up to 3 s |
-//! | 7 blockers | held | transaction timeout | free |
-//! | | held | order of an operator | free, and the version is old |
-//! | 8 fencing | idle, held | its program has lost the lock of `dqlite run` | free |
+//! * *free*;
+//! * *held* by a transaction;
+//! * *idle*: a client keeps it between its transactions, to save a round trip;
+//! * *reserved*: it is kept free for a particular client that is about to ask for it.
 //!
-//! The rules are in `../lane.rs`, `lease.rs`, `pollers.rs`, `../replication/page_locks.rs`, the client's
-//! `writer.rs` and `Session::keep_lock`, `failover.rs`, `reservation.rs`, `ending.rs` and `../fencing.rs`.
+//! These are its rules:
+//!
+//! 1. **Queue.** LOCK takes a free lock. If the lock is held, LOCK waits in the queue, or is refused if the
+//!    client does not want to wait. COMMIT and UNLOCK release the lock. A held or idle lock also ends with
+//!    its connection and with the leadership.
+//! 2. **Idle lock** (`lease`). COMMIT or WATCH can ask for an idle lock, and gets it if nobody is waiting.
+//!    The idle lock is part of a *read lease*, the leader's promise that the database will not change for a
+//!    short time. The leader asks the client to return both when another writer arrives, when half of the
+//!    lease is over, or before a planned change of the leader. Other writers wait meanwhile. The client's
+//!    next LOCK turns the idle lock into a held lock; any other request frees it. If the client is silent,
+//!    the lock is freed at the end of the lease. A client can ask for a *firm* idle lock, which is freed 10 s
+//!    later (or after the transaction timeout, if that is shorter), and for which the client need not wait
+//!    for the reply to LOCK.
+//! 3. **Polling clients** (`pollers`). A client that retries LOCK without waiting, and was refused four times
+//!    in a row, gets a position in the queue. When its turn comes, the lock is reserved for its next LOCK,
+//!    for at most 250 ms.
+//! 4. **Planned change of the leader** (`db::replication::page_locks`). The leader waits up to 3 s for idle
+//!    and held locks to end. It holds new LOCK requests back, and then sends their clients to the next
+//!    leader.
+//! 5. **Lost lock** (`failover`, and the client's `writer.rs`). A transaction that has lost the lock can
+//!    still commit if nobody else writes first. So a client that gets the lock releases it again if such a
+//!    transaction is open nearby. For a transaction of the same process, the client yields for up to 3 s.
+//!    With the SQLite extension, it also yields for up to 60 s to a transaction on the same machine that lost
+//!    the lock with the previous leader. On the FUSE file system, the transaction instead *renews* its lock
+//!    with another LOCK, which succeeds unless rule 7 has ended the transaction.
+//! 6. **Exclusive locking mode** (`reservation`, and the client's `Session::keep_lock`). The lock stays held
+//!    at the end of a transaction, unless the COMMIT fails or the leader is about to change. A client on the
+//!    FUSE file system also reserves the lock on all servers. If it loses the lock, other writers are kept
+//!    out for up to 3 s, so that it can renew the lock.
+//! 7. **Blocking transactions** (`ending`). The leader frees a held lock if the client is silent for the
+//!    configured transaction timeout, or if an operator asks for it. In the operator's case, the leader also
+//!    makes the transaction's base version obsolete.
+//! 8. **Fencing** (`db::fencing`). An idle or held lock is freed when its application has lost the lock of
+//!    `dqlite run --lock`, which ensures that only one instance of an application runs.
+//!
+//! ## Example
+//!
+//! Page clients P1 and P2 use a database whose last change is at index 40.
+//!
+//! 1. P1 sends LOCK, and holds the lock (rule 1). Its COMMIT becomes entry 41. Nobody is waiting, so the
+//!    reply grants P1 the idle lock that it has asked for (rule 2).
+//! 2. P2 sends a LOCK that may wait for 5 s. The leader asks P1 for the idle lock. P1 returns it, and P2
+//!    holds the lock.
+//! 3. P1 sends a LOCK without a wait. It is refused, and SQLite reports `SQLITE_BUSY`.
+//! 4. The leader crashes, and the lock is gone. P2's COMMIT, based on index 41, goes to the new leader, which
+//!    takes the free lock for it. The database is unchanged, so the commit succeeds. If P1 had committed
+//!    first, P2 would get a conflict and would have to repeat its transaction.
+//!
+//! # Other submodules
+//!
+//! `upload` collects the pages of a commit. `checks` and `schema` validate them. `first_pages` sends the
+//! schema along to a client whose cache is empty.
 
 mod checks;
 mod ending;
@@ -84,39 +144,42 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use upload::Upload;
 
-/// Longest time for which LOCK waits for the lane.
+/// The longest time that a LOCK request waits for the write lane, whatever the client asks for.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(60);
-/// Number of pages above which a commit is charged to the memory budget, as a SQL transaction is, and hands
-/// the other sessions of its thread over.
+/// The largest commit that counts as small, in pages. A larger commit is charged to the memory budget, as a
+/// SQL transaction is, and first moves the other sessions of its thread to another thread.
 const SMALL_COMMIT_PAGES_MAX: usize = 256;
-/// Largest number of pages that come with a version. Such a response needs no memory from the budget.
+/// The largest number of page images in a reply that reports a version. A reply of this size needs no memory
+/// from the budget.
 const IMAGES_MAX: usize = ANSWER_MEMORY_MAX / PAGE_SIZE - 1;
 
-/// Numbers of the COMMIT requests of a node since its start.
+/// Counts the COMMIT requests that a node has received since its start, by their result.
 #[derive(Debug, Default)]
 pub struct PageCommits {
     /// Requests that were proposed and committed.
     pub committed: AtomicU64,
-    /// Retries of a request that had been committed.
+    /// Retries of a request that had already been committed.
     pub retried: AtomicU64,
-    /// Requests that were refused because their version was old.
+    /// Requests that were refused because the database had changed since their base version.
     pub conflicts: AtomicU64,
-    /// Requests that were refused because of their pages.
+    /// Requests that were refused because their pages failed a check.
     pub malformed: AtomicU64,
 }
 
-/// Write lane in the hands of a page client.
+/// The write lock of a page client: the database's write lane, and the state of the transaction that holds
+/// it. Dropping this releases the lock.
 struct Writing {
     database: Arc<ReplicatedDatabase>,
-    /// Value of [`ReplicatedDatabase::void_count`] when the client got the lane.
+    /// The value of [`ReplicatedDatabase::void_count`] when the client got the lane.
     void_count: u64,
-    /// Version with which LOCK has granted the lane, until COMMIT or UNLOCK.
+    /// The version that was current when LOCK granted the lock. COMMIT and UNLOCK reset it to `None`, so a
+    /// value at the time of the drop means that an open transaction has lost the lock.
     granted: Option<Version>,
-    /// Parts of a commit that have arrived.
+    /// The parts of a large commit that have arrived so far.
     upload: Upload,
     lane: LaneGuard,
     transaction: Arc<WriteTransaction>,
-    /// Time since LOCK has granted the lane.
+    /// Measures for the statistics how long the lock has been held since LOCK.
     time: Option<WriteLockTime>,
     _counted: CountedLock,
 }
@@ -131,26 +194,29 @@ impl Drop for Writing {
     }
 }
 
-/// Connection of one page client to a database, during one leadership.
+/// The connection of one page client to one database. It is valid only until this node next loses the
+/// leadership.
 pub struct PageConnection {
     database: Arc<ReplicatedDatabase>,
     resources: Arc<Resources>,
     progress: Arc<Progress>,
-    /// Number of the leadership in which the connection was opened.
+    /// The value of `Leadership::current_period` when the connection was opened.
     period: u64,
     writing: Option<Writing>,
-    /// Set while LOCK is refused without a wait.
+    /// Set while the client is polling: its last LOCK did not want to wait, and was refused.
     poller: Option<Poller>,
-    /// Additions that the last LOCK has asked for its commit.
+    /// The options of the last LOCK. They also apply to the COMMIT that follows.
     wants: Wants,
-    /// Lease of an idle lock that is in use now. COMMIT and UNLOCK return it.
+    /// The read lease that came with an idle lock which LOCK has since turned into a held lock. COMMIT and
+    /// UNLOCK return this lease.
     continued: Option<ReadLease>,
     transaction: Arc<WriteTransaction>,
-    /// Whether an operator has ended the transaction, and the client has not been told.
+    /// Whether an operator has ended the transaction, and the client has not been told yet.
     was_ended: bool,
-    /// Whether the lock was taken from the transaction on purpose, so that it cannot be renewed.
+    /// Whether the lock was taken from the transaction on purpose, by an operator or by the transaction
+    /// timeout. The transaction must then not renew the lock.
     is_evicted: bool,
-    /// Note of the token that the last LOCK, COMMIT or PART has had.
+    /// The registration for the fencing token of the last LOCK, COMMIT or PART, if that request had a token.
     admission: Option<Arc<Admission>>,
     schema: schema::SchemaCheck,
     _history: HistoryClient,
@@ -165,7 +231,9 @@ impl Drop for PageConnection {
 }
 
 impl PageConnection {
-    /// Opens a database, which need not exist. Its history is recorded from now on.
+    /// Opens a connection to the database `name`, which need not exist. While the connection is open, the
+    /// database records its recent versions, so that clients can read them and learn which pages have
+    /// changed.
     pub fn open(resources: &Arc<Resources>, name: &Bytes) -> Result<PageConnection, Failure> {
         check_name(name)?;
         let period = resources.leadership.current_period();
@@ -189,22 +257,24 @@ impl PageConnection {
         })
     }
 
-    /// Lets the checks of later commits expect forged pages.
+    /// Treats the pages of later commits as possibly forged, which makes the check of the schema stricter.
+    /// Used for every client that is not an administrator.
     pub fn distrust(&mut self) {
         self.schema.is_strict = true;
     }
 
-    /// Returns the database.
+    /// Returns the database that this connection has open.
     pub fn database(&self) -> &Arc<ReplicatedDatabase> {
         &self.database
     }
 
-    /// Whether this is a connection to the database with this name, in the current leadership.
+    /// Whether this connection has the database `name` open, and is still valid in the current leadership.
     pub fn is_open(&self, name: &[u8]) -> bool {
         self.database.name == name && self.check_period().is_ok()
     }
 
-    /// Returns the progress of the requests of this connection. The caller notes their begin and end.
+    /// Returns the timing record of this connection's requests. The caller must record the start and the end
+    /// of each request in it.
     pub fn progress(&self) -> &Arc<Progress> {
         &self.progress
     }
@@ -214,20 +284,22 @@ impl PageConnection {
         self.writing.is_some()
     }
 
-    /// Whether it does, and another writer waits.
+    /// Whether this connection holds the write lane while another writer is waiting for it.
     pub fn blocks_writers(&self) -> bool {
         self.holds_lane() && self.database.lane.waiting() > 0
     }
 
-    /// Executes VERSION.
+    /// Executes VERSION: confirms the leadership, and returns the current version and the pages that have
+    /// changed since `held`, the version in the client's cache.
     pub async fn version(&self, held: Version) -> Result<Current, Failure> {
         self.confirm().await?;
         Ok(self.current(held))
     }
 
-    /// Returns the committed version, without a confirmation that this node still leads.
+    /// Like [`PageConnection::version`], but without confirming that this node is still the leader.
     pub fn current(&self, held: Version) -> Current {
-        // Must be read before the state. Later entries may change the database at any moment.
+        // Read the index before the state. A later entry may change the database at any moment, and its index
+        // must not be paired with an older digest.
         let applied = self.resources.registry.applied();
         let (head, changed) = self.database.vfs.changes_since(held.index, held.digest);
         Current {
@@ -240,8 +312,9 @@ impl PageConnection {
         }
     }
 
-    /// Adds the images of the changed pages to a response, unless they are more than the client wants or one
-    /// cannot be read. READ then gets them, or tells the reason.
+    /// Adds the content of the changed pages to a reply, which saves the client a READ. Adds nothing if there
+    /// are more pages than the client wants, or if a page cannot be read. The client's READ then fetches the
+    /// pages, or gets the error.
     pub fn add_images(&self, current: &mut Current, wants: Wants) {
         let Changed::Pages(numbers) = &current.changed else { return };
         if numbers.is_empty() || numbers.len() > IMAGES_MAX.min(wants.images_max as usize) {
@@ -262,8 +335,12 @@ impl PageConnection {
         current.images = images.into();
     }
 
-    /// Executes READ, and appends its response to `out`. The digest determines the pages, so only a refusal
-    /// needs a confirmation: a new leader may not have applied the version yet.
+    /// Executes READ: appends to `out` a reply with up to `count` pages of `version`, starting at page
+    /// `first`.
+    ///
+    /// The digest determines the content of the pages, so any server that has the version may send them
+    /// without confirming the leadership. Only a refusal needs that confirmation, because a new leader may
+    /// not have applied the version yet.
     pub async fn read(
         &self,
         version: Version,
@@ -287,7 +364,7 @@ impl PageConnection {
                 let pages = vfs.pages_at(head.last_change, head.digest, first, count);
                 pages.filter(|pages| pages.len() == count as usize).ok_or(Refused::NotLeader)?
             }
-            // A server that is behind this version cannot tell whether the leader has it.
+            // A follower that has not reached this version cannot tell whether the leader has it.
             None if vfs.head().last_change <= version.index => return Err(Refused::NotLeader.into()),
             None => find().ok_or(failure::VERSION_LOST)?,
         };
@@ -307,8 +384,11 @@ impl PageConnection {
         Ok(())
     }
 
-    /// Must precede LOCK, COMMIT and PART. Returns whether their token may write. Otherwise releases the
-    /// lane, and returns when no earlier request with that token can commit.
+    /// Checks the fencing token of a request, and returns whether the request may write. Must be called
+    /// before LOCK, COMMIT and PART.
+    ///
+    /// If the token belongs to a former holder of its lock, this releases the write lane. It then returns
+    /// `false` only when no earlier request with that token can commit any more.
     pub async fn admit(&mut self, token: Option<&Token>, client: ClientWatch) -> Result<bool, Failure> {
         self.admission.take_if(|admission| Some(&admission.token) != token);
         let Some(token) = token else { return Ok(true) };
@@ -329,7 +409,9 @@ impl PageConnection {
         Ok(false)
     }
 
-    /// Answers a COMMIT or a last PART that is not admitted. An earlier copy may have been in time.
+    /// Replies to a COMMIT, or to the last PART of a commit, that [`PageConnection::admit`] has refused. An
+    /// earlier attempt of the same commit may have succeeded before the token was fenced, and the reply then
+    /// reports that success.
     pub async fn fenced_outcome(&mut self, last: &CommitPart) -> Result<Committed, Failure> {
         match self.earlier_outcome(last.commit.base, last.commit.id).await {
             Err(refusal) if refusal == failure::VERSION_OLD.into() => Err(failure::FENCED.into()),
@@ -337,7 +419,8 @@ impl PageConnection {
         }
     }
 
-    /// Executes LOCK. Without a `wait`, fails if another writer is active or `held` is old.
+    /// Executes LOCK: takes the write lock, waiting at most for `wait`, and returns the current version. If
+    /// `wait` is zero, fails if another writer is active or if the client's version `held` is out of date.
     pub async fn lock(&mut self, held: Version, wait: Duration, wants: Wants) -> Result<Current, Failure> {
         if wants.is_renewal && self.is_evicted {
             return Err(failure::VERSION_OLD.into());
@@ -361,12 +444,14 @@ impl PageConnection {
     async fn try_lock(&mut self, held: Version, wait: Duration) -> Result<Current, Failure> {
         let is_old = |head: Head| wait.is_zero() && head.digest != held.digest;
         if !self.resources.leadership.is_ready() {
-            // The version of the client may be newer than the state of a new leader.
+            // A new leader must first apply the entries of earlier terms. Until then, the client's version
+            // may be newer than the leader's state.
             self.confirm().await?;
         }
         let mut writing = match self.take_writing() {
             Some(writing) => writing,
-            // These refusals delay no writer and recall no idle lock.
+            // Refuse these cases before touching the lane, so that they delay no writer and recall no idle
+            // lock.
             None if is_old(self.database.vfs.head()) => return Err(failure::VERSION_OLD.into()),
             None if wait.is_zero() && !self.database.vfs.drained() => {
                 return Err(failure::DATABASE_LOCKED.into());
@@ -393,8 +478,9 @@ impl PageConnection {
         Ok(current)
     }
 
-    /// Takes the lane for a new lock. If the leadership is about to end, waits for that even without a
-    /// `wait`, because SQLite calls no busy handler for a transaction that has read.
+    /// Takes the write lane for a LOCK request. If the leadership is about to be transferred, waits for the
+    /// result even if `wait` is zero. A refusal would fail the application's transaction, because SQLite
+    /// calls no busy handler for a transaction that has already read.
     async fn take_lane_for_lock(&self, wait: Duration) -> Result<Writing, Failure> {
         let locks = &self.resources.leadership.page_locks;
         let deadline = tokio::time::Instant::now() + wait;
@@ -411,12 +497,13 @@ impl PageConnection {
         }
     }
 
-    /// Releases the lane.
+    /// Releases the write lock, if this connection holds it.
     pub fn unlock(&mut self) {
         self.writing = None;
     }
 
-    /// Executes a PART that is not the last one. Releases the lane if it fails.
+    /// Executes a PART that is not the last part of its commit: takes the write lock if necessary, and stores
+    /// the pages. Releases the lock if it fails.
     pub async fn add_part(&mut self, part: CommitPart) -> Result<(), Failure> {
         self.return_continued_lease();
         let held = self.take_writing();
@@ -439,13 +526,15 @@ impl PageConnection {
         Ok(())
     }
 
-    /// Commits a transaction. Releases the lane, unless it succeeds and the client `keeps_lock`.
+    /// Executes a COMMIT, or the last PART of a commit, and waits until Raft has committed it. Releases the
+    /// write lock, unless the commit succeeds and `keeps_lock` is true.
     async fn commit_pages(&mut self, last: CommitPart, keeps_lock: bool) -> Result<Committed, Failure> {
         let held = self.take_writing();
         let base = last.commit.base;
         let id = last.commit.id;
         checks::check_form(&last.commit).inspect_err(|_| self.count(|commits| &commits.malformed))?;
-        // The outcome of a retry must not wait for the transaction of another client.
+        // If the base version is already obsolete, reply without taking the lane. The outcome of a retried
+        // commit must not have to wait for another client's transaction.
         let head = self.database.vfs.head();
         if head.exists && head.last_change > base.index && !self.accepts(head, base, id) {
             drop(held);
@@ -456,7 +545,9 @@ impl PageConnection {
             None => self.take_lane(None).await?,
         };
         let head = self.database.vfs.head();
-        // An absent database seems changed by the deletion of any other one. The lock shows that it is not.
+        // A database that does not exist seems to change whenever any other database is deleted (see
+        // `Head::last_change`). If the client has held the lock since it got `base`, this database has not
+        // really changed.
         let is_still_absent = writing.granted.take() == Some(base) && !head.exists;
         if !is_still_absent && !self.accepts(head, base, id) {
             drop(writing);
@@ -466,7 +557,7 @@ impl PageConnection {
         let is_large = last.total as usize > SMALL_COMMIT_PAGES_MAX;
         let outcome =
             self.resources.turns.reserve.call(is_large, || self.propose(upload, last, head, &writing))?;
-        // A transfer must also wait until the proposal has reached the log.
+        // A transfer of the leadership must also wait until the proposal has reached the log.
         let _counted = self.resources.leadership.page_locks.count();
         let kept = (keeps_lock && !self.resources.leadership.page_locks.is_paused()).then_some(writing);
         self.progress.enter(Stage::Commit);
@@ -479,7 +570,8 @@ impl PageConnection {
         }
     }
 
-    /// Whether a transaction that has read `base` may follow the committed state.
+    /// Whether a transaction that has read the version `base` may be committed on top of the committed state
+    /// `head`. That requires that the database has not changed since `base`.
     fn accepts(&self, head: Head, base: Version, id: u64) -> bool {
         let vfs = &self.database.vfs;
         let registry = &self.resources.registry;
@@ -491,9 +583,10 @@ impl PageConnection {
             || vfs.has(DatabaseDefect::CommitIgnoresRetry) && is_retry()
     }
 
-    /// Answers a commit that cannot be proposed any more, by what has become of its earlier copies.
+    /// Replies to a commit whose base version is obsolete. The reply is a success if an earlier attempt with
+    /// the same `id` was committed, and otherwise a refusal.
     async fn earlier_outcome(&mut self, base: Version, id: u64) -> Result<Committed, Failure> {
-        // Another leader may have committed a copy.
+        // Another leader may have committed an earlier attempt, so this node's state must be current.
         self.confirm().await?;
         let refusal = match self.resources.registry.ids().find(&self.database.name, id, base.index) {
             Found::At(index) => {
@@ -516,8 +609,11 @@ impl PageConnection {
         Committed { index, digest, ..Committed::default() }
     }
 
-    /// Checks the pages, adds them to the pipeline and sends them to the Raft thread. Never waits: if the
-    /// session ended meanwhile, the transaction would stay in the pipeline and never be published.
+    /// Checks the pages of a commit, adds them to the database as a speculative transaction, and sends that
+    /// transaction to the Raft thread. Returns the receiver of the result.
+    ///
+    /// This function never waits. If the session were cancelled during a wait, the transaction would stay
+    /// speculative and never be published.
     fn propose(
         &self,
         mut commit: Upload,
@@ -540,7 +636,7 @@ impl PageConnection {
         Ok(outcome)
     }
 
-    /// Fails if the database must not grow to `size` pages.
+    /// Fails if growing the database to `size` pages would exceed its size limit.
     fn check_size_limit(&self, size: u32, head: Head) -> Result<(), Failure> {
         if size > head.size && size > self.resources.registry.size_limit_pages(&self.database.name)? {
             return Err(failure::OVER_SIZE_LIMIT.into());
@@ -548,14 +644,17 @@ impl PageConnection {
         Ok(())
     }
 
-    /// Takes the lane out of the connection, unless speculative transactions have become invalid since the
-    /// client got it.
+    /// Takes the write lock out of the connection. If the database's speculative transactions were dropped
+    /// since the client got the lock, the lock is no longer valid: it is released, and the result is `None`.
     fn take_writing(&mut self) -> Option<Writing> {
         self.writing.take().filter(|writing| writing.void_count == self.database.void_count())
     }
 
-    /// Waits for the lane for this long, or without a limit as a SQL writer does, and then until the pipeline
-    /// is empty. The holder counts as executing, so that SQL writers wait for it.
+    /// Waits for the write lane, and then until all earlier transactions of the database are committed.
+    ///
+    /// `wait` limits the wait for the lane. With `None`, the limits are those of a SQL writer. The lane
+    /// regards the new holder as executing a statement, so SQL writers wait for it instead of failing after a
+    /// short pause.
     async fn take_lane(&self, wait: Option<Duration>) -> Result<Writing, Failure> {
         let database = &self.database;
         let acquire = || async move {
@@ -566,7 +665,8 @@ impl PageConnection {
                         .pass(&self.resources.registry, wait, || self.wait_for_lane(wait))
                         .await
                 }
-                // A commit may be that of the claimant, which was under way when the lock was lost.
+                // Renewals and commits ignore a reservation. A commit may come from the client that made the
+                // reservation, and may have been under way when that client lost the lock.
                 _ => self.wait_for_lane(wait).await,
             }
         };
@@ -581,7 +681,8 @@ impl PageConnection {
             time: None,
             _counted: self.resources.leadership.page_locks.count(),
         };
-        // From here on, the end of the leadership makes the transaction invalid.
+        // Check the leadership after `void_count` was read. If the leadership ends later, that count changes
+        // and invalidates the transaction.
         self.check_period()?;
         let proposed = database.proposed();
         if database.published() < proposed {
@@ -611,8 +712,8 @@ impl PageConnection {
         }
     }
 
-    /// Confirms that the leadership of this connection lasts, and that the committed state contains
-    /// everything that was ever confirmed to a client.
+    /// Confirms that the leadership in which this connection was opened still lasts, and that the committed
+    /// state contains every commit that was ever acknowledged to a client.
     async fn confirm(&self) -> Result<(), Refused> {
         let is_skipped = self.database.vfs.has(DatabaseDefect::ReadUnconfirmed);
         if !self.resources.leadership.has_lease() && !is_skipped {

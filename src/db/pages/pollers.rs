@@ -1,13 +1,26 @@
-//! Turns for *pollers*: page clients that retry a LOCK without a wait, as SQLite does under a busy handler
-//! of the program. They never find the lane free while other writers wait in its queue.
+//! Keeps clients that poll for a database's write lock from starving.
 //!
-//! While a poller is refused again and again, a task waits in the queue for the pollers of the database. When
-//! it gets the lane, it *reserves* it until the poller that has tried for longest should have come again.
-//! A request never waits for a writer here, because such a handler may exist to let other threads of its
-//! program run. It does wait for the end of a reservation: a file is never locked while nobody writes.
+//! A *page client* runs its own SQLite and asks the leader for the write lock with a LOCK request. If the
+//! application has installed its own busy handler, LOCK must not wait on the leader, because the handler may
+//! exist to let other threads of the application run. Such a client, a *poller*, is refused at once and tries
+//! again later. But waiting writers get the lock in FIFO order, directly from each other, so a poller never
+//! finds the lock free as long as any writer is waiting.
 //!
-//! A process may send each attempt on another connection. So the place belongs to no connection, and each one
-//! that has tried for about as long as the first may take the lane.
+//! So once a poller has been refused [`STARVING_REFUSALS`] times in a row, a background task joins the lock's
+//! queue on behalf of all pollers of the database. When the task gets the lock, it *reserves* the lock until
+//! the longest-waiting poller should have tried again. That poller's next LOCK then takes over the reserved
+//! lock.
+//!
+//! For example, two SQL clients write continuously, and poller P tries every 10 ms. At P's fourth refusal,
+//! the task joins the queue. When its turn comes, the task holds the lock for up to 40 ms: twice P's longest
+//! interval, plus 20 ms of slack. P's next attempt arrives within 10 ms and gets the lock.
+//!
+//! A process may send each attempt on a different connection. So a reservation does not belong to one
+//! connection: any poller that has been trying at least half as long as the longest-waiting poller may take
+//! it.
+//!
+//! A LOCK without a wait never waits for a writer. It does wait for a reservation to end, because an
+//! application expects that a SQLite file is never locked while nobody writes.
 
 use crate::db::ReplicatedDatabase;
 use crate::db::lane::{LaneGuard, LaneRequest, STALL_MS};
@@ -18,22 +31,22 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Number of refusals in a row from which a poller is starving. SQLite's own busy handler is refused three
-/// times, and then waits in the queue.
+/// The number of consecutive refusals from which a poller counts as starving. With SQLite's built-in busy
+/// handler, a client is refused three times and then waits in the queue, so it never reaches this number.
 const STARVING_REFUSALS: u32 = 4;
-/// Longest time between two refusals in a row, and longest reservation.
+/// The longest interval between two refusals that still count as consecutive. Also the longest reservation.
 const POLL_GAP_MAX: Duration = Duration::from_millis(250);
-/// Time by which a reservation outlasts two of the poller's gaps, for a machine that is busy.
+/// The time that a reservation lasts beyond twice the poller's longest interval, to allow for a busy machine.
 const RESERVATION_SLACK: Duration = Duration::from_millis(20);
-/// Time without reservations after one, as a multiple of its duration. So pollers that are slow or have given
-/// up cost the other writers at most a fifth of the time.
+/// The pause after a reservation before the next one, as a multiple of the reservation's duration. So pollers
+/// that are slow or have given up cost the other writers at most a fifth of the time.
 const RESERVATION_PAUSE_FACTOR: u32 = 4;
-/// Time between two attempts of a request that waits for the end of a reservation.
+/// How often a LOCK request checks whether a reservation has ended.
 const RESERVATION_CHECK_PERIOD: Duration = Duration::from_millis(1);
-/// Time for which the task keeps its place while the queue makes no progress.
+/// How long the background task stays in the lane's queue while that queue makes no progress.
 const PLACE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Refusals in a row of one connection.
+/// A series of consecutive refusals of one connection.
 struct Streak {
     refusals: u32,
     first_at: Instant,
@@ -49,33 +62,34 @@ impl Streak {
 
 #[derive(Default)]
 struct State {
-    /// Streaks by the numbers of their pollers.
+    /// The current series of each poller, by the poller's number.
     streaks: BTreeMap<u64, Streak>,
     last_number: u64,
-    /// Whether the task runs.
+    /// Whether the background task [`keep_place`] is running.
     has_place: bool,
     reserved: Option<LaneGuard>,
-    /// End of the pause after the last reservation.
+    /// The end of the pause after the last reservation.
     paused_until: Option<Instant>,
 }
 
 impl State {
-    /// Returns the starving poller that has tried for longest.
+    /// Returns the series of the starving poller that has been trying for longest.
     fn longest_starving(&self) -> Option<&Streak> {
         let now = Instant::now();
         self.streaks.values().filter(|streak| streak.is_starving(now)).min_by_key(|streak| streak.first_at)
     }
 }
 
-/// Pollers of one database.
+/// The polling clients of one database, and the write lane while it is reserved for them.
 #[derive(Default)]
 pub(in crate::db) struct Pollers {
     state: Mutex<State>,
-    /// Notification that the reserved lane was taken, or that nobody is left to take it.
+    /// Wakes the background task when a poller has taken the reserved lane, or no poller is left to take it.
     reservation_ended: Notify,
 }
 
-/// Connection whose last LOCK was refused without a wait.
+/// Represents a connection whose last LOCK did not want to wait and was refused. Dropping it ends the
+/// connection's series of refusals.
 pub(super) struct Poller {
     database: Arc<ReplicatedDatabase>,
     number: u64,
@@ -88,7 +102,8 @@ impl Poller {
         Poller { database: database.clone(), number: state.last_number }
     }
 
-    /// Notes a refusal, and takes a place in the queue if it is time.
+    /// Records a refusal. If this poller is starving, starts the background task that queues for the lane,
+    /// unless the task is running or the pause after a reservation still lasts.
     pub(super) fn note_refusal(&self) {
         let mut state = self.database.pollers.state.lock();
         let now = Instant::now();
@@ -106,7 +121,8 @@ impl Poller {
         }
     }
 
-    /// Takes the lane if it is reserved, and this poller has tried at least half as long as any other.
+    /// Takes the lane if it is reserved, and this poller is starving and has been trying at least half as
+    /// long as any other poller.
     pub(super) fn take_reserved(&self) -> Option<LaneGuard> {
         let pollers = &self.database.pollers;
         let mut state = pollers.state.lock();
@@ -132,7 +148,7 @@ impl Drop for Poller {
 }
 
 impl Pollers {
-    /// Whether a poller is about to try again.
+    /// Whether any poller was refused so recently that it is expected to try again.
     pub(super) fn are_active(&self) -> bool {
         self.state.lock().streaks.values().any(|streak| streak.last_at.elapsed() <= POLL_GAP_MAX)
     }
@@ -144,9 +160,9 @@ impl Pollers {
         }
     }
 
-    /// Keeps the lane until a poller takes it, or should have.
+    /// Holds the lane until a poller takes it, or until the longest-waiting poller should have tried again.
     async fn reserve(&self, lane: LaneGuard) {
-        // Must precede the reservation. Otherwise a notification before the wait would be lost.
+        // Subscribe before the lane is reserved. Otherwise a notification before the wait would be lost.
         let ended = self.reservation_ended.notified();
         let begin = Instant::now();
         let limit = {
@@ -162,12 +178,14 @@ impl Pollers {
     }
 }
 
-/// Takes the lane for a LOCK without a wait, unless a writer has it. An idle lock is recalled first.
+/// Takes the lane for a LOCK without a wait. Returns `None` if a writer holds the lane. If the lane is only
+/// reserved, or is kept as another client's idle lock, this waits for the reservation to end or for the idle
+/// lock to be recalled.
 pub(super) async fn take_unless_written(
     database: &ReplicatedDatabase,
     poller: Option<&Poller>,
 ) -> Option<LaneGuard> {
-    // A reservation that lasts longer is waiting for the commit of a writer.
+    // If a reservation lasts longer than this, the background task is still waiting for a writer's commit.
     let deadline = Instant::now() + 2 * POLL_GAP_MAX;
     loop {
         let lane = poller.and_then(Poller::take_reserved).or_else(|| database.lane.try_acquire());
@@ -181,7 +199,8 @@ pub(super) async fn take_unless_written(
     }
 }
 
-/// Waits in the queue of the lane while pollers are starving, and reserves the lane for them.
+/// The background task: waits in the lane's queue for as long as pollers are starving, and then reserves the
+/// lane for them.
 async fn keep_place(database: Arc<ReplicatedDatabase>) {
     let lane = tokio::select! {
         biased;
@@ -189,7 +208,8 @@ async fn keep_place(database: Arc<ReplicatedDatabase>) {
         () = database.pollers.gone() => None,
     };
     if let Some(lane) = lane {
-        // No poller can have the newest version before the earlier transactions are committed.
+        // Wait for the commit of earlier transactions first. Until then no poller can have the newest
+        // version, and its LOCK would be refused.
         let proposed = database.proposed();
         let drained = database.wait_published(database.void_count(), |published| published >= proposed);
         tokio::select! {

@@ -1,9 +1,23 @@
-//! Reservation of the write lock for a sole user, such as a program in exclusive locking mode.
+//! Reserves a database's write lock for an application that uses the database exclusively, so that it regains
+//! the lock after a failover.
 //!
-//! A lock ends with its connection and with the leadership, and a writer that is waiting would get it first.
-//! So the sole user *claims* the lock on every server, with KEEP. A leader whose lock is free while it has a
-//! claim keeps other writers out for [`GRACE`], in which the claimant renews its lock. This only avoids
-//! refusals: each commit is checked all the same. The claim of a former holder of a lock does not count.
+//! An application in SQLite's exclusive locking mode assumes that nobody else writes. If it uses a replicated
+//! database through our FUSE file system, its client keeps the database's write lock on the leader. But that
+//! lock ends when the connection breaks or the leader changes. Another writer that is already waiting would
+//! then get the lock first, and the application's next commit would fail with a conflict.
+//!
+//! So the client also registers a *reservation* ([`LockClaim`]) on every server, as a flag in its periodic
+//! KEEP request. If a leader has a reservation for a lock that is free, it keeps other writers out for
+//! [`GRACE`] (3 s). In that time the client reconnects and *renews* its lock, with a lock request that may
+//! pass the reservation.
+//!
+//! For example, leader S1 crashes, and S2 is elected. A SQL writer reaches S2 first and gets the free lock.
+//! S2 has the reservation, so the writer must release the lock and retry every 20 ms. The exclusive client
+//! arrives 100 ms later and renews its lock. If it had not come within 3 s, the SQL writer would have
+//! proceeded.
+//!
+//! A reservation only avoids failed commits; every commit is still checked for conflicts. A reservation is
+//! ignored if its application has lost the lock of `dqlite run --lock` (see `db::fencing`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,26 +31,29 @@ use crate::db::{Registry, ReplicatedDatabase};
 use crate::wire::failure::{DATABASE_LOCKED, Failure};
 use crate::wire::token::Token;
 
-/// Longest delay of other writers. It counts from the first of them, or from the loss of the last claim.
+/// The longest time for which a reservation delays other writers, counted from the arrival of the first such
+/// writer. A reservation also outlives its connection by this long.
 const GRACE: Duration = Duration::from_secs(3);
-/// Time between the attempts of such a writer.
+/// The interval at which a writer that is kept out tries again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
-/// Claims on the write lock of one database.
+/// The reservations of one database's write lock.
 #[derive(Debug, Default)]
 pub struct Reservation {
-    /// Whether `claims` may matter. Otherwise writers take no lock.
+    /// Whether `claims` may contain a reservation. If not, writers skip the mutex.
     is_used: AtomicBool,
     claims: Mutex<Claims>,
 }
 
 #[derive(Debug, Default)]
 struct Claims {
-    /// Token of each claim.
+    /// One element for each reservation: the fencing token of its client, if the client has one.
     tokens: Vec<Option<Token>>,
-    /// Time until which a claim counts whose connection has ended, and its token.
+    /// The last reservation whose connection has ended: the time until which it still counts, and its token.
     lost: Option<(Instant, Option<Token>)>,
-    /// Time until which writers are kept out, once one has come or the lock was given back.
+    /// The time until which other writers are kept out. It is set when the first such writer arrives, or to
+    /// the present when the exclusive client releases the lock. `None` means that the whole grace period is
+    /// still available.
     grace_end: Option<Instant>,
 }
 
@@ -46,7 +63,8 @@ impl Claims {
     }
 }
 
-/// Claim of one connection. If it is dropped and not withdrawn, it lasts for [`GRACE`].
+/// The reservation that one connection has made. If it is dropped without [`LockClaim::withdraw`], as when
+/// the connection breaks, it remains in force for [`GRACE`].
 pub struct LockClaim {
     database: Arc<ReplicatedDatabase>,
     token: Option<Token>,
@@ -54,8 +72,9 @@ pub struct LockClaim {
 }
 
 impl LockClaim {
-    /// Claims the lock. On a leader, a first claim counts only after a renewal: its UNLOCK may have been
-    /// faster.
+    /// Reserves the write lock of `database`. On the leader, the first reservation takes effect only after
+    /// the client's next renewal. The client may have released the lock meanwhile, with an UNLOCK that
+    /// overtook this KEEP.
     pub fn new(database: Arc<ReplicatedDatabase>, token: Option<Token>, is_leading: bool) -> LockClaim {
         let now = Instant::now();
         let mut claims = database.reservation.claims.lock();
@@ -68,7 +87,7 @@ impl LockClaim {
         LockClaim { database, token, is_withdrawn: false }
     }
 
-    /// Ends the claim at once.
+    /// Ends the reservation at once, without a grace period.
     pub fn withdraw(mut self) {
         self.is_withdrawn = true;
     }
@@ -97,22 +116,24 @@ impl Reservation {
         use_claims(&mut claims, now)
     }
 
-    /// Notes that the claimant has the lock, so that its next loss gets the whole grace.
+    /// Records that the exclusive client has renewed the lock, so that its next loss of the lock gets the
+    /// whole grace period.
     pub(super) fn renew(&self) {
         self.with_claims(|claims, _| claims.grace_end = None);
     }
 
-    /// Lets other writers in until the next renewal.
+    /// Lets other writers in until the exclusive client next renews the lock.
     pub(super) fn release(&self) {
         self.with_claims(|claims, now| claims.grace_end = Some(now));
     }
 
-    /// Whether a writer that has got the lane must give it back.
+    /// Whether another writer that has just got the write lane must release it again. The first such call
+    /// starts the grace period.
     pub(super) fn keeps_out(&self) -> bool {
         self.with_claims(|claims, now| now < *claims.grace_end.get_or_insert(now + GRACE))
     }
 
-    /// Ends the claims whose tokens are fenced. One that cannot be checked stays.
+    /// Removes the reservations whose tokens are fenced. A reservation whose token cannot be checked stays.
     fn end_fenced_claims(&self, registry: &Registry) {
         let tokens: Vec<Token> = self.with_claims(|claims, _| {
             let lost = claims.lost.iter().map(|(_, token)| token);
@@ -125,7 +146,9 @@ impl Reservation {
         }
     }
 
-    /// Acquires the lane until the reservation lets the writer keep it, or `max_wait` has passed.
+    /// Takes the write lane with `acquire`, for a writer that has no reservation. While a reservation keeps
+    /// the writer out, releases the lane and tries again. Fails when the pauses between attempts add up to
+    /// `max_wait`.
     pub async fn pass<F: Future<Output = Result<LaneGuard, Failure>>>(
         &self,
         registry: &Registry,

@@ -1,12 +1,19 @@
-//! Check of the schema in the pages of a client against the limits for nesting, which its own SQLite does not
-//! have. A schema beyond them would exhaust the stack of a node as soon as a SQL client uses it.
+//! Checks that the pages which a client commits do not contain a schema that would overflow the server's
+//! stack.
 //!
-//! SQLite would parse the schema in order to read it, so this module reads the table `sqlite_schema` itself
-//! (SQLite file format, sections 1.6 and 2.1).
+//! SQLite resolves views and generated columns recursively, and has no limit for their nesting. The node
+//! therefore refuses SQL that would nest them too deeply. But a *page client* runs its own SQLite, which
+//! lacks that limit, and sends the leader finished pages. Without this check, it could store a schema that
+//! crashes the node as soon as a SQL client uses the database.
 //!
-//! For an admin, the check runs when the schema cookie changes, and skips what is malformed. The pages of
-//! other clients may be forged. For them it runs whenever a page of the table changes, and refuses whatever
-//! SQLite might read in another way than this module.
+//! The leader cannot ask SQLite for the schema in those pages, because SQLite would parse the schema, which
+//! is the dangerous step. So this module decodes the b-tree of the table `sqlite_schema` itself (SQLite file
+//! format, sections 1.6 and 2.1), and passes the SQL texts to [`check_definitions`].
+//!
+//! There are two modes. An administrator is trusted: the check runs only when the schema cookie changes, and
+//! skips malformed rows. The pages of any other client may be forged. For those clients the check is
+//! *strict*: it runs whenever a page of `sqlite_schema` changes, and it refuses everything that SQLite might
+//! decode differently than this module does.
 
 use super::checks::malformed;
 use super::upload::Upload;
@@ -20,35 +27,39 @@ use std::collections::HashSet;
 
 const INTERIOR_TABLE_PAGE: u8 = 5;
 const LEAF_TABLE_PAGE: u8 = 13;
-/// Size of the header of the database in page 1.
+/// The size of the database header at the start of page 1, in bytes.
 const HEADER_SIZE: usize = 100;
-/// Largest offset of `sql` in its record. Before a later one, SQLite could skip an overflow page, and with
-/// auto_vacuum it then takes the next one from the pointer map instead of the chain.
+/// The largest offset at which the column `sql` may start in its record. To reach a later offset, SQLite
+/// could skip an overflow page. With auto_vacuum, it then takes the number of the next page from the pointer
+/// map instead of the overflow chain, and so might read another text than this module.
 const SQL_OFFSET_MAX: usize = 4000;
 
-/// Check for the commits of one connection.
+/// Checks the schema in the commits of one connection.
 #[derive(Default)]
 pub(super) struct SchemaCheck {
-    /// Whether the pages may be forged.
+    /// Whether the client's pages may be forged, so that the strict check applies.
     pub is_strict: bool,
     passed: Mutex<Option<Passed>>,
 }
 
-/// Schema that has passed the strict check. It spares most commits the reading of the table.
+/// A schema that has passed the strict check. As long as its pages do not change, commits need not decode it
+/// again.
 struct Passed {
-    /// State of the database that has this schema.
+    /// A state of the database that has this schema.
     head: Head,
     first_page: Box<[u8; PAGE_SIZE]>,
-    /// Numbers of the other pages of the table.
+    /// The numbers of the pages of `sqlite_schema`, other than page 1.
     pages: HashSet<u32>,
 }
 
 impl Passed {
-    /// Whether the database still has this schema after a commit, which gives it this first page.
+    /// Whether the database still has this schema after `commit`. `first` is page 1 as it is after the
+    /// commit.
     fn covers(&self, commit: &Upload, first: &[u8; PAGE_SIZE], database: &VfsDatabase) -> bool {
         let old = &*self.first_page;
         let (head, changed) = database.changes_since(self.head.last_change, self.head.digest);
-        // Forged pages can have the digest of others, and then none would count as changed.
+        // The database has changed, but has the same digest. Forged pages can cause that, and `changes_since`
+        // would then report no changed page.
         if head.last_change != self.head.last_change && head.digest == self.head.digest {
             return false;
         }
@@ -62,7 +73,8 @@ impl Passed {
 }
 
 impl SchemaCheck {
-    /// Fails if the commit gives the database a schema that is nested too deeply, or that cannot be checked.
+    /// Fails if `commit` would give the database a schema that is nested too deeply, or that cannot be
+    /// checked.
     pub fn check(&self, commit: &Upload, database: &VfsDatabase) -> Result<(), Failure> {
         let head = database.head();
         let read = |number| page_after(commit, database, head, number);
@@ -86,19 +98,21 @@ impl SchemaCheck {
         }
         let mut pages = table.seen;
         pages.remove(&1);
-        // The commit may still fail. Only pages that it leaves as they are belong to `head`.
+        // The commit may still fail, and `Passed` describes the state before it. So remember the result only
+        // if the commit changes none of the schema's pages other than page 1.
         let is_in_head = !commit.numbers.iter().any(|number| pages.contains(number));
         *passed = is_in_head.then(|| Passed { head, first_page: Box::new(first), pages });
         Ok(())
     }
 }
 
-/// Whether the schema in the pages that `read` returns by their numbers is within the limit for loading it.
+/// Whether a connection would load the schema of a database file, or refuse it as nested too deeply. `read`
+/// returns the file's page with the given number.
 pub fn is_schema_loadable(mut read: impl FnMut(u32) -> Option<[u8; PAGE_SIZE]>) -> bool {
     read(1).is_none_or(|first| is_loadable(SchemaTable::new(&first, read)))
 }
 
-/// Calls `read` for each page of the schema that it leads to.
+/// Walks the table `sqlite_schema`, and calls `read` with the number of each of its pages.
 pub(super) fn read_schema(mut read: impl FnMut(u32) -> Option<[u8; PAGE_SIZE]>) {
     if let Some(first) = read(1) {
         SchemaTable::new(&first, read).for_each(drop);
@@ -109,7 +123,7 @@ fn check_nesting(statements: impl Iterator<Item = Vec<u8>>) -> Result<(), Failur
     check_definitions(statements).map_err(|error| malformed(&error.message))
 }
 
-/// Returns a page as it is after a commit that follows `head`.
+/// Returns the page `number` as it will be after `commit` is applied to the state `head`.
 fn page_after(commit: &Upload, database: &VfsDatabase, head: Head, number: u32) -> Option<[u8; PAGE_SIZE]> {
     match commit.page(number) {
         Some(page) => page.read(&mut [0; PAGE_SIZE]).ok().copied(),
@@ -121,12 +135,12 @@ fn page_after(commit: &Upload, database: &VfsDatabase, head: Head, number: u32) 
     }
 }
 
-/// Fields of page 1 on which the reading of a table depends.
+/// The fields of the database header that determine how a table is decoded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Format {
-    /// Size of a page without its reserved bytes.
+    /// The usable size of a page: the page size minus the reserved bytes at its end.
     usable: usize,
-    /// Text encoding: 1 is UTF-8; 2 and 3 are UTF-16, little-endian and big-endian.
+    /// The text encoding: 1 is UTF-8, 2 is UTF-16 little-endian, and 3 is UTF-16 big-endian.
     encoding: u8,
 }
 
@@ -136,18 +150,19 @@ impl Format {
     }
 }
 
-/// Iterator over the column `sql` of a schema, in UTF-8. Reads each page at most once.
+/// An iterator over the column `sql` of `sqlite_schema`, converted to UTF-8. It reads each page at most once,
+/// so a forged b-tree with a cycle cannot make it loop.
 struct SchemaTable<R> {
     read: R,
     format: Format,
     seen: HashSet<u32>,
-    /// Root pages of the tables and indexes.
+    /// The root pages of the tables and indexes that were found so far.
     roots: Vec<u32>,
-    /// Whether something was skipped, or is not as SQLite writes it.
+    /// Whether something had to be skipped, or is not in the form in which SQLite writes it.
     is_damaged: bool,
-    /// Pages of the b-tree that were found and not read.
+    /// The pages of the b-tree that were discovered and are not read yet.
     unread: Vec<u32>,
-    /// Current leaf, and the offsets of its cells that were not read.
+    /// The current leaf page, and the offsets of its cells that are not read yet.
     leaf: (Vec<u8>, Vec<usize>),
 }
 
@@ -164,7 +179,8 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
         }
     }
 
-    /// Whether the texts that were read are all that SQLite finds, and no other table begins in this one.
+    /// Whether SQLite would find exactly the texts that this iterator has returned, and no other table has
+    /// its root in a page of `sqlite_schema`.
     fn is_sound(&self) -> bool {
         !self.is_damaged && !self.roots.iter().any(|root| self.seen.contains(root))
     }
@@ -173,7 +189,8 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
         if self.seen.insert(number) { (self.read)(number) } else { None }
     }
 
-    /// Notes the children of an interior page, or makes a leaf the current one.
+    /// Reads a page of the b-tree. The children of an interior page are queued, and a leaf becomes the
+    /// current leaf. Returns `None` if the page cannot be read, was already read, or is not a table page.
     fn enter(&mut self, number: u32) -> Option<()> {
         let page = self.read_once(number)?;
         let header = &page[if number == 1 { HEADER_SIZE } else { 0 }..];
@@ -200,7 +217,8 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
         Some(())
     }
 
-    /// Returns the record in a cell of the current leaf, with its part in overflow pages.
+    /// Returns the record in the cell at `offset` of the current leaf, including the part that is in overflow
+    /// pages.
     fn record(&mut self, offset: usize) -> Option<Vec<u8>> {
         let mut cell = self.leaf.0.get(offset..)?;
         let size = length(&mut cell)?;
@@ -225,7 +243,7 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
         Some(record)
     }
 
-    /// Returns the column `sql` of a record, and notes its root page.
+    /// Returns the column `sql` of a record, and adds the column `rootpage` to `roots`.
     fn sql(&mut self, record: &[u8]) -> Option<Vec<u8>> {
         let mut types = record;
         let header_size = length(&mut types)?;
@@ -251,13 +269,15 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
             2 => u16::from_le_bytes,
             3 => u16::from_be_bytes,
             encoding => {
-                // Without an encoding, SQLite takes the one that its connection has chosen.
+                // If the header states no encoding, SQLite uses the encoding of its connection, which is
+                // unknown here.
                 self.is_damaged |= encoding == 0;
                 return text.to_vec();
             }
         };
         let units: Vec<u16> = text.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
-        // SQLite joins half of a surrogate pair with whatever follows, also with a quote.
+        // SQLite combines an unpaired surrogate with whatever follows, even with a quote, and so would see
+        // another text.
         self.is_damaged |= char::decode_utf16(units.iter().copied()).any(|sign| sign.is_err());
         String::from_utf16_lossy(&units).into_bytes()
     }
@@ -285,7 +305,7 @@ fn page_number(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().copied().map(u32::from_be_bytes)
 }
 
-/// Takes an integer of one to nine bytes from the front of `bytes`.
+/// Removes one of SQLite's variable-length integers, of one to nine bytes, from the front of `bytes`.
 fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut next = || {
         let (first, rest) = bytes.split_first()?;
@@ -303,8 +323,8 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
     Some(value << 8 | u64::from(next()?))
 }
 
-/// Does the same for a size or a serial type. SQLite reads these with other code, which agrees only on
-/// numbers of up to 31 bits in up to five bytes.
+/// Like [`varint`], for a size or a serial type. SQLite decodes these with a different function, which agrees
+/// with `varint` only for numbers of up to 31 bits in up to five bytes. Returns `None` for other numbers.
 fn length(bytes: &mut &[u8]) -> Option<usize> {
     let before = bytes.len();
     let value = i32::try_from(varint(bytes)?).ok()?;

@@ -1,8 +1,14 @@
-//! Pages of a commit on their way from its requests into the pipeline.
+//! Collects the pages of a client's commit on the leader, and turns them into a transaction that Raft can
+//! replicate.
 //!
-//! The pages are in memory twice at most: first in the request and here, then in the transaction and in its
-//! command. So nothing else may keep a slice of the request, such as the name in it. In disk mode, those of a
-//! large commit go to the scratch file as they arrive.
+//! A *page client* runs its own SQLite and commits by sending the changed pages. A large commit arrives in
+//! several requests, called *parts*. [`Upload`] checks that each part continues the previous part, and
+//! applies the limits for size and memory from the first part on, so that an oversized commit fails early.
+//!
+//! A commit can be very large, so its pages are in memory at most twice: first in the request and in the
+//! `Upload`, and later in the transaction and in its log entry. For that to hold, nothing else may keep a
+//! slice of the request's buffer, not even the database name. In *disk mode*, the setting for databases that
+//! are larger than memory, the pages of a large commit are written to a temporary file as they arrive.
 
 use super::SMALL_COMMIT_PAGES_MAX;
 use super::checks::malformed;
@@ -14,27 +20,28 @@ use crate::vfs::{Limit, Page, Transaction, Vfs, fits_in_file};
 use crate::wire::commit_parts::CommitPart;
 use crate::wire::failure;
 
-/// Commit of a page client, as far as it has arrived.
+/// The part of a page client's commit that has arrived so far.
 #[derive(Default)]
 pub(super) struct Upload {
     pub id: u64,
-    /// Size of the database after the commit, in pages.
+    /// The size of the database after the commit, in pages.
     pub size: u32,
-    /// Numbers of the pages, in ascending order.
+    /// The numbers of the pages that have arrived, in ascending order.
     pub numbers: Vec<u32>,
     pages: Vec<(u32, Page)>,
     charge: Option<Charge>,
 }
 
 impl Upload {
-    /// Adds the next part, whose form was checked. The limits apply to the whole commit from its first part
-    /// on. May wait for the disk.
+    /// Adds the next part, which must have passed `check_form`. Each part states the total number of pages,
+    /// so the limits apply to the whole commit from its first part on. May wait for the disk.
     pub fn add(&mut self, part: CommitPart, vfs: &Vfs) -> Result<(), Failure> {
         let CommitPart { offset, total, commit } = part;
         if offset == 0 {
             *self = Upload { id: commit.id, size: commit.size, ..Upload::default() };
         } else if self.numbers.is_empty() {
-            // The earlier parts were lost with the lock, so the client must begin again.
+            // The earlier parts were dropped when the client lost the write lock, so the client must start
+            // again.
             return Err(failure::DATABASE_LOCKED.into());
         }
         let start = self.numbers.len();
@@ -47,7 +54,8 @@ impl Upload {
         if total as usize > SMALL_COMMIT_PAGES_MAX {
             self.check_limits(total, vfs)?;
         }
-        // The allocation of a page cannot fail, so the memory for all of them is tried first.
+        // A failed allocation of a page would abort the process. So first test, with a fallible allocation,
+        // that there is memory for all pages.
         drop(std::hint::black_box(allocate(commit.images.len())?));
         self.pages.extend(commit.pages().map(|(number, image)| (number, Page::copy_of(image))));
         self.numbers.extend(commit.numbers);
@@ -82,7 +90,8 @@ impl Upload {
         self.page(1)?.in_memory().map(|page| &**page)
     }
 
-    /// Adds the pages of a checked commit to the pipeline. The caller must propose the transaction.
+    /// Adds the pages of a checked commit to the database as a speculative transaction. The caller must
+    /// propose that transaction, or it would block all later transactions.
     pub fn into_transaction(self, database: &ReplicatedDatabase, vfs: &Vfs) -> Result<Transaction, Failure> {
         let count = self.pages.len();
         let is_large = vfs.transaction_limits().is_large(count as u32);

@@ -1,5 +1,13 @@
-//! Commands in Raft entries. A write transaction is one FRAMES command, unless it is
-//! [staged](super::staging).
+//! Encodes and decodes *commands*, the payloads of the Raft log entries that change databases.
+//!
+//! A write transaction is replicated as one FRAMES command, which contains the pages that the transaction has
+//! changed. The format is that of C dqlite, Canonical's original implementation, so that both implementations
+//! can run in one cluster and read each other's logs. Our additions use only fields and trailing bytes that C
+//! dqlite ignores, with one exception that is described under "Large transactions".
+//!
+//! # Format
+//!
+//! Numbers are little-endian. A text ends with a NUL and is padded to a multiple of 8 bytes.
 //!
 //! ```text
 //!  0        u8 format = 1, u8 type, 6 bytes zero
@@ -8,14 +16,27 @@
 //!  8+L      u64   transaction id        u32 truncate = 0    u8 is_commit = 1    u8 flags    2 bytes zero
 //! 24+L      u32   N                     u16 P = 4096        2 bytes zero
 //! 32+L      N x u64 page number, then N x P bytes of page image, in the same order
-//!  end      16 bytes: the receipt of a SQL request with an id, see [`crate::wire::outcome`]
+//!  end      16 bytes: receipt, only for a SQL request with an id
 //! ```
 //!
-//! OPEN (1), UNDO (3) and CHECKPOINT (4) are decoded and have no effect; old C leaders still write
-//! CHECKPOINT. Pages are applied in order, so the last image of a page is valid. The id is 0 unless a client
-//! may ask for the outcome of the transaction. The flag 1 says that the database has page clients on the
-//! leader. C dqlite writes 0 for both. It ignores them and all bytes after the pages, and so do releases
-//! that do not know them.
+//! Pages are applied in order, so if a page occurs twice, its last image counts. The types OPEN (1), UNDO (3)
+//! and CHECKPOINT (4) are decoded and have no effect. Old C dqlite leaders still write CHECKPOINT.
+//!
+//! We add three things. C dqlite writes 0 for the first two. It ignores all three, and so do our own releases
+//! that predate them.
+//!
+//! * The *transaction id* lets a client that has lost a reply ask whether its transaction was committed. It
+//!   is 0 if the client cannot ask.
+//! * Flag 1 says that the database has *page clients* on the leader: clients that run their own SQLite and
+//!   read pages. Followers then keep recent versions of the database, in case they become the leader.
+//! * The *receipt* is the result of the SQL request, for a client that asks for the outcome. See
+//!   [`crate::wire::outcome`].
+//!
+//! # Large transactions
+//!
+//! A large transaction is [staged](super::staging): its pages are sent in several entries, the *pieces*, and
+//! a final *staged commit* applies them. A *discard* drops the pieces of an abandoned transaction. C dqlite
+//! takes a piece or a discard for an UNDO and ignores it, but it cannot apply a staged commit.
 //!
 //! ```text
 //!  piece          an UNDO with the id "stagedpg", u64 pages in earlier pieces, then FRAMES from byte 8 on
@@ -41,41 +62,41 @@ const CHECKPOINT: u8 = 4;
 const FRAMES_HEAD: [u8; 8] = [FORMAT, FRAMES, 0, 0, 0, 0, 0, 0];
 const UNDO_HEAD: [u8; 8] = [FORMAT, UNDO, 0, 0, 0, 0, 0, 0];
 const PIECE_ID: [u8; 8] = *b"stagedpg";
-/// Size of a piece or a staged commit before the name of its database.
+/// The number of bytes before the database name in a piece or a staged commit.
 const STAGING_HEAD_SIZE: usize = 24;
 
 const HAS_PAGE_CLIENTS: u8 = 1;
 
-/// Decoded command.
+/// The decoded payload of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
-    /// Pages that a transaction has changed.
+    /// A whole transaction.
     Frames(Frames),
-    /// Some pages of a staged transaction, after this number of others.
+    /// One piece of a staged transaction. The number is the count of pages in the earlier pieces.
     Piece(usize, Frames),
-    /// End of a staged transaction.
+    /// The final entry of a staged transaction, which applies its pieces.
     StagedCommit(StagedCommit),
-    /// Command without an effect.
+    /// A command of C dqlite that has no effect: OPEN, UNDO or CHECKPOINT.
     Inert,
 }
 
-/// Command that applies the pieces of a transaction.
+/// The command that applies all pieces of a staged transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StagedCommit {
-    /// Name of the database.
+    /// The name of the database that the transaction changes.
     pub database: Bytes,
-    /// Index of the entry with the first piece.
+    /// The log index of the entry with the first piece.
     pub first_index: u64,
-    /// Number of pages in all pieces.
+    /// The number of pages in all pieces together.
     pub pages: usize,
     /// Whether the database had page clients on the leader.
     pub has_page_clients: bool,
 }
 
-/// Pages that one transaction has changed in one database.
+/// The pages that one transaction, or one piece of it, has changed in one database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frames {
-    /// Name of the database.
+    /// The name of the database that the pages belong to.
     pub database: Bytes,
     /// Page numbers and images, in the order in which they must be applied.
     pub pages: Vec<(u32, Bytes)>,
@@ -83,17 +104,17 @@ pub struct Frames {
     pub has_page_clients: bool,
 }
 
-/// Id of a transaction, and the answer for a client that asks for its outcome.
+/// The tag by which a log entry is found when a client asks for the outcome of its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark {
-    /// Id, which is not 0.
+    /// The id of the request or commit. It is never 0.
     pub id: u64,
-    /// Result of the request.
+    /// The result that is reported to the client.
     pub receipt: Receipt,
 }
 
-/// Reason why a command cannot be applied. The node stops, because skipping a command would make its
-/// databases differ from those of other servers.
+/// The reason why a command cannot be applied. The node must stop if a committed command has such an error,
+/// because skipping the command would make its databases differ from those of other servers.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// The payload ends within a field.
@@ -102,34 +123,35 @@ pub enum CommandError {
     /// The format in the first byte is unknown.
     #[error("command has format {0}, expected 1")]
     Format(u8),
-    /// Unknown type of command.
+    /// The type in the second byte is unknown.
     #[error("command has unknown type {0}")]
     Type(u8),
-    /// Part of a transaction, which only servers older than 1.10 write.
+    /// A FRAMES command without `is_commit`, which holds only a part of a transaction. Only C dqlite before
+    /// 1.10 writes such commands.
     #[error("command holds a part of a transaction, which this version does not apply")]
     Partial,
     /// The name of the database is too long.
     #[error("command has a database name of {0} bytes, more than any has")]
     Name(usize),
-    /// The pages have a size that is not supported.
+    /// The page size is not [`PAGE_SIZE`].
     #[error("command has pages of {0} bytes, expected 4096")]
     PageSize(u16),
     /// Page 1 is not that of a database in WAL mode with pages of [`PAGE_SIZE`].
     #[error("command has a first page of {0:?} that is none of a database")]
     NoDatabase(String),
-    /// Invalid page number.
+    /// A page number is outside of the range that SQLite allows.
     #[error("command has page number {0}, expected 1 to 4294967294")]
     PageNumber(u64),
 }
 
-/// Content of a FRAMES command that C dqlite does not know.
+/// The fields of a FRAMES command that C dqlite does not know. See the module documentation.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Additions {
-    /// Id of the transaction, or 0.
+    /// The id by which a client can ask for the outcome of the transaction, or 0.
     pub id: u64,
-    /// Result of the SQL request with this id.
+    /// The result of the SQL request with this id.
     pub receipt: Option<Receipt>,
-    /// Whether the database has page clients.
+    /// Whether the database has page clients on the leader.
     pub has_page_clients: bool,
 }
 
@@ -145,12 +167,13 @@ pub fn encode_frames(database: &[u8], pages: &[(u32, PageRef)], out: Vec<u8>) ->
     encode(database, Additions::default(), pages, out)
 }
 
-/// Returns the size of a FRAMES command with this number of pages, in bytes.
+/// Returns the size in bytes of a FRAMES command with this number of pages, without a receipt.
 pub fn frames_size(database: &[u8], pages: usize) -> usize {
     32 + pad8(database.len() + 1) + pages * (8 + PAGE_SIZE)
 }
 
-/// Returns the mark of a command, or `None` if it has no id.
+/// Reads the id and the receipt of a command without decoding its pages. Returns `None` if the command has no
+/// id.
 pub fn mark(payload: &[u8]) -> Option<Mark> {
     let rest = match payload {
         [FORMAT, FRAMES, _, _, _, _, _, _, rest @ ..] => rest,
@@ -166,8 +189,8 @@ pub fn mark(payload: &[u8]) -> Option<Mark> {
     Some(Mark { id, receipt })
 }
 
-/// Encodes the pages of a transaction. Copies each page once. Appends to `out`, which must be empty; its
-/// memory is used if it is large enough.
+/// Encodes a transaction as a FRAMES command, copying each page once. `out` must be empty. Its allocation is
+/// used if it is large enough.
 pub fn encode(database: &[u8], additions: Additions, pages: &[(u32, PageRef)], mut out: Vec<u8>) -> Bytes {
     out.reserve_exact(frames_size(database, pages.len()) + additions.receipt_size());
     out.put_slice(&FRAMES_HEAD);
@@ -178,24 +201,27 @@ pub fn encode(database: &[u8], additions: Additions, pages: &[(u32, PageRef)], m
     with_receipt(additions, out)
 }
 
-/// Does the same for pages that may be in the scratch file, or too many for the memory.
+/// Like [`encode`], for a large transaction. Its pages may have to be read from the scratch file of disk
+/// mode, and the command may not fit into memory. Both can make this function fail.
 pub fn encode_large(database: &[u8], additions: Additions, pages: &[(u32, Page)]) -> Result<Bytes, Failure> {
     read_into_command(&FRAMES_HEAD, database, additions, pages)
 }
 
-/// Encodes a piece of a transaction that follows `offset` pages. May wait for the scratch file.
+/// Encodes one piece of a staged transaction. `offset` is the number of pages in the earlier pieces. In disk
+/// mode, this may wait for reads of the scratch file.
 pub fn encode_piece(database: &[u8], offset: usize, pages: &[(u32, Page)]) -> Result<Bytes, Failure> {
     read_into_command(&piece_head(offset), database, Additions::default(), pages)
 }
 
-/// Encodes the command that drops the pieces for a database.
+/// Encodes the command that drops all staged pieces of a database.
 pub fn encode_discard(database: &[u8]) -> Bytes {
     let mut out = piece_head(0);
     put_fields::<Page>(database, Additions::default(), &[], &mut out);
     out.into()
 }
 
-/// Encodes the command that applies the pieces from the entry `first_index` on, which have so many `pages`.
+/// Encodes the command that applies a staged transaction. `first_index` is the log index of the first piece,
+/// and `pages` is the number of pages in all pieces.
 pub fn encode_staged_commit(database: &[u8], additions: Additions, first_index: u64, pages: usize) -> Bytes {
     let mut out = [STAGED_COMMIT_HEAD, first_index.to_le_bytes(), (pages as u64).to_le_bytes()].concat();
     put_fields::<Page>(database, additions, &[], &mut out);
@@ -231,7 +257,7 @@ fn with_receipt(additions: Additions, mut out: Vec<u8>) -> Bytes {
     out.into()
 }
 
-/// Appends the part of FRAMES between its first word and its images.
+/// Appends the part of a FRAMES command from the database name up to and including the page numbers.
 fn put_fields<P>(database: &[u8], additions: Additions, pages: &[(u32, P)], out: &mut Vec<u8>) {
     out.put_text(database);
     out.put_u64_le(additions.id);
@@ -274,8 +300,9 @@ pub fn decode(payload: Bytes) -> Result<Command, CommandError> {
     }
 }
 
-/// Checks that a command can be applied, before it is stored. Also checks that its page 1, if it has one, is
-/// that of a supported database, because a snapshot with any other could not be restored.
+/// Checks that a command can be applied, before the command is stored in the log. If the command contains
+/// page 1, also checks that this is the first page of a supported database. A snapshot with any other first
+/// page could not be restored.
 pub fn check(payload: &Bytes) -> Result<(), CommandError> {
     let (Command::Frames(frames) | Command::Piece(_, frames)) = decode(payload.clone())? else {
         return Ok(());
@@ -309,7 +336,8 @@ fn decode_frames(mut r: Reader) -> Result<Frames, CommandError> {
     if usize::from(page_size) != PAGE_SIZE {
         return Err(CommandError::PageSize(page_size));
     }
-    // The images follow the page numbers. This check keeps a wrong count from allocating memory.
+    // Check that the payload is large enough for `count` pages, so that a wrong count cannot cause a huge
+    // allocation.
     if count.saturating_mul(8 + PAGE_SIZE) > r.remaining() {
         return Err(Truncated { offset: r.offset() }.into());
     }

@@ -1,8 +1,17 @@
-//! Ids of the newest committed transactions, by which a leader tells a client whether its transaction was
-//! committed. Every server has the list, because it may become the leader.
+//! Remembers the ids of recently committed transactions, so that a leader can tell a client whether its
+//! transaction was committed.
 //!
-//! Each database also keeps the last few ids that have left the list. So the commits of other databases do
-//! not take the outcome away from a client that was cut off for long.
+//! A client that loses its connection during a commit does not know the outcome. Its log entry carries an id
+//! for that case, and the client asks the current leader about the id. Any server may be the leader by then,
+//! so every server records the id of each entry that it applies.
+//!
+//! The list is in memory and has a limited size, so a missing id does not always mean "not committed". The
+//! client also names a log index from before its request. If the list is complete from that index on, a
+//! missing id means that the transaction was not committed. Otherwise the result is "forgotten".
+//!
+//! One busy database could push the ids of all other databases out of the list within seconds. So each
+//! database also keeps its last [`OLDER_IDS_MAX`] ids that have left the main list. [`CommitIds::find`]
+//! searches those too, so a client of a quiet database gets its answer even after a long outage.
 
 use super::command::Mark;
 use crate::wire::outcome::Outcome;
@@ -10,33 +19,34 @@ use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use twox_hash::XxHash3_64;
 
-/// Largest number of ids in the list, which then takes 10 MiB. At 16,000 transactions a second they reach
-/// back for 16 seconds.
+/// The largest number of ids in the main list, which then takes 10 MiB. At 16,000 transactions a second, the
+/// list reaches back 16 seconds.
 const COMMIT_IDS_MAX: usize = 262_144;
-/// Largest number of older ids of one database.
+/// The number of ids that each database keeps after they have left the main list.
 const OLDER_IDS_MAX: usize = 64;
-/// Largest number of databases with older ids, which then take 5 MiB. One more makes all forget them.
+/// The largest number of databases that keep such older ids, which then take 5 MiB. If one more database
+/// needs to, the older ids of all databases are dropped.
 const OLDER_DATABASES_MAX: usize = 2048;
 
-/// Result of a search for an id.
+/// The result of a search for an id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Found {
-    /// The entry with this index has the id.
+    /// The log entry with this index has the id.
     At(u64),
-    /// None of the searched entries has it.
+    /// No applied entry after the given index has the id.
     No,
-    /// The list does not have it, and does not have all entries that were to be searched.
+    /// The id was not found, but the list does not reach back to the given index. The outcome is unknown.
     Forgotten,
 }
 
 impl Found {
-    /// Returns the index of the entry that has the id.
+    /// Returns the index of the entry that has the id, if one was found.
     pub fn index(self) -> Option<u64> {
         if let Found::At(index) = self { Some(index) } else { None }
     }
 }
 
-/// Ids of the newest log entries that have one. Only the Raft thread changes the list.
+/// The ids of the most recently applied log entries that have an id. Only the Raft thread changes the list.
 #[derive(Debug, Default)]
 pub struct CommitIds {
     list: Mutex<List>,
@@ -44,13 +54,13 @@ pub struct CommitIds {
 
 #[derive(Debug, Default)]
 struct List {
-    /// Entries with an id, oldest first.
+    /// The main list, oldest first.
     entries: VecDeque<Entry>,
-    /// Index after which the list has all entries with an id.
+    /// The main list contains all entries with an id after this log index.
     complete_after: u64,
-    /// Newest entries that have left the list, by their databases, oldest first.
+    /// For each database, by [`name_digest`], its newest entries that have left the main list, oldest first.
     older: HashMap<u64, VecDeque<Entry>>,
-    /// Index after which every entry that has left the list was added to `older`.
+    /// Every entry after this log index that has left the main list was added to `older`.
     older_after: u64,
 }
 
@@ -58,11 +68,11 @@ struct List {
 struct Entry {
     index: u64,
     mark: Mark,
-    /// See [`name_digest`].
+    /// The [`name_digest`] of the entry's database.
     database: u64,
 }
 
-/// Returns the number that stands for the name of a database in the list.
+/// Returns the hash that represents a database's name in the list.
 pub fn name_digest(name: &[u8]) -> u64 {
     XxHash3_64::oneshot(name)
 }
@@ -72,7 +82,7 @@ impl List {
         self.entries.iter().rev().take_while(|entry| entry.index > after).find(|entry| entry.mark.id == id)
     }
 
-    /// Moves the oldest entry to those of its database.
+    /// Moves the oldest entry of the main list to the older entries of its database.
     fn make_room(&mut self) {
         let Some(oldest) = self.entries.pop_front() else { return };
         if self.older.len() == OLDER_DATABASES_MAX && !self.older.contains_key(&oldest.database) {
@@ -100,7 +110,7 @@ impl List {
 }
 
 impl CommitIds {
-    /// Adds the id of a committed entry, if it has one.
+    /// Records the id of the committed entry at `index`, if the entry has an id.
     pub fn add(&self, index: u64, database: &[u8], mark: Option<Mark>) {
         let Some(mark) = mark else { return };
         let list = &mut *self.list.lock();
@@ -110,12 +120,14 @@ impl CommitIds {
         list.entries.push_back(Entry { index, mark, database: name_digest(database) });
     }
 
-    /// Empties the list, because a snapshot up to `index` has replaced the databases.
+    /// Empties the list, because a snapshot up to `index` has replaced the databases. Snapshots contain no
+    /// ids.
     pub fn restart(&self, index: u64) {
         *self.list.lock() = List { complete_after: index, older_after: index, ..List::default() };
     }
 
-    /// Searches the entries after the index `after` for a commit to this database.
+    /// Searches the entries after the index `after` for a page client's commit with this id. Also searches
+    /// the older ids of `database`.
     pub fn find(&self, database: &[u8], id: u64, after: u64) -> Found {
         let list = self.list.lock();
         match list.newest(id, after) {
@@ -125,8 +137,9 @@ impl CommitIds {
         }
     }
 
-    /// Does the same for a SQL request, which may have several entries. Also returns the [`name_digest`] of
-    /// its database if it is committed.
+    /// Searches the main list for a request with this id after the index `after`. A SQL request may have
+    /// several entries, and the result has the receipt of the newest entry. If the request is committed, also
+    /// returns the [`name_digest`] of its database.
     pub fn search(&self, id: u64, after: u64) -> (Outcome, Option<u64>) {
         let list = self.list.lock();
         match list.newest(id, after) {
@@ -136,7 +149,7 @@ impl CommitIds {
         }
     }
 
-    /// Returns the number of ids, and the index after which the list is complete.
+    /// Returns the number of ids in the main list, and the log index after which that list is complete.
     pub fn extent(&self) -> (usize, u64) {
         let list = self.list.lock();
         (list.entries.len(), list.complete_after)

@@ -1,40 +1,65 @@
-//! Catch-up by difference: a follower builds a snapshot of its leader from the pages that it has, and
-//! receives only the others. No sockets, files or clock, so the simulator runs it. In a node, both sides run
-//! on the thread `dqlite/restore`. `raft::difference` decides when, and `net::difference` carries the frames.
+//! Implements *catch-up by difference*: a snapshot transfer that sends only the pages that differ from the
+//! follower's.
+//!
+//! A follower that is too far behind for the leader's log needs a snapshot. The snapshot may have gigabytes,
+//! although the follower's databases often differ from it in only a few pages. So, much as in rsync, the
+//! follower sends a short hash of each of its pages, and the leader replies with the pages whose hashes
+//! differ. The follower assembles the leader's snapshot from its own pages and the received pages.
+//!
+//! [`Source`] is the leader's side, and [`Assembly`] is the follower's side. Neither uses sockets, files or a
+//! clock, so the simulator can run them. In a node, both run on the thread `dqlite/restore`.
+//! `raft::difference` decides when to use this kind of transfer, and `net::difference` carries the messages.
+//!
+//! # Example
+//!
+//! Leader S1 has one database, `app`, with 600 pages. Follower S2 has an old state of `app` with 590 pages,
+//! in which pages 1 and 300 differ. S2 also has a database `tmp` that has since been deleted.
+//!
+//! 1. S2 sends a random key. S1 replies with the *catalog*, the list of its databases and their sizes: `app`,
+//!    600 pages. `tmp` is not listed, so it will not be in the result.
+//! 2. S2 hashes its pages with the key. It sends the first 8 bytes of each hash, in three batches: pages 1 to
+//!    256, 257 to 512, and 513 to 600. For pages 591 to 600, which it lacks, it sends zeros.
+//! 3. S1 hashes its own pages and compares. Its three replies contain page 1, page 300, and pages 591 to 600.
+//! 4. S2 writes a complete snapshot file, from 588 of its own pages and the 12 received pages.
 //!
 //! # Why it is safe
 //!
 //! 1. **Raft sees an ordinary snapshot.** The [`Source`] is an immutable capture of committed state. The
-//!    [`Assembly`] writes the bytes that the leader would have written for it, and the core gets them as
-//!    InstallSnapshot. Log and databases do not change before that, so a failure or a crash leaves only a
-//!    temporary file.
+//!    [`Assembly`] writes the same bytes that the leader would have written for that state, and the Raft core
+//!    receives them as an InstallSnapshot message. The follower's log and databases do not change before
+//!    that, so a failure or a crash leaves only a temporary file.
 //! 2. **Nothing is assumed about the follower.** Its databases, the *base*, are only a supply of pages. They
-//!    may be old, damaged, or of another history. Names, sizes and order come from the leader's catalog
-//!    alone, so what was deleted or cut off there does not survive here.
-//! 3. **The result is verified, whatever was skipped.** Each side hashes the catalog and then the hash of
-//!    every page in order: the leader its own pages, and the follower those that it puts into the result.
-//!    Each answer carries the leader's value so far, and the follower stops if its own differs. A wrong
-//!    result thus needs a collision of BLAKE3 with all 256 bits.
-//! 4. **Tenants cannot provoke a failure either.** A page is skipped if 64 bits of its hash are equal on both
-//!    sides. The hash is keyed, and the follower draws the key after both states were captured. So whatever
-//!    the pages contain, different ones match with a chance of 2^-64. Rule 3 finds that, and the next attempt
-//!    has another key. XXH3 and the digests of databases decide nothing here.
+//!    may be old, damaged, or from another history of the cluster. Names, sizes and order come only from the
+//!    leader's catalog, so databases and pages that the leader has deleted do not survive on the follower.
+//! 3. **The result is verified, including the pages that were not sent.** Each side keeps a running hash over
+//!    the catalog and then over the full hash of every page, in order. The leader hashes its own pages, and
+//!    the follower hashes the pages that it puts into the result. Each reply carries the leader's running
+//!    hash, and the follower stops if its own differs. A wrong result thus requires a collision of all 256
+//!    bits of BLAKE3.
+//! 4. **Clients cannot make the transfer fail by writing crafted pages.** A page is skipped if 64 bits of its
+//!    hash are equal on both sides. The hash is keyed, and the follower draws the key after both states were
+//!    captured. So whatever the pages contain, two different pages match with a probability of 2^-64. Rule 3
+//!    detects such a match, and the next attempt uses another key. The XXH3 checksums that a node keeps for
+//!    its pages and databases decide nothing here, because they do not resist crafted data.
 //!
-//! # Frames
+//! # Messages
 //!
-//! The follower sends requests, and the leader answers each in order. The pages of all databases form one
-//! sequence, which is cut into batches, so small databases cost no round trips.
+//! The follower sends requests, and the leader replies to each in order. The pages of all databases form one
+//! sequence, which is cut into batches, so small databases cost no round trips of their own.
 //!
 //! ```text
-//!                          request                          body of the answer
+//!                          request                          body of the reply
 //! first                    32 bytes: key                    part of the catalog
 //! for each further part    one byte: 0                      part of the catalog
 //! for each batch           8 bytes of each page's hash,     one byte for each page: 1 if it follows, else 0
 //!                          zeros for a missing page         | these pages
 //!
-//! answer    32 bytes: hash of everything so far | body as one LZ4 block
-//! catalog   for each database: text name | u64 number of pages; it ends when it explains the snapshot's size
+//! reply     32 bytes: hash of everything so far | body as one LZ4 block
+//! catalog   for each database: text name | u64 number of pages
 //! ```
+//!
+//! The follower knows the snapshot's size in advance. The catalog is complete when its databases add up to
+//! that size.
 
 use super::snapshot::{HEAD_SIZE, Snapshot, SnapshotError, database_head, head};
 use crate::codec::{Reader, Truncated, Writer};
@@ -47,34 +72,36 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::fmt;
 use std::io::{self, Write};
 
-/// Number of pages in a batch, which is 1 MiB, and of databases in a part of the catalog.
+/// The number of pages in a batch, which is 1 MiB. Also the number of databases in one part of the catalog.
 const BATCH_LENGTH: usize = 256;
-/// Number of batches that may be requested and not answered. Their requests fit into the buffers of a socket,
-/// so both sides never wait to write at the same time.
+/// The number of batches that may be requested and not yet answered. That many requests fit into a socket's
+/// buffers, so the two sides can never deadlock by both waiting to write.
 const BATCHES_AHEAD: usize = 8;
-/// Size of the part of a hash that decides whether a page is sent, in bytes.
+/// The size of a page's *fingerprint*, in bytes: the prefix of its hash that decides whether the page is
+/// sent.
 const FINGERPRINT_SIZE: usize = 8;
-/// Largest body of an answer, in bytes.
+/// The largest body of a reply before compression, in bytes.
 const BODY_SIZE_MAX: usize = BATCH_LENGTH * (1 + PAGE_SIZE);
-/// Request for the next part of the catalog.
+/// The request for the next part of the catalog.
 const MORE_CATALOG: [u8; 1] = [0];
 
-/// Key of the hashes of one catch-up. Whoever has written the pages must not know it.
+/// The key for the page hashes of one transfer. The clients that have written the pages must not know it, or
+/// they could craft pages with equal fingerprints.
 pub type Key = [u8; KEY_LEN];
 
-/// Reason why a catch-up by difference has failed.
+/// The reason why a catch-up by difference has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The other server has sent what the format does not allow.
+    /// The other server has sent a message that violates the format.
     #[error("the other server has sent {0}")]
     Malformed(&'static str),
-    /// The verification has failed.
+    /// The follower's running hash differs from the leader's, so the assembled snapshot would be wrong.
     #[error("the result differs from the databases of the leader")]
     Mismatch,
-    /// The result cannot be restored.
+    /// The assembled snapshot cannot be restored.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// A page cannot be read, or the result cannot be written.
+    /// A page cannot be read, or the snapshot file cannot be written.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -85,7 +112,8 @@ impl From<Truncated> for Error {
     }
 }
 
-/// Place of a page in the sequence of all pages.
+/// The position of a page in the sequence of all pages: the index of its database in the catalog, and its
+/// index within that database.
 #[derive(Clone, Copy, Default)]
 struct Place {
     database: usize,
@@ -93,8 +121,8 @@ struct Place {
 }
 
 impl Place {
-    /// Returns the places of the batch that begins here, and moves behind it. `size_of` returns the number of
-    /// pages of a database, and `None` after the last one.
+    /// Returns the positions of the batch that starts here, and advances `self` past the batch. `size_of`
+    /// returns the number of pages of the database with the given index, or `None` after the last database.
     fn take_batch(&mut self, size_of: impl Fn(usize) -> Option<usize>) -> Vec<Place> {
         let mut batch = Vec::new();
         while let Some(size) = size_of(self.database).filter(|_| batch.len() < BATCH_LENGTH) {
@@ -112,30 +140,30 @@ fn fingerprint(hash: &Hash) -> &[u8] {
     &hash.as_bytes()[..FINGERPRINT_SIZE]
 }
 
-/// Leader's side: answers the requests of one follower.
+/// The leader's side of a transfer, which replies to the requests of one follower.
 pub struct Source {
     snapshot: Snapshot,
-    /// Key of the follower; `None` before its first request.
+    /// The key that the follower has chosen. `None` before the follower's first request.
     key: Option<Key>,
-    /// Hash of all that the answers so far have described.
+    /// The running hash over the catalog and the page hashes that the replies so far have covered.
     described: Hasher,
-    /// Number of databases that the catalog has listed so far.
+    /// The number of databases that the catalog has listed so far.
     listed: usize,
     next: Place,
 }
 
 impl Source {
-    /// Creates the source of this snapshot.
+    /// Creates the leader's side for a transfer of `snapshot`.
     pub fn new(snapshot: Snapshot) -> Source {
         Source { snapshot, key: None, described: Hasher::new(), listed: 0, next: Place::default() }
     }
 
-    /// Whether the last request was answered.
+    /// Whether the reply for the last batch has been produced.
     pub fn is_complete(&self) -> bool {
         self.key.is_some() && self.next.database == self.snapshot.databases.len()
     }
 
-    /// Returns the answer to the next request. May wait for the disk in disk mode.
+    /// Returns the reply to the follower's next request. In disk mode, this may wait for the disk.
     pub fn answer(&mut self, request: &[u8]) -> Result<Vec<u8>, Error> {
         let body = match self.key {
             None => {
@@ -161,7 +189,8 @@ impl Source {
         body
     }
 
-    /// Returns the body with those pages of the next batch that have other fingerprints.
+    /// Compares the follower's fingerprints for the next batch with those of the leader's pages. Returns the
+    /// body of the reply, with the pages that differ.
     fn compare(&mut self, key: &Key, fingerprints: &[u8]) -> Result<Vec<u8>, Error> {
         let databases = &self.snapshot.databases;
         let batch = self.next.take_batch(|database| Some(databases.get(database)?.1.pages.len()));
@@ -183,14 +212,14 @@ impl Source {
     }
 }
 
-/// Cost of a catch-up by difference.
+/// Statistics about a catch-up by difference, for the follower's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Figures {
-    /// Number of pages in the result.
+    /// The number of pages in the assembled snapshot.
     pub pages: u64,
-    /// Number of pages that the leader has sent.
+    /// The number of those pages that the leader had to send.
     pub received_pages: u64,
-    /// Size of all answers in bytes.
+    /// The total size of the leader's replies, in bytes.
     pub received_bytes: u64,
 }
 
@@ -201,52 +230,55 @@ impl fmt::Display for Figures {
 }
 
 impl Registry {
-    /// Captures the base of an [`Assembly`]. Any thread may do so: it need not be the state at one index.
+    /// Captures this node's databases as the base of an [`Assembly`]. Any thread may call this. The base is
+    /// only a supply of pages, so it need not be a consistent state at one log index.
     pub fn capture_base(&self) -> Snapshot {
         let all = self.all().into_iter();
         Snapshot { databases: all.map(|database| (database.name.clone(), database.vfs.capture())).collect() }
     }
 }
 
-/// Database in the catalog.
+/// A database in the leader's catalog.
 struct Listed {
     name: Bytes,
     pages: usize,
-    /// Database of this name in the base.
+    /// The follower's own database with this name, if it has one.
     own: Option<Image>,
 }
 
-/// Page of a requested batch.
+/// One page of a batch that was requested and is not answered yet.
 struct Requested {
     place: Place,
-    /// Page that the base has there, with its hash.
+    /// The follower's own page at this position with its hash, if it has one.
     own: Option<(Page, Hash)>,
 }
 
-/// Follower's side: builds the snapshot. Pages that are equal are shared with the base, so only the others
-/// take memory. After an error it must be dropped.
+/// The follower's side of a transfer, which builds the leader's snapshot. Unchanged pages are shared with the
+/// base, so only the received pages take additional memory. After any error, the `Assembly` must be dropped.
 pub struct Assembly {
     key: Key,
     base: HashMap<Bytes, Image>,
     store: PageStore,
     catalog: Vec<Listed>,
     names: HashSet<Bytes>,
-    /// Bytes of the snapshot that the catalog has not explained yet; `None` once it is complete.
+    /// The part of the snapshot's size that the catalog has not accounted for yet, in bytes. `None` once the
+    /// catalog is complete.
     unlisted_bytes: Option<u64>,
-    /// Hash of all that the result has so far.
+    /// The running hash over the catalog and the page hashes of the result so far.
     assembled: Hasher,
     next: Place,
     requested: VecDeque<Vec<Requested>>,
-    /// Databases that are complete.
+    /// The databases of the result that are complete.
     databases: Vec<(Bytes, Image)>,
-    /// Pages of the next one so far.
+    /// The pages so far of the database that is being assembled.
     pages: Vec<Page>,
     figures: Figures,
     wrongly_skips: bool,
 }
 
 impl Assembly {
-    /// Begins a snapshot of `size` bytes, whose pages `vfs` will get. The first request is `key`.
+    /// Starts to assemble a snapshot of `size` bytes from the pages in `base`. The new pages are stored for
+    /// `vfs`. The caller must send `key` to the leader as the first request.
     pub fn new(base: Snapshot, size: u64, key: Key, vfs: &Vfs) -> Assembly {
         Assembly {
             key,
@@ -265,8 +297,9 @@ impl Assembly {
         }
     }
 
-    /// Takes the answer to the oldest request, and writes the next bytes of the snapshot to `out`. Returns
-    /// further requests. The snapshot is complete when all requests are answered.
+    /// Processes the leader's reply to the oldest unanswered request, and writes the next bytes of the
+    /// snapshot to `out`. Returns the requests that must be sent next. The snapshot is complete when all
+    /// requests are answered.
     pub fn accept(&mut self, answer: &[u8], out: &mut dyn Write) -> Result<Vec<Vec<u8>>, Error> {
         self.figures.received_bytes += answer.len() as u64;
         let (described, block) =
@@ -290,7 +323,8 @@ impl Assembly {
         Ok(requests)
     }
 
-    /// Returns the snapshot, after the last answer.
+    /// Returns the assembled snapshot and the statistics of the transfer. Fails if replies are missing, or
+    /// the snapshot cannot be restored.
     pub fn finish(self) -> Result<(Snapshot, Figures), Error> {
         if self.unlisted_bytes.is_some() || self.databases.len() < self.catalog.len() {
             return Err(Error::Malformed("too few answers"));
@@ -308,7 +342,7 @@ impl Assembly {
         self.assembled.update(&body);
         let mut body = Reader::new(body.into());
         while body.remaining() > 0 {
-            // A slice would keep the whole body in memory for the life of the database.
+            // Copy the name. A slice would keep the whole body in memory for the life of the database.
             let name = Bytes::copy_from_slice(&body.text()?);
             if name.len() > DATABASE_NAME_MAX || !self.names.insert(name.clone()) {
                 return Err(Error::Malformed("a name that is too long or comes twice"));
@@ -327,7 +361,8 @@ impl Assembly {
         Ok(())
     }
 
-    /// Hashes the pages that the base has for the next batch. One that cannot be read counts as missing.
+    /// Hashes the follower's own pages for the next batch, and returns the request with their fingerprints. A
+    /// page that cannot be read counts as missing.
     fn request_batch(&mut self) -> Vec<u8> {
         let places = self.next.take_batch(|database| Some(self.catalog.get(database)?.pages));
         let mut request = Vec::with_capacity(places.len() * FINGERPRINT_SIZE);
@@ -390,7 +425,8 @@ impl Assembly {
         self.figures.pages += 1;
         let is_last = self.pages.len() == *size;
         if is_last || self.pages.len() % BATCH_LENGTH == 0 {
-            // The first page of a database must stay in memory.
+            // In disk mode, move the latest pages to the scratch file. The first page of a database must stay
+            // in memory.
             let first = self.pages.len().saturating_sub(BATCH_LENGTH).max(1);
             let stored = self.store.take(&mut self.pages[first..]);
             stored.map_err(|error| SnapshotError::NoPlace(error.to_string()))?;

@@ -1,5 +1,17 @@
-//! State machine: applies committed commands to the databases, captures and restores all of them. Runs in the
-//! Raft thread and executes no SQL.
+//! Implements the replicated state machine: applies committed Raft entries to the databases, and captures and
+//! restores snapshots of them.
+//!
+//! A log entry contains the pages that a transaction has changed. So the state machine executes no SQL and
+//! only copies pages, which is fast enough to run on the thread that runs Raft.
+//!
+//! A committed entry takes one of two paths. If this node has executed the transaction itself as the leader,
+//! the pages are already in the database but hidden from readers, and [`Fsm::publish`] makes them visible.
+//! Any other entry, from another leader or from the log on disk, is decoded and applied by [`Fsm::apply`].
+//!
+//! A large transaction is [staged](super::staging): it arrives as several entries with pages (*pieces*), and
+//! a final entry that commits them. The state machine sets the pieces aside until that final entry. Snapshots
+//! cannot contain pieces. So while any pieces are set aside, [`Fsm::capture`] returns the state from before
+//! the first piece, and the pieces remain in the log after the snapshot.
 
 use super::command::{self, Command, CommandError, Frames, StagedCommit};
 use super::snapshot::Snapshot;
@@ -12,35 +24,37 @@ use std::sync::Arc;
 
 type Pages = Vec<(u32, Page)>;
 
-/// Reason why committed state cannot be applied to the databases. The node must stop, except after
-/// [`Error::Busy`], because skipping a command would make its databases differ from those of other servers.
+/// The reason why a committed entry or a snapshot cannot be applied. Except after [`Error::Busy`], the node
+/// must stop, because skipping an entry would make its databases differ from those of other servers.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Command that cannot be decoded.
+    /// The command cannot be decoded.
     #[error(transparent)]
     Command(#[from] CommandError),
-    /// A session of an earlier leadership still holds a lock or has speculative transactions. It is about to
-    /// end. Nothing has changed, so the caller must try again.
+    /// The database cannot be changed at the moment. Nothing has changed, and the caller must try again.
+    /// Either a session of an earlier leadership, which is about to end, still holds a lock or has
+    /// speculative transactions. Or, in disk mode, there is no memory for another piece until pages have been
+    /// moved to the disk.
     #[error("database {database:?} is in use")]
     Busy {
-        /// Name of the database.
+        /// The name of the database.
         database: String,
     },
-    /// A staged commit lacks pieces, because an older release has made a snapshot between them.
+    /// Pieces are missing at a staged commit, because an older release has taken a snapshot between them.
     #[error(
         "database {database:?} lacks a part of a large transaction: move the data directory of this server \
          aside, and let it join again"
     )]
     PiecesMissing {
-        /// Name of the database.
+        /// The name of the database.
         database: String,
     },
-    /// Error of the VFS.
+    /// The VFS could not apply the change.
     #[error("database {database:?}: {source}")]
     Vfs {
-        /// Name of the database.
+        /// The name of the database.
         database: String,
-        /// Error of the VFS.
+        /// The error that the VFS has returned.
         source: vfs::Error,
     },
 }
@@ -55,10 +69,11 @@ impl Error {
     }
 }
 
-/// All databases of a node as one state machine.
+/// The state machine that consists of all databases of a node.
 pub struct Fsm {
     registry: Arc<Registry>,
-    /// Last index without staged pages, and the state there. Set while there are staged pages.
+    /// While any pieces are set aside: the last log index at which there were none, and the state of the
+    /// databases at that index. Snapshots use this state.
     settled: Mutex<Option<(u64, Snapshot)>>,
 }
 
@@ -68,8 +83,8 @@ impl Fsm {
         Fsm { registry, settled: Mutex::default() }
     }
 
-    /// Applies a committed command that this node has not executed: it comes from another leader, or from the
-    /// log on disk.
+    /// Applies a committed command that this node has not executed itself. The command comes from another
+    /// leader, or from the log on disk.
     pub fn apply(&self, payload: Bytes) -> Result<(), Error> {
         let mark = command::mark(&payload);
         let vfs = self.registry.vfs();
@@ -107,7 +122,8 @@ impl Fsm {
         Ok(())
     }
 
-    /// Applies a transaction. `pages` gets the staged pages of the database, and returns those to apply.
+    /// Applies a transaction to the database `name`, and ends any staging for that database. The closure
+    /// `pages` receives the pages that were set aside for the database, and returns the pages to apply.
     fn append(
         &self,
         name: &Bytes,
@@ -122,7 +138,9 @@ impl Fsm {
         })
     }
 
-    /// Keeps a piece aside, which follows `offset` pages of its transaction.
+    /// Sets aside one piece of a staged transaction. `offset` is the number of pages in the earlier pieces. A
+    /// piece with offset 0 replaces any earlier pieces of the database, so an empty piece with offset 0
+    /// discards them.
     fn stage(&self, name: &[u8], offset: usize, pages: Pages) {
         let vfs = self.registry.vfs();
         if pages.is_empty() && vfs.has(DatabaseDefect::PiecesSurviveRollback) {
@@ -138,7 +156,7 @@ impl Fsm {
         }
     }
 
-    /// Ends the staging for a database, if it has one, and returns its pages.
+    /// Removes and returns the pages that were set aside for a database, if there are any.
     fn take_staged(&self, name: &[u8]) -> Pages {
         let staged = self.registry.vfs().staged();
         let pages = staged.take(name);
@@ -148,7 +166,8 @@ impl Fsm {
         pages
     }
 
-    /// Drops the pieces before the first entry of a term, whose leader cannot commit them any more.
+    /// Drops the staged transactions that started before `index`, the first entry of a new term. The leader
+    /// that started them can no longer commit them.
     pub fn begin_term(&self, index: u64) {
         let vfs = self.registry.vfs();
         for name in vfs.staged().names().iter().filter(|name| vfs.staged().first_index(name) < Some(index)) {
@@ -159,12 +178,14 @@ impl Fsm {
         }
     }
 
-    /// Returns the last index at which there were no staged pages, if there are some now.
+    /// While any pieces are set aside, returns the last log index at which there were none. A snapshot must
+    /// not go beyond that index.
     pub fn staging_after(&self) -> Option<u64> {
         self.settled.lock().as_ref().map(|(index, _)| *index)
     }
 
-    /// Publishes a committed transaction that this node has executed.
+    /// Carries out a committed entry that this node has proposed. For a transaction, that makes its changes
+    /// visible to readers.
     pub fn publish(&self, proposal: &Proposal) -> Result<(), vfs::Error> {
         let name = &proposal.database.name;
         match &proposal.effect {
@@ -178,7 +199,8 @@ impl Fsm {
 
     fn publish_transaction(&self, proposal: &Proposal) -> Result<(), vfs::Error> {
         vfs::free_in_background(self.take_staged(&proposal.database.name));
-        // A session that finds the pipeline empty must find the ids of all its transactions.
+        // Record the id before publishing. A session that sees no uncommitted transactions must be able to
+        // find the ids of all committed ones.
         let mark = command::mark(&proposal.command);
         self.registry.ids().add(self.registry.vfs().index(), &proposal.database.name, mark);
         proposal.database.publish(proposal.transaction)?;
@@ -186,10 +208,12 @@ impl Fsm {
         Ok(())
     }
 
-    /// Captures the committed state of all databases by reference. Omits deleted databases, because C
-    /// releases up to 1.18.2 abort when they read page 1 of one. Also omits databases that were only opened,
-    /// because they are not in the log, and other servers do not have them. While there are staged pages,
-    /// returns the state at [`Fsm::staging_after`].
+    /// Captures the committed state of all databases, without copying pages. While any pieces are set aside,
+    /// returns the state at [`Fsm::staging_after`] instead.
+    ///
+    /// Deleted databases are left out, because C dqlite up to 1.18.2 aborts when it reads page 1 of such a
+    /// database. Databases that were only opened are also left out, because they are not in the log, and
+    /// other servers do not have them.
     pub fn capture(&self) -> Snapshot {
         if let Some((_, settled)) = &*self.settled.lock() {
             return settled.clone();
@@ -198,8 +222,8 @@ impl Fsm {
         Snapshot { databases: live.map(|d| (d.name.clone(), d.vfs.capture())).collect() }
     }
 
-    /// Replaces the databases by those of a snapshot in one step. Databases that are not in it are deleted.
-    /// After [`Error::Busy`], nothing has changed, and the caller must try again.
+    /// Replaces all databases with those of a snapshot, in one step. Databases that are not in the snapshot
+    /// are deleted. After [`Error::Busy`], nothing has changed, and the caller must try again.
     pub fn replace(&self, snapshot: &Snapshot) -> Result<(), Error> {
         let restored = self.registry.restore(&snapshot.databases);
         restored.map_err(|(name, source)| Error::of(&name, source))?;
@@ -223,7 +247,8 @@ impl Fsm {
     }
 }
 
-/// Copies the pages from their log entry. Otherwise one of them would keep a large entry in memory.
+/// Copies the pages out of their log entry. If they were slices, a single page could keep a large entry in
+/// memory.
 fn pages_of(frames: &Frames) -> Pages {
     frames.pages.iter().map(|(number, image)| (*number, Page::copy_of(image))).collect()
 }

@@ -1,17 +1,24 @@
-//! Write locks of the page clients of all databases, which a leader lets end before it gives up its
-//! leadership or stops.
+//! Lets clients finish their write transactions before the leader transfers its leadership or stops.
 //!
-//! A lock does not pass to the next leader. Another writer could come first there, and the transaction would
-//! fail in a way that a SQLite program does not expect after `BEGIN IMMEDIATE`.
+//! A *page client* runs its own SQLite, and holds a database's write lock on the leader from the start of a
+//! write transaction until its commit. The lock does not pass to the next leader. Another writer could get
+//! there first, and the open transaction would then fail with a conflict, which a SQLite application does not
+//! expect after `BEGIN IMMEDIATE`.
+//!
+//! A crash cannot be helped, but a planned change of the leader should cause no such failures. So
+//! [`PageLocks`] counts the locks of page clients across all databases. Before it gives up its leadership,
+//! the leader calls [`PageLocks::drain`], which *pauses* the granting of new locks and waits up to 3 s for
+//! the count to reach zero. Requests for new locks wait during the pause, and are then redirected to the next
+//! leader.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
-/// Longest wait for the holders. An application's transaction takes far less, and those who have asked for a
-/// transfer wait longer for their answer.
+/// The longest wait for the existing locks to be released. An application's transaction normally takes far
+/// less. Callers that have requested a leadership transfer wait longer than this for their reply.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time between two checks of a thread that waits for the holders.
+/// The interval at which [`PageLocks::drain_blocking`] checks whether all locks are released.
 const DRAIN_CHECK_PERIOD: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Default)]
@@ -20,48 +27,52 @@ struct Counts {
     pauses: usize,
 }
 
-/// Write locks of the page clients of a node.
+/// Counts the write locks that page clients hold on all databases of a node, and the pauses during which no
+/// new lock is granted.
 #[derive(Debug, Default)]
 pub struct PageLocks {
     counts: Arc<watch::Sender<Counts>>,
-    /// Notification that a pause has begun. `counts` would wake the holders of idle locks at every lock.
+    /// Wakes the holders of idle locks when a pause starts. If they watched `counts` instead, every lock on
+    /// the node would wake them.
     pause_began: Notify,
 }
 
-/// Lock that is counted while this object exists.
+/// A guard that counts as one write lock until it is dropped.
 pub struct CountedLock(Arc<watch::Sender<Counts>>);
 
-/// Time in which no lock is granted. It lasts while this object exists.
+/// A guard that prevents new write locks until it is dropped.
 pub struct LockPause(Arc<watch::Sender<Counts>>);
 
 impl PageLocks {
-    /// Counts a lock. The caller must then check [`PageLocks::is_paused`] before it grants the lock.
+    /// Counts a lock. The caller must check [`PageLocks::is_paused`] after this call, and before it grants
+    /// the lock. In that order, either a concurrent drain sees the lock, or the caller sees the pause.
     pub fn count(&self) -> CountedLock {
         self.counts.send_modify(|counts| counts.locks += 1);
         CountedLock(self.counts.clone())
     }
 
-    /// Whether no lock may be granted.
+    /// Whether a pause is in force, so that no new lock may be granted.
     pub fn is_paused(&self) -> bool {
         self.counts.borrow().pauses > 0
     }
 
-    /// Waits until no lock may be granted.
+    /// Waits until a pause is in force.
     pub async fn paused(&self) {
-        // Must precede the check. Otherwise a notification between the check and the wait would be lost.
+        // Subscribe before the check. Otherwise a notification between the check and the wait would be lost.
         let began = self.pause_began.notified();
         if !self.is_paused() {
             began.await;
         }
     }
 
-    /// Waits until locks may be granted.
+    /// Waits until no pause is in force.
     pub async fn resumed(&self) {
-        // This fails only if the sender was dropped, which lives as long as `self`.
+        // This fails only if the sender was dropped, and the sender lives as long as `self`.
         let _ = self.counts.subscribe().wait_for(|counts| counts.pauses == 0).await;
     }
 
-    /// Begins a pause, and waits until all locks have ended, at most for [`DRAIN_TIMEOUT`].
+    /// Starts a pause, and waits until all locks are released, but at most for [`DRAIN_TIMEOUT`]. The pause
+    /// lasts until the result is dropped.
     pub async fn drain(&self) -> LockPause {
         let pause = self.pause();
         let mut counts = self.counts.subscribe();
@@ -69,7 +80,8 @@ impl PageLocks {
         pause
     }
 
-    /// Does the same on a thread outside of the runtime, and also returns after `limit`.
+    /// Like [`PageLocks::drain`], for a thread outside of the async runtime. Also stops waiting after
+    /// `limit`.
     pub fn drain_blocking(&self, limit: Duration) -> LockPause {
         let pause = self.pause();
         let deadline = Instant::now() + limit.min(DRAIN_TIMEOUT);

@@ -1,15 +1,27 @@
-//! Groups of transactions that the Raft thread proposes together.
+//! Batches transactions on their way to Raft when the leader is under load, by delaying them for up to about
+//! 2 ms.
 //!
-//! Each proposal costs a wake-up of the Raft thread, a message to each follower, and on each server a write
-//! with about two blocks of overhead. If writers queue for the lane, SQLite is the limit of the throughput,
-//! and an early commit only lets the client join that queue earlier. So a transaction then waits for those
-//! behind it. The group ends while the queue still has writers, which keep SQLite busy during the commit.
+//! Each batch of log entries has a fixed cost: a wake-up of the thread that runs Raft, a message to each
+//! follower, and on each server a disk write with about two blocks of overhead. A lone transaction should pay
+//! that cost at once, for low latency. But in two situations an early commit gains nothing, and a transaction
+//! waits to form a *group* with later transactions:
 //!
-//! A transaction also waits while all client threads are busy, until one of them has served its ready
-//! sessions. Processor time is the limit then, and the writers may use many databases, or read in between.
+//! * **Other writers are queuing for the same database.** SQLite executes one writer at a time, so it limits
+//!   the throughput, and an early commit would only let the client rejoin that queue earlier. The transaction
+//!   waits for some of the queued writers. The group ends while others are still queued, so that they keep
+//!   SQLite busy during the commit.
+//! * **All threads that serve clients are busy.** Processor time then limits the throughput, even if the
+//!   writers use different databases or read in between. The transaction waits until one of these threads
+//!   runs out of work.
 //!
-//! Other transactions never wait, and neither does a read. The group also ends when a session needs its
-//! commit to go on, as after a BEGIN.
+//! For example, ten writers each have a small transaction for one database. The first transaction is executed
+//! with nine writers in the queue, and waits. So do the next five. The seventh leaves three writers in the
+//! queue. The group then has at least two transactions for each queued writer, so all seven go to Raft
+//! together, while SQLite executes the other three.
+//!
+//! In all other situations a transaction is proposed at once, and a read never waits. A group also ends when
+//! it reaches [`GROUP_BYTES_MAX`], or when a client needs the group's commit in order to continue, as it does
+//! after BEGIN.
 
 use crate::config::IDLE_PROPOSALS_CAPACITY;
 use crate::db::SessionRequest;
@@ -21,28 +33,29 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
 
-/// Number of writers in the queue of a lane from which a transaction waits for them before it is proposed.
-/// Fewer could not keep SQLite busy during the commit.
+/// The number of writers in a database's queue from which a transaction waits for them before it is proposed.
+/// Fewer writers could not keep SQLite busy during the commit.
 const GROUP_WRITERS_MIN: usize = 3;
-/// Largest number of transactions in such a group for each writer that is still in the queue.
+/// A group ends when it has this many transactions for each writer that is still in the queue.
 const GROUP_PER_WRITER: usize = 2;
-/// Size at which such a group ends, in bytes. The overhead of its write is then about 3 percent.
+/// The size at which a group ends, in bytes. The overhead of its disk write is then about 3 percent.
 const GROUP_BYTES_MAX: usize = 256 << 10;
-/// Longest wait of a transaction for the end of its group, in milliseconds. The timer may add a
+/// The longest time that a transaction waits for its group to end, in milliseconds. The timer may add another
 /// millisecond.
 const GROUP_WAIT_MS: u64 = 1;
 
-/// Group that the sessions of a node are forming.
+/// The sessions' side of the grouping: decides whether a transaction may wait, and signals when the group has
+/// ended. A node has one group at a time, for all databases.
 #[derive(Default)]
 pub struct ProposalGroup {
     size: Mutex<GroupSize>,
-    /// Whether the transactions that were sent must not wait for later ones any more.
+    /// Whether the transactions that were already sent must stop waiting for later transactions.
     is_needed: AtomicBool,
     /// Wakes the Raft thread when the group has ended.
     ended: Notify,
-    /// Number of client threads that have no session to serve; `None` if nobody reports it.
+    /// The number of client threads that have no session to serve. `None` if the threads do not report that.
     idle_threads: Option<AtomicUsize>,
-    /// Whether the group ends when a client thread becomes idle.
+    /// Whether the group ends as soon as a client thread becomes idle.
     ends_when_idle: AtomicBool,
 }
 
@@ -50,18 +63,19 @@ pub struct ProposalGroup {
 struct GroupSize {
     transactions: usize,
     bytes: usize,
-    /// Whether the newest transaction waits for the writers behind it.
+    /// Whether the newest transaction is waiting for the writers that are queued behind it.
     expects_writers: bool,
 }
 
 impl ProposalGroup {
-    /// Creates the group of a node whose client threads call [`ProposalGroup::thread_sleeps`] and
+    /// Creates the group for a node whose client threads call [`ProposalGroup::thread_sleeps`] and
     /// [`ProposalGroup::thread_wakes`].
     pub fn with_client_threads() -> ProposalGroup {
         ProposalGroup { idle_threads: Some(AtomicUsize::new(0)), ..ProposalGroup::default() }
     }
 
-    /// Must be called when a client thread has served all sessions that were ready.
+    /// Records that a client thread has run out of work and is about to park. Ends a group that was waiting
+    /// only because all threads were busy.
     pub fn thread_sleeps(&self) {
         self.idle_threads.iter().for_each(|idle| _ = idle.fetch_add(1, Ordering::Relaxed));
         if self.ends_when_idle.swap(false, Ordering::AcqRel) {
@@ -70,7 +84,7 @@ impl ProposalGroup {
         }
     }
 
-    /// Must be called when that thread continues.
+    /// Records that a parked client thread continues.
     pub fn thread_wakes(&self) {
         self.idle_threads.iter().for_each(|idle| _ = idle.fetch_sub(1, Ordering::Relaxed));
     }
@@ -80,8 +94,9 @@ impl ProposalGroup {
         self.idle_threads.as_ref().is_some_and(|idle| idle.load(Ordering::Relaxed) == 0)
     }
 
-    /// Adds a transaction of `bytes`, behind which `writers` sessions wait for the lane. Returns whether it
-    /// may wait for further ones.
+    /// Adds a transaction of `bytes` to the group. `writers` is the number of sessions that are queued behind
+    /// the transaction for its database's write lane. Returns whether the transaction may wait for further
+    /// transactions.
     pub fn add(&self, bytes: usize, writers: usize) -> bool {
         let mut size = self.size.lock();
         size.transactions += 1;
@@ -94,17 +109,20 @@ impl ProposalGroup {
         goes_on
     }
 
-    /// Must be called after a request was sent, with the result of [`ProposalGroup::add`] or with false.
+    /// Must be called after a request was sent to the Raft thread. `may_wait` is the result of
+    /// [`ProposalGroup::add`], or false for a request that was not added to the group.
     pub fn note_sent(&self, may_wait: bool) {
-        // Only now, because a thread that became idle before the request was sent could not release it.
+        // Set this only after the request was sent. A thread that became idle earlier would clear the flag
+        // without releasing the request.
         self.ends_when_idle.store(may_wait && !self.size.lock().expects_writers, Ordering::Release);
         if !may_wait {
             self.ended.notify_one();
         }
     }
 
-    /// Ends the group without a further request. Must be called before a session waits for the commit of
-    /// other transactions, because it may hold the lane for which the rest of the group waits.
+    /// Ends the current group, so that its transactions are proposed. Must be called before a session waits
+    /// for the commit of other transactions. That session may hold the write lane, and the group would then
+    /// wait for writers that cannot run.
     pub fn end(&self) {
         if std::mem::take(&mut *self.size.lock()).transactions > 0 {
             self.release();
@@ -117,17 +135,18 @@ impl ProposalGroup {
     }
 }
 
-/// Requests of sessions as the Raft thread gets them: in their order, and in whole groups.
+/// The Raft thread's side of the grouping: yields the requests of sessions in their order, but holds each
+/// request back until its group has ended.
 pub struct GroupedRequests {
     channel: mpsc::UnboundedReceiver<SessionRequest>,
     group: Arc<ProposalGroup>,
     taken: VecDeque<SessionRequest>,
-    /// Number of requests at the beginning of `taken` whose group has ended.
+    /// The number of requests at the front of `taken` whose group has ended.
     ready: usize,
 }
 
 impl GroupedRequests {
-    /// Takes the requests from the channel to which the sessions of `group` send.
+    /// Wraps the channel to which the sessions that share `group` send their requests.
     pub fn new(
         channel: mpsc::UnboundedReceiver<SessionRequest>,
         group: Arc<ProposalGroup>,
@@ -135,11 +154,11 @@ impl GroupedRequests {
         GroupedRequests { channel, group, taken: VecDeque::new(), ready: 0 }
     }
 
-    /// Waits for the next request and for the end of its group. Returns `None` when no session can send any
-    /// more. May be cancelled.
+    /// Waits for the next request and for the end of its group. Returns `None` when all senders are gone.
+    /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<SessionRequest> {
         loop {
-            // The other tasks of the thread must run even if requests never end.
+            // Yield from time to time, so that the thread's other tasks run even if requests never stop.
             tokio::task::coop::consume_budget().await;
             if let Some(request) = self.try_next() {
                 return Some(request);
@@ -150,7 +169,7 @@ impl GroupedRequests {
                     self.take(request);
                 }
                 Some(since) => {
-                    // The writers in the queue may take long, or may have nothing to propose.
+                    // Limit the wait: the queued writers may take long, or may have nothing to propose.
                     let limit = Instant::from_std(since) + Duration::from_millis(GROUP_WAIT_MS);
                     if timeout_at(limit, self.group.ended.notified()).await.is_err() {
                         self.group.end();

@@ -1,4 +1,8 @@
-//! Content of a snapshot: all databases at one index of the log.
+//! Encodes and decodes the content of a Raft snapshot: all databases of a node at one log index.
+//!
+//! A snapshot replaces the older part of the log, and brings a lagging follower up to date. The format is
+//! that of C dqlite, Canonical's original implementation, so that each implementation can load the other's
+//! snapshots, from disk or from a leader. The `store` module handles the files and their compression.
 //!
 //! ```text
 //!  0    u64   format = 1
@@ -9,10 +13,13 @@
 //!  +..  main_size bytes: pages 1..n      wal_size bytes: a SQLite WAL, 32 + k * (24 + 4096), or none
 //! ```
 //!
-//! This implementation always writes `wal_size` 0. C releases up to 1.18.2 separate the two parts by the size
-//! in the header of page 1, so `main_size` must equal it. C releases up to 1.16 write a WAL. It is merged
-//! into the main part: the last frame of a page is valid, and the last frame contains the size of the
-//! database.
+//! Numbers are little-endian. A name ends with a NUL and is padded to a multiple of 8 bytes.
+//!
+//! This implementation never writes a WAL, so its `wal_size` is always 0. `main_size` must equal the database
+//! size in the header of page 1, because C dqlite up to 1.18.2 uses that header to find where the WAL starts.
+//!
+//! C dqlite up to 1.16 does write a WAL. When such a snapshot is read, the WAL is merged into the main part:
+//! the last frame of each page counts, and the last frame of the WAL states the size of the database.
 
 use crate::codec::{Truncated, Writer};
 use crate::config::{DATABASE_NAME_MAX, MOVED_PAGES_MAX, PAGE_SIZE};
@@ -23,53 +30,55 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 const FORMAT: u64 = 1;
-/// Size of the fields before the first database, in bytes.
+/// The size of the fields before the first database, in bytes.
 pub(super) const HEAD_SIZE: u64 = 16;
 const WAL_HEADER_SIZE: usize = 32;
 const FRAME_HEADER_SIZE: usize = 24;
-/// Largest number of pages for which memory is reserved before they are read, because the size in a damaged
-/// snapshot may be wrong.
+/// The largest number of pages for which memory is reserved before the pages are read. The size field of a
+/// damaged snapshot may be far too large.
 const PAGES_EXPECTED_MAX: u64 = 1 << 16;
 
-/// Advice for a server with damaged memory. Its last snapshot and its log are still good.
+/// The advice for the operator of a server whose memory is damaged. The server's last snapshot and its log
+/// are still good.
 const RESTART: &str = "Restart this node: it then loads its databases from its disk";
 
-/// All databases at one index. Contains references to pages, so creating it copies nothing.
+/// All databases of a node at one log index. The pages are shared with the databases, so creating or cloning
+/// a snapshot copies no page.
 #[derive(Clone)]
 pub struct Snapshot {
-    /// Names and pages, in the order of creation.
+    /// The name and the pages of each database, in the order of creation.
     pub databases: Vec<(Bytes, Image)>,
 }
 
-/// Reason why a snapshot cannot be restored.
+/// The reason why a snapshot cannot be restored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// The content ends within a field, a page or a frame.
     #[error("snapshot is cut off: {0}")]
     Truncated(#[from] Truncated),
-    /// The content cannot be read.
+    /// Reading the content has failed with this I/O error.
     #[error("{0}")]
     Unreadable(String),
-    /// In disk mode, the pages cannot be written to the disk.
+    /// In disk mode, the pages cannot be written to the scratch file.
     #[error("cannot write the databases to the disk, where disk mode keeps them: {0}")]
     NoPlace(String),
     /// The name of a database is too long.
     #[error("snapshot has a name of more than {DATABASE_NAME_MAX} bytes at byte {offset}")]
     Name {
-        /// Offset of the name.
+        /// The offset of the name in the content.
         offset: usize,
     },
     /// The format in the first word is unknown.
     #[error("snapshot has format {0}, expected 1")]
     Format(u64),
-    /// The size is not a multiple of the size of a page or frame.
+    /// The size of a main part or a WAL is not a whole number of pages or frames.
     #[error("database {database:?} in the snapshot has {part} of {size} bytes, not a whole number of {unit}")]
     Size {
-        /// Name of the database.
+        /// The name of the database.
         database: String,
         /// "a main part" or "a WAL".
         part: &'static str,
-        /// Size in the snapshot, in bytes.
+        /// The size that the snapshot states, in bytes.
         size: u64,
         /// "pages" or "frames".
         unit: &'static str,
@@ -77,24 +86,24 @@ pub enum SnapshotError {
     /// A page is neither in the main part nor in the WAL.
     #[error("database {database:?} in the snapshot lacks page {page}")]
     MissingPage {
-        /// Name of the database.
+        /// The name of the database.
         database: String,
-        /// Number of the first missing page.
+        /// The number of the first missing page.
         page: u32,
     },
     /// Page 1 is not that of a database in WAL mode with pages of [`PAGE_SIZE`].
     #[error("database {database:?} in the snapshot is no WAL-mode SQLite database with pages of 4096 bytes")]
     NotADatabase {
-        /// Name of the database.
+        /// The name of the database.
         database: String,
     },
     /// Two databases have the same name.
     #[error("snapshot contains database {database:?} twice")]
     Duplicate {
-        /// Name of the databases.
+        /// The name that occurs twice.
         database: String,
     },
-    /// The content goes on after the last database.
+    /// More bytes follow after the last database.
     #[error("snapshot goes on after its last database")]
     TrailingBytes,
 }
@@ -104,7 +113,7 @@ pub(super) fn head(count: usize) -> Vec<u8> {
     [FORMAT, count as u64].map(u64::to_le_bytes).concat()
 }
 
-/// Encodes the fields before the pages of a database.
+/// Encodes the fields that precede the pages of one database.
 pub(super) fn database_head(name: &[u8], pages: usize) -> Vec<u8> {
     let mut head = Vec::with_capacity(64);
     head.put_text(name);
@@ -121,7 +130,8 @@ impl Snapshot {
         HEAD_SIZE + self.databases.iter().map(|(name, image)| head(name) + pages(image)).sum::<u64>()
     }
 
-    /// Writes the encoded content page by page. Fails if a page has changed in memory without a transaction.
+    /// Writes the encoded content to `out`, page by page. Fails if a page no longer matches its checksum,
+    /// which means that the server's memory is damaged.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&head(self.databases.len()))?;
         for (name, image) in &self.databases {
@@ -138,19 +148,21 @@ impl Snapshot {
         Ok(())
     }
 
-    /// Does the same as [`Snapshot::read_into`] in memory. For tests.
+    /// Like [`Snapshot::read_into`], but keeps all pages in memory. For tests.
     #[cfg(feature = "internals")]
     pub fn read_from(content: &mut dyn Read) -> Result<Snapshot, SnapshotError> {
         Snapshot::read_into(&PageStore::default(), content)
     }
 
-    /// Decodes the content that any C release has written, up to its end, and puts the pages into `store`.
-    /// Only a few of them are kept in memory in addition to the result.
+    /// Decodes a snapshot that this implementation or any release of C dqlite has written, and puts its pages
+    /// into `store`. Reads `content` to its end. In disk mode, only a few pages at a time are in memory
+    /// before they move to the scratch file.
     pub fn read_into(store: &PageStore, content: &mut dyn Read) -> Result<Snapshot, SnapshotError> {
         Snapshot::read(Content { inner: content, offset: 0, store, placeholder: None })
     }
 
-    /// Reads a content to its end, and fails if it could not be restored. Keeps only first pages in memory.
+    /// Reads `content` to its end, and fails if the snapshot could not be restored. Keeps only the first page
+    /// of each database in memory.
     pub fn verify(content: &mut dyn Read) -> Result<(), String> {
         let placeholder = Some(Arc::new([0; PAGE_SIZE]));
         let read =
@@ -177,7 +189,8 @@ impl Snapshot {
         if content.is_at_end()? { Ok(Snapshot { databases }) } else { Err(SnapshotError::TrailingBytes) }
     }
 
-    /// Checks that the snapshot can be restored, before it is stored.
+    /// Checks that each database starts with a supported first page. A snapshot must pass this check before
+    /// it is stored, because it could otherwise not be restored.
     pub fn check(&self) -> Result<(), SnapshotError> {
         if let Some((name, _)) = self.databases.iter().find(|(_, image)| !image.is_database()) {
             return Err(SnapshotError::NotADatabase { database: String::from_utf8_lossy(name).into_owned() });
@@ -186,12 +199,13 @@ impl Snapshot {
     }
 }
 
-/// Reader for the content of a snapshot.
+/// Decodes the fields of a snapshot from a stream.
 struct Content<'a> {
     inner: &'a mut dyn Read,
     offset: usize,
     store: &'a PageStore,
-    /// Page that stands for all but the first of each database, if they are not needed.
+    /// If the snapshot is only being verified, a shared page that replaces all pages except the first page of
+    /// each database.
     placeholder: Option<PageRef>,
 }
 
@@ -219,7 +233,7 @@ impl Content<'_> {
         Ok(u64::from_le_bytes(word))
     }
 
-    /// Reads a name, which ends with the word that contains a NUL.
+    /// Reads a name, which ends with the first 8-byte word that contains a NUL.
     fn name(&mut self) -> Result<Bytes, SnapshotError> {
         let start = self.offset;
         let mut name = Vec::new();
@@ -240,7 +254,8 @@ impl Content<'_> {
         Ok(self.placeholder.clone().filter(|_| !is_first).unwrap_or(page))
     }
 
-    /// Moves pages to their place. The first page of a database must stay in memory.
+    /// In disk mode, moves `pages` to the scratch file. The caller must not pass the first page of a
+    /// database, which has to stay in memory.
     fn store(&self, pages: &mut [Page]) -> Result<(), SnapshotError> {
         self.store.take(pages).map_err(|error| SnapshotError::NoPlace(error.to_string()))
     }
@@ -279,9 +294,9 @@ impl Content<'_> {
         Ok((name, Image::new(pages)))
     }
 
-    /// Merges the frames of a WAL into the main part. The frame header is big-endian: page number, then the
-    /// size of the database in pages after a commit, or 0 within a transaction (SQLite file format, section
-    /// 4.1).
+    /// Reads `frames` frames of a WAL, and merges them into the pages of the main part. A frame header starts
+    /// with two big-endian numbers: the page number, and then the size of the database in pages for a commit
+    /// frame, or 0 for other frames (SQLite file format, section 4.1).
     fn merge_wal(&mut self, main: Vec<Page>, frames: u64, name: &[u8]) -> Result<Vec<Page>, SnapshotError> {
         let mut size = main.len() as u32;
         let mut newer = HashMap::new();
@@ -322,7 +337,7 @@ mod tests {
         out
     }
 
-    /// Returns a snapshot in the form of C releases up to 1.16.
+    /// Returns a snapshot in the form of C dqlite up to 1.16.
     fn with_wal(main: &[u8], frames: &[(u32, u32, u8)]) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_u64_le(1);

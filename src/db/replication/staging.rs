@@ -1,39 +1,65 @@
-//! Staging: a large transaction goes into the log as many *pieces*, followed by a small *staged commit*.
+//! Implements *staging*: replicates one large transaction as many small log entries, and a final entry that
+//! applies them.
+//!
+//! All databases of a cluster share one Raft log. If a transaction of hundreds of megabytes were a single
+//! entry, the writes to all other databases would wait until it is sent and synced, and the whole entry would
+//! have to fit into memory. So a transaction above 8 MiB is cut into *pieces* of about 1 MiB. Every server
+//! sets the pages of a piece aside, without changing the database. A small last entry, the *staged commit*,
+//! then applies all pieces at once.
+//!
+//! SQLite has finished the transaction before the first piece is made, so a ROLLBACK leaves nothing in the
+//! log. One background task on the leader makes all pieces. It proposes a few pieces at a time and waits for
+//! their commit, so other databases never wait behind more than [`TURN_PIECES`] pieces. If the pages are on
+//! disk, this task reads them, and the thread that runs Raft never has to.
+//!
+//! # Example
+//!
+//! A transaction changes 2,550 pages of database `big`, and the log ends at index 99. Another client writes
+//! to database `small` meanwhile.
 //!
 //! ```text
-//! log   ... | piece | piece | other database | piece | other database | staged commit | ...
-//!         ^ the settled index stays here ------------------------------> and moves on here
+//! index   100 .. 103 | 104   | 105 .. 108 | 109   | 110, 111 | 112
+//! entry   4 pieces   | small | 4 pieces   | small | 2 pieces | staged commit (first piece 100, 2,550 pages)
 //! ```
 //!
-//! SQLite has finished the transaction before its first piece is made, so a ROLLBACK leaves nothing in the
-//! log. One task of the leader makes all pieces, a few at a time, and waits for their commit. So other
-//! databases never wait behind more than [`TURN_PIECES`], and the Raft thread reads no scratch file.
+//! Each piece has 255 pages. The writes to `small` are committed and visible at 104 and 109. Readers of `big`
+//! see nothing new until entry 112 is applied. A snapshot that is taken before that has the state at
+//! index 99. If the leader crashes after entry 108, the first entry of the next term makes all servers drop
+//! the eight pieces, and the transaction is not committed.
 //!
 //! # Why this is safe
 //!
 //! 1. **All or nothing.** Pieces change no database: each server keeps their pages aside
-//!    ([`StagedPages`](crate::vfs::StagedPages)). The staged commit applies all of them as one ordinary
-//!    transaction. Only this entry has the id of the request and waits for read leases, so lost answers and
-//!    leases work as for any transaction. Until it is proposed, a failure means "not committed".
-//! 2. **Order.** The transaction is in the pipeline of its database. Earlier ones were proposed before its
-//!    first piece, and later ones wait in its [`Line`]. So the database does not change during a staging.
-//! 3. **No mixture.** All entries of a staging have the void count of its transaction, so none is appended
-//!    after one was refused or the leadership has ended. A first piece drops all earlier ones of its
-//!    database, and each further one must continue them. A server that lacks pages at a staged commit stops.
-//! 4. **Nothing stays.** Pieces are dropped by the next term, the next transaction of their database, and an
-//!    installed snapshot. Besides, a leader discards with an entry all pieces that it does not continue. That
-//!    covers a staging which it has given up, and a sole voter that restarts in the same term.
-//! 5. **No snapshot divides a staging.** While pieces are open, snapshots have the state from before the
-//!    first one ([`Fsm::capture`](super::fsm::Fsm::capture)). So whoever starts from a snapshot finds all
-//!    pieces of a later commit in the log after it, and snapshots keep the format of C. Stagings overlap only
-//!    for a bounded time ([`Stager::admit`]), so that snapshots advance.
-//! 6. **C and releases before 0.1.2 never show wrong data.** To them a piece is a command without an effect,
-//!    and a staged commit is an unknown one, beyond which they apply nothing. They are spared even that: a
-//!    leader stages nothing while it has such a follower, sends a snapshot to one that comes later
-//!    (`raft/staging.rs`), and a node that may go back to them avoids staging
-//!    (`node/raft_thread/way_back.rs`).
-//! 7. **Pieces fill no quorum of disks.** No snapshot could free them. So the voters are asked for room
-//!    before a large transaction begins, and it is given up when they have only their reserve left.
+//!    ([`StagedPages`](crate::vfs::StagedPages)). The staged commit applies them as one ordinary transaction.
+//!    Only that entry carries the id by which a client can ask for the outcome, and only that entry waits for
+//!    clients to return their read leases (promises that the database will not change). So both mechanisms
+//!    work as for any transaction. Until the staged commit is proposed, any failure means "not committed".
+//! 2. **Order.** Earlier transactions of the same database were proposed before the first piece. Later
+//!    transactions wait in a queue ([`Line`]) until the staged commit is proposed. So the database does not
+//!    change between the pieces and their commit.
+//! 3. **Pieces of different transactions never mix.** All entries of a staging carry the
+//!    [`ReplicatedDatabase::void_count`] of their transaction. That count changes when an entry is refused or
+//!    the leadership ends, and no further entry of the staging is appended after that. A first piece drops
+//!    all earlier pieces of its database, and each further piece must continue the previous piece. A server
+//!    that lacks pages at a staged commit stops.
+//! 4. **Abandoned pieces do not stay.** They are dropped by the next term, by the next transaction of their
+//!    database, and by an installed snapshot. In addition, a leader appends a *discard* entry for any pieces
+//!    that it is not continuing. That covers a staging which the leader has given up, and a sole voter that
+//!    restarts in the same term.
+//! 5. **No snapshot divides a staging.** While any pieces are set aside, snapshots have the state from before
+//!    the first piece ([`Fsm::capture`](super::fsm::Fsm::capture)). A server that starts from a snapshot
+//!    therefore finds all pieces of a later commit in the log after it, and the snapshot format needs no
+//!    change. Stagings overlap only for a bounded time ([`Stager::admit`]), so snapshots keep advancing.
+//! 6. **Older servers never show wrong data.** C dqlite (Canonical's original implementation) and our
+//!    releases before 0.1.2 do not know staging. To them, a piece is a command without an effect, and a
+//!    staged commit is an unknown command, beyond which they apply nothing. Three rules keep them from
+//!    getting stuck there. A leader stages nothing while it has such a follower. It sends a snapshot to such
+//!    a server that joins later (`raft/staging.rs`). And a node that may be downgraded to such a release
+//!    avoids staging (`node/raft_thread/way_back.rs`); nodes that are started through the C API do so by
+//!    default.
+//! 7. **Pieces do not fill the disks of a quorum.** No snapshot could free that space, because of rule 5. So
+//!    the leader asks the voters for room before a large transaction starts, and gives the transaction up
+//!    when they have only their reserved space left.
 
 use super::command::{self, Additions};
 use crate::config::{DISK_FULL_RETRY_MS, PAGE_SIZE, TRANSACTION_PAGES_MAX};
@@ -50,47 +76,51 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot};
 
-/// Largest number of pages in a piece, which then just fits into an ordinary message between servers.
+/// The largest number of pages in a piece. Such a piece just fits into an ordinary message between servers.
 const PIECE_PAGES_MAX: usize = 255;
-/// Number of whole pieces that may be uncommitted, for all databases together. A disk with 250 MB/s needs
-/// 16 ms for them.
+/// The number of full pieces that may be uncommitted at a time, for all databases together. A disk with 250
+/// MB/s needs 16 ms to write them.
 const TURN_PIECES: usize = 4;
-/// Largest number of transactions that are staged at the same time.
+/// The largest number of transactions that are staged at the same time.
 const STAGINGS_MAX: usize = 16;
 
 type Outcome = oneshot::Receiver<Result<(), Refused>>;
 
-/// Function that finds out whether the disks of a quorum have room for this number of pages.
+/// A callback that finds out whether the disks of a quorum have room for the given number of pages.
 pub type AskForRoom = Box<dyn Fn(u64) -> Pin<Box<dyn Future<Output = bool> + Send>> + Send + Sync>;
 
-/// Large transactions that sessions have left to the task [`Resources::stage_transactions_asking`].
+/// The large transactions that sessions have handed to the staging task, and the later transactions that must
+/// wait for them. [`Resources::stage_transactions_asking`] creates that task.
 #[derive(Default)]
 pub struct StagingQueue {
     lines: Mutex<Vec<Line>>,
-    /// Whether there is a line, so that without one a writer takes no lock.
+    /// Whether `lines` is not empty. If it is empty, an ordinary writer skips the mutex.
     is_in_use: AtomicBool,
     work: Notify,
 }
 
-/// Transactions of one database that must not be proposed yet. Its pipeline limits their number.
+/// The queue of one database's transactions that must not be proposed yet, because a large transaction
+/// precedes them. The database's limit on uncommitted transactions bounds the length.
 struct Line {
     database: Arc<ReplicatedDatabase>,
-    /// Transactions in their order. Unless the database has a staging, the first one is large.
+    /// The transactions in the order of their execution. Unless a transaction of the database is being
+    /// staged, the first transaction is large.
     waiting: VecDeque<Queued>,
 }
 
-/// Transaction that waits in a line, or is being staged.
+/// A transaction that waits in a [`Line`], or is being staged.
 struct Queued {
-    /// Proposal that commits the transaction. That of a large one has no command yet.
+    /// The proposal that will commit the transaction. For a large transaction, its command is still empty.
     proposal: Proposal,
     additions: Additions,
-    /// Pages of a large transaction; none for others.
+    /// The pages of a large transaction. Empty for an ordinary transaction.
     pages: Vec<(u32, Page)>,
-    /// Number of the pages that were proposed.
+    /// The number of pages that were already proposed as pieces.
     sent: usize,
-    /// Number of the transaction before this one.
+    /// The number of the database's previous transaction.
     previous: u64,
-    /// Whether no entry or no memory could hold a large transaction as a whole; `None` before it begins.
+    /// Whether the transaction can only be replicated in pieces, because it is too large for one entry or for
+    /// the free memory. `None` until its staging has started.
     needs_pieces: Option<bool>,
 }
 
@@ -101,15 +131,19 @@ impl Queued {
 }
 
 impl StagingQueue {
-    /// Lets the task look for pieces that nobody continues.
+    /// Wakes the staging task, which then looks for new work and for abandoned pieces.
     pub fn wake(&self) {
         self.work.notify_one();
     }
 }
 
 impl Resources {
-    /// Gives a proposal its command and sends it to the Raft thread, or leaves both to the staging task. The
-    /// caller holds the lane, for which `writers` others wait. Never waits.
+    /// Encodes `transaction` as the command of `proposal`, and sends the proposal to the Raft thread. A large
+    /// transaction, and any transaction that must wait for a large one, is handed to the staging task
+    /// instead.
+    ///
+    /// The caller must hold the database's write lane. `writers` is the number of sessions that are waiting
+    /// for that lane. This function never waits.
     pub(in crate::db) fn propose(
         &self,
         mut proposal: Proposal,
@@ -147,8 +181,8 @@ impl Resources {
         self.send(SessionRequest::Propose(proposal));
     }
 
-    /// Stages transactions with more than `small_pages_max` pages from now on. Returns the task that does it,
-    /// which must run until the node stops.
+    /// Turns staging on for transactions with more than `small_pages_max` pages. Returns the staging task,
+    /// which must run until the node stops. The task calls `has_room` before it starts a transaction.
     pub fn stage_transactions_asking(
         self: Arc<Resources>,
         small_pages_max: u32,
@@ -159,19 +193,20 @@ impl Resources {
         Stager { resources: self, small_pages_max, has_room, stagings: Vec::new() }.run()
     }
 
-    /// Does the same for followers that always have room. For tests.
+    /// Like [`Resources::stage_transactions_asking`], but assumes that the followers always have room. For
+    /// tests.
     #[cfg(feature = "internals")]
     pub fn stage_transactions(self: Arc<Resources>, small_pages_max: u32) -> impl Future<Output = ()> {
         self.stage_transactions_asking(small_pages_max, Box::new(|_| Box::pin(async { true })))
     }
 }
 
-/// State of the staging task.
+/// The state of the staging task.
 struct Stager {
     resources: Arc<Resources>,
     small_pages_max: usize,
     has_room: AskForRoom,
-    /// Transactions under way, at most one of each database.
+    /// The transactions that are being staged, at most one for each database.
     stagings: Vec<Queued>,
 }
 
@@ -193,7 +228,8 @@ impl Stager {
         self.stagings.iter().any(|staging| staging.proposal.database.name == name)
     }
 
-    /// Drops the pieces that no staging continues, on all servers.
+    /// Proposes a discard entry for each database with pieces that no staging continues, so that all servers
+    /// drop those pieces.
     async fn discard_orphans(&self) {
         let Resources { registry, leadership, .. } = &*self.resources;
         for name in registry.vfs().staged().names() {
@@ -213,8 +249,11 @@ impl Stager {
         }
     }
 
-    /// Begins further stagings, if they end no later than those under way. A longer one waits for that end,
-    /// which takes less time than it needs itself.
+    /// Moves waiting transactions into `stagings`, if they will end no later than the stagings that are under
+    /// way.
+    ///
+    /// A longer transaction waits until those stagings have ended, which takes less time than it needs
+    /// itself. So there is regularly a moment without any pieces, at which snapshots can advance.
     fn admit(&mut self) {
         let longest = self.stagings.iter().map(Queued::pages_left).max().unwrap_or(usize::MAX);
         for line in self.resources.staging.lines.lock().iter_mut() {
@@ -225,12 +264,12 @@ impl Stager {
         }
     }
 
-    /// Refuses the stagings that were just admitted if the followers have no room for them.
+    /// Starts the stagings that were just admitted, or gives them up if the followers have no room for them.
     async fn begin_admitted(&mut self) {
         while let Some(position) = self.stagings.iter().position(|staging| staging.needs_pieces.is_none()) {
             let mut staging = self.stagings.remove(position);
             let pages = staging.pages.len();
-            // The command, and the copy that is sent or written.
+            // A single entry needs the pages twice: in the command, and in the copy that is sent or written.
             let lacks_memory = || !system_memory::has_room(2 * pages as u64 * PAGE_SIZE as u64);
             staging.needs_pieces = Some(pages > TRANSACTION_PAGES_MAX as usize || lacks_memory());
             let begun = self.stagings.iter().filter(|other| other.needs_pieces.is_some());
@@ -244,7 +283,8 @@ impl Stager {
         }
     }
 
-    /// Commits the same number of pages of each staging, and ends those that are complete or have failed.
+    /// Runs one round: proposes the same number of pages for each staging, and waits for their commit. Then
+    /// finishes the stagings that are complete or have failed.
     async fn take_turn(&mut self) {
         let share = (TURN_PIECES * self.piece_pages()).div_ceil(self.stagings.len().max(1));
         let mut turns = Vec::new();
@@ -273,20 +313,22 @@ impl Stager {
     fn may_stage(&self, staging: &Queued) -> bool {
         match self.resources.registry.vfs().transaction_limits().followers() {
             Followers::Current => staging.pages.len() > self.small_pages_max,
-            // A C server would need a snapshot when it returns, and accepts none above 500 MiB.
+            // A follower that does not respond may run C dqlite. After a staged commit it would need a
+            // snapshot, and C dqlite accepts none above 500 MiB. So stage only if there is no other way.
             Followers::Unknown => staging.needs_pieces == Some(true),
             Followers::Old => false,
         }
     }
 
-    /// Proposes up to `count` further pages, unless the transaction must be a single entry.
+    /// Proposes up to `count` further pages as pieces, and returns the receivers of their results. Proposes
+    /// nothing if the transaction must be replicated as a single entry.
     fn send_pieces(&self, staging: &mut Queued, count: usize) -> Result<Vec<Outcome>, Refused> {
         let Proposal { ref database, transaction, void_count, .. } = staging.proposal;
         let mut outcomes = Vec::new();
         if !self.may_stage(staging) {
             return Ok(outcomes);
         }
-        // The reserve of the disk is not for transactions of this size.
+        // Stop when the disk is nearly full. Its reserved space is not meant for transactions of this size.
         self.resources.disk_space.check()?;
         let end = staging.pages.len().min(staging.sent + count);
         for pages in staging.pages[staging.sent..end].chunks(self.piece_pages()) {
@@ -301,7 +343,8 @@ impl Stager {
         Ok(outcomes)
     }
 
-    /// Returns the command that commits a transaction: its staged commit, or else one with all its pages.
+    /// Returns the command that commits a transaction. That is a staged commit if all pieces are committed
+    /// and staging is still allowed, and otherwise a single FRAMES command with all pages.
     fn last_command(&self, staging: &Queued) -> Result<Bytes, Refused> {
         let Queued { proposal, additions, pages, .. } = staging;
         let name = &proposal.database.name;
@@ -320,7 +363,8 @@ impl Stager {
         self.resources.turns.reserve.call(true, encode).map_err(Refused::GivenUp)
     }
 
-    /// Proposes the last command of a transaction, or gives the transaction up. Then its line moves on.
+    /// Proposes `command`, which commits the transaction, or gives the transaction up if `command` is an
+    /// error. Then lets the transactions that are waiting in the database's line proceed.
     async fn finish(&self, staging: Queued, command: Result<Bytes, Refused>) {
         let Queued { proposal, pages, previous, .. } = staging;
         let database = proposal.database.clone();
@@ -332,11 +376,13 @@ impl Stager {
                 let proposal = Proposal { command, executed_at: Instant::now(), ..proposal };
                 self.resources.send(SessionRequest::Propose(proposal));
                 self.advance_line(&database, None);
-                // Until then, its pieces would look like orphans.
+                // Wait for the commit. Until then, `discard_orphans` would take the pieces for abandoned
+                // ones.
                 let _ = database.wait_published(void_count, |published| published >= number).await;
             }
             Err(refused) => {
-                // Only transactions that are in no log may be dropped. The later ones are in the line.
+                // Dropping the speculative transactions is allowed only if none of them is in a log. So first
+                // wait until the earlier transactions are published. The later ones are still in the line.
                 if database.wait_published(void_count, |published| published >= previous).await.is_ok() {
                     database.void_speculation();
                 }
@@ -346,8 +392,8 @@ impl Stager {
         }
     }
 
-    /// Proposes the transactions of a line up to the next large one. Those that were built on a transaction
-    /// that was given up share its `refusal`.
+    /// Proposes the waiting transactions of a database, up to its next large transaction. If a transaction
+    /// was given up with `refusal`, the transactions that were built on it get the same refusal.
     fn advance_line(&self, database: &Arc<ReplicatedDatabase>, refusal: Option<Refused>) {
         let mut lines = self.resources.staging.lines.lock();
         let position = lines.iter().position(|line| Arc::ptr_eq(&line.database, database));
@@ -367,12 +413,13 @@ impl Stager {
     }
 }
 
-/// Waits for the commit of pieces.
+/// Waits until all these pieces are committed.
 async fn all_committed(outcomes: Vec<Outcome>) -> Result<(), Refused> {
     for outcome in outcomes {
         match outcome.await {
             Ok(Ok(())) => {}
-            // Whatever becomes of the piece, the transaction is never committed. Its client may retry it.
+            // The piece may still be committed, but its transaction never will be. So the client may safely
+            // retry.
             Ok(Err(Refused::LeadershipLost)) | Err(_) => return Err(Refused::NotLeader),
             Ok(Err(refused)) => return Err(refused),
         }
