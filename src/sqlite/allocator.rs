@@ -1,6 +1,12 @@
-//! mimalloc as the allocator of Rust code and of SQLite, for builds with musl. The allocator of musl has one
-//! lock for all threads, and maps and unmaps memory for every few pages. `malloc` of the host stays as it is.
-//! SQLite gets the allocator before `main`, and is not initialised by that.
+//! Makes mimalloc the memory allocator of both Rust code and SQLite, in builds for the musl C library.
+//!
+//! musl's own allocator has a single lock for all threads, and maps and unmaps memory every few pages. That
+//! is too slow for a server that runs SQL on several threads. The program that embeds this library keeps its
+//! own `malloc`.
+//!
+//! SQLite accepts another allocator only before it is initialised, so this module installs the allocator from
+//! a constructor that runs before `main`. Doing so does not initialise SQLite, so the program can still
+//! configure SQLite as it likes.
 
 use super::counting::{UNSET, methods, set_methods};
 use super::ffi;
@@ -11,13 +17,16 @@ use std::ptr::null_mut;
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-/// Runs before `main`. Later the host may have initialised SQLite, or another thread may be doing so. This
-/// does not initialise it, so the host can still configure it, also with an allocator of its own.
+/// Runs [`offer_to_sqlite`] before `main`. Any later, the host application might have initialised SQLite, or
+/// another thread might be doing so. The function does not initialise SQLite, so the application can still
+/// configure it, even with an allocator of its own.
 #[used]
 #[unsafe(link_section = ".init_array")]
 static AT_START: extern "C" fn() = offer_to_sqlite;
 
-/// Lets SQLite allocate with mimalloc, unless it is initialised or the host has given it an allocator.
+/// Makes SQLite allocate with mimalloc, unless SQLite is already initialised or the host application has
+/// given it an allocator. The latter is detected by resetting the allocator to SQLite's default and
+/// comparing.
 extern "C" fn offer_to_sqlite() {
     let Some(chosen) = methods() else { return };
     set_methods(&UNSET);
@@ -38,7 +47,7 @@ extern "C" fn offer_to_sqlite() {
 }
 
 extern "C" fn allocate(bytes: c_int) -> *mut c_void {
-    // SAFETY: has no preconditions.
+    // SAFETY: `mi_malloc` has no preconditions.
     unsafe { sys::mi_malloc(bytes as usize) }
 }
 

@@ -1,4 +1,15 @@
-//! SQLite connection with the settings that a replicated database needs.
+//! Opens SQLite connections, and configures them to run the SQL of untrusted clients on a replicated
+//! database.
+//!
+//! [`Connection`] is a safe wrapper around a `sqlite3` handle, and locks the handle for every call. The node
+//! runs inside another program's process, and SQLite's defaults assume that its SQL can be trusted. So
+//! [`Connection::open`] turns off dangerous features such as loading extensions, limits SQLite's recursion,
+//! and installs the checks of the `guard` module. It also turns off SQLite's syncs and its checkpoint at
+//! close, because durability comes from the Raft log.
+//!
+//! Replication adds one more problem. The leader executes transactions before Raft has committed them, and
+//! may have to drop them again. A connection could then keep a cached schema that never became real.
+//! [`SchemaEpoch`] detects that, and makes the connection read its schema again.
 
 use std::any::Any;
 use std::ffi::{CStr, CString, c_int, c_void};
@@ -21,18 +32,22 @@ use crate::lock_order::{CONNECTION, Ordered};
 /// `SQLITE_OPEN_EXRESCODE`, which the bindings do not contain yet. Older versions of SQLite ignore it.
 const OPEN_EXRESCODE: c_int = 0x0200_0000;
 
-/// First version of SQLite that knows `PRAGMA writable_schema=RESET`. Older ones take the word for OFF.
+/// The first version of SQLite that knows `PRAGMA writable_schema=RESET`. Older versions take RESET to mean
+/// OFF.
 const RESET_VERSION_NUMBER: u32 = 3_037_000;
-/// Length of a file name that is too long for every VFS.
+/// The length of a file name that is too long for every VFS. See [`Inner::fail_to_attach`].
 const IMPOSSIBLE_NAME_LEN: usize = 8192;
-/// Number of databases that a client may attach with an older version: one less than SQLite's default, so
-/// that [`Inner::fail_to_attach`] has room.
+/// The number of databases that a client may attach if SQLite is older than [`RESET_VERSION_NUMBER`]. It is
+/// one less than SQLite's default, so that [`Inner::fail_to_attach`] always has a free slot.
 const OLD_ATTACHED_MAX: c_int = 9;
 
-/// Settings of a connection. As in C, it does not checkpoint when it is closed, and checks foreign keys. The
-/// other settings protect the process against clients: no extensions, no FTS3 tokenizers at addresses that
-/// clients choose, and, with `DEFENSIVE`, no changes of the schema table and of the tables of virtual tables,
-/// whose content SQLite trusts: see [`Connection::set_may_write_schema`].
+/// The `sqlite3_db_config` options of every connection.
+///
+/// As in C dqlite, a connection does not checkpoint when it is closed, and it enforces foreign keys. The
+/// other options protect the process against clients. Clients cannot load extensions, or install FTS3
+/// tokenizers at addresses of their choice. `DEFENSIVE` forbids writes to the schema table and to the shadow
+/// tables of virtual tables, whose content SQLite trusts. [`Connection::set_may_write_schema`] lifts that
+/// last restriction.
 const OPTIONS: [(c_int, c_int); 5] = [
     (ffi::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1),
     (ffi::SQLITE_DBCONFIG_ENABLE_FKEY, 1),
@@ -41,7 +56,7 @@ const OPTIONS: [(c_int, c_int); 5] = [
     (ffi::SQLITE_DBCONFIG_DEFENSIVE, 1),
 ];
 
-/// Limits of SQLite for its recursion.
+/// The `sqlite3_limit` values that bound SQLite's recursion.
 const LIMITS: [(c_int, c_int); 4] = [
     (ffi::SQLITE_LIMIT_EXPR_DEPTH, EXPRESSION_DEPTH_MAX),
     (ffi::SQLITE_LIMIT_COMPOUND_SELECT, COMPOUND_TERMS_MAX),
@@ -49,15 +64,16 @@ const LIMITS: [(c_int, c_int); 4] = [
     (ffi::SQLITE_LIMIT_TRIGGER_DEPTH, TRIGGER_DEPTH_MAX),
 ];
 
-/// Connection to a database. Statements may outlive it. SQLite's handle is closed when the last
-/// statement is dropped, too.
+/// A connection to a SQLite database. Its statements may outlive it: the SQLite handle is closed only when
+/// the connection and all its statements are dropped.
 #[derive(Debug)]
 pub struct Connection {
     pub(super) inner: Arc<Inner>,
     pub(super) checked: Mutex<Checked>,
 }
 
-/// Means to interrupt the statement of a connection from another thread.
+/// A handle with which another thread can interrupt a connection's running statement. It does not keep the
+/// connection open.
 #[derive(Debug)]
 pub struct Interrupter(Weak<Inner>);
 
@@ -65,27 +81,29 @@ impl Interrupter {
     /// Makes the running statement fail with `SQLITE_INTERRUPT` soon.
     pub fn interrupt(&self) {
         let Some(inner) = self.0.upgrade() else { return };
-        // SAFETY: `inner` keeps the handle open. This function only sets a flag, and needs no lock.
+        // SAFETY: `inner` keeps the handle open. `sqlite3_interrupt` only sets a flag, and needs no lock.
         unsafe { ffi::sqlite3_interrupt(inner.handle) };
     }
 }
 
-/// Kind of transaction that is open on the main database.
+/// The kind of transaction that is open on the main database, as `sqlite3_txn_state` reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TransactionState {
-    /// No transaction.
+    /// No transaction holds a lock. This is also the state after a deferred BEGIN, until the first read.
     None,
-    /// Read transaction.
+    /// A transaction has read the database, and has not written.
     Read,
-    /// Write transaction.
+    /// A transaction holds the write lock.
     Write,
 }
 
-/// Detects that the schema in a connection's cache belongs to a state of the database that was dropped.
+/// Detects that a connection's cached schema belongs to a state of the database that has been dropped.
 ///
-/// SQLite uses its cached schema as long as the schema cookie in the database is the same. After speculative
-/// transactions were dropped, others can lead to the same cookie with a different schema. So all connections
-/// must read the schema again after that.
+/// SQLite trusts its cached schema as long as the schema cookie in the database is unchanged. But uncommitted
+/// transactions can be dropped, and other transactions can then reach the same cookie with a different
+/// schema. For example, the leader executes `CREATE TABLE a`, which sets the cookie to 8, and loses its
+/// leadership. The next leader commits `CREATE TABLE b`, which also sets the cookie to 8. So whenever a state
+/// is dropped, the database advances a counter, and all connections must read the schema again.
 #[derive(Debug)]
 pub struct SchemaEpoch {
     current: Arc<AtomicU64>,
@@ -93,8 +111,8 @@ pub struct SchemaEpoch {
 }
 
 impl SchemaEpoch {
-    /// Creates an object for a connection that has not read the schema yet. The database changes `current`
-    /// whenever it drops a state.
+    /// Creates the detector for a connection that has not read the schema yet. `current` is the counter that
+    /// the database advances whenever it drops a state.
     pub fn new(current: Arc<AtomicU64>) -> SchemaEpoch {
         let parsed = AtomicU64::new(current.load(Ordering::Acquire));
         SchemaEpoch { current, parsed }
@@ -106,18 +124,18 @@ impl SchemaEpoch {
     }
 }
 
-/// Work of SQLite during which the progress hook is called.
+/// The kind of work that SQLite is doing when the progress hook is called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Activity {
-    /// SQLite compiles a statement.
+    /// SQLite is compiling a statement. The authorizer calls the hook.
     Compiling,
-    /// SQLite executes a statement.
+    /// SQLite is executing a statement. Its progress handler calls the hook.
     Executing,
 }
 
 type ProgressHook = Box<dyn FnMut(Activity) -> bool + Send>;
 
-/// Data that a connection shares with its statements.
+/// The SQLite handle and the related state, which a connection shares with its statements.
 pub(super) struct Inner {
     handle: *mut ffi::sqlite3,
     lock: Ordered<ReentrantMutex<()>, CONNECTION>,
@@ -126,13 +144,14 @@ pub(super) struct Inner {
     progress: Mutex<Option<ProgressHook>>,
     panic: Mutex<Option<Box<dyn Any + Send>>>,
     schema_epoch: OnceLock<Arc<SchemaEpoch>>,
-    /// Object that the VFS needs until the handle is closed.
+    /// An object that the VFS needs until the handle is closed.
     _keep_alive: Option<Arc<dyn Any + Send + Sync>>,
 }
 
-// SAFETY: the handle is used only under `Inner::enter`, and by `Interrupter`, for which SQLite allows that.
+// SAFETY: the handle is used only under the lock of `Inner::enter`. The exception is `Interrupter`, and
+// SQLite allows `sqlite3_interrupt` from any thread.
 unsafe impl Send for Inner {}
-// SAFETY: see `Send`.
+// SAFETY: as for `Send`.
 unsafe impl Sync for Inner {}
 
 impl std::fmt::Debug for Inner {
@@ -160,7 +179,7 @@ impl Inner {
         &self.load_guard
     }
 
-    /// Returns code and message of the last error.
+    /// Returns the code and the message of the connection's last error.
     pub(super) fn last_error(&self) -> Error {
         let _guard = self.enter();
         if self.noticed.take_interruption() {
@@ -168,13 +187,14 @@ impl Inner {
         }
         // SAFETY: the handle is open, and the guard keeps other threads from using it.
         let code = unsafe { ffi::sqlite3_extended_errcode(self.handle) };
-        // SAFETY: see `code`.
+        // SAFETY: as for `code`.
         let text = unsafe { ffi::sqlite3_errmsg(self.handle) };
         // SAFETY: the text is valid until the next call for this handle, which the guard prevents.
         Error::new(code, unsafe { copy_text(text) })
     }
 
-    /// Must be called before a statement is compiled. For `is_dry_run`, see [`Statement::prepare`].
+    /// Resets the authorizer's state. Must be called before a statement is compiled. [`Statement::prepare`]
+    /// explains `is_dry_run`.
     pub(super) fn begin_compilation(&self, is_dry_run: bool) {
         // SAFETY: the handle is open, and the caller holds the lock.
         if self.noticed.savepoint_used() && unsafe { ffi::sqlite3_get_autocommit(self.handle) } != 0 {
@@ -183,8 +203,8 @@ impl Inner {
         self.noticed.begin(is_dry_run);
     }
 
-    /// Returns the error of a failed compilation, with the specific message of the authorizer if there is
-    /// one.
+    /// Returns the error of a failed compilation. If the authorizer has refused the statement with a specific
+    /// message, that message replaces SQLite's.
     pub(super) fn compile_error(&self) -> Error {
         let error = self.last_error();
         match self.noticed.refusal() {
@@ -197,8 +217,9 @@ impl Inner {
         if code == ffi::SQLITE_OK { Ok(()) } else { Err(self.last_error()) }
     }
 
-    /// Discards the cached schema if it may belong to a dropped state, or if [`LoadGuard`] asks for that.
-    /// Does nothing inside a transaction, because the schema belongs to the state that the transaction sees.
+    /// Discards the cached schema if it may belong to a dropped state, or if [`LoadGuard`] wants to forget
+    /// old definitions. Does nothing inside a transaction, because the cached schema then matches the state
+    /// that the transaction sees.
     pub(super) fn refresh_schema(&self) -> Result<(), Error> {
         self.allow_parsing();
         let epoch = self.schema_epoch.get().filter(|epoch| epoch.is_stale());
@@ -213,25 +234,28 @@ impl Inner {
         let Some(epoch) = epoch else {
             return if self.load_guard.is_stale() { self.forget_schema() } else { Ok(()) };
         };
-        // The VFS refuses its locks while the epoch is stale, and some versions of ATTACH read the schema.
+        // Update the epoch first. The VFS refuses locks while the epoch is stale, and discarding the schema
+        // may need a lock, because ATTACH reads the schema in some versions of SQLite.
         let stale = epoch.parsed.swap(epoch.current.load(Ordering::Acquire), Ordering::AcqRel);
         self.forget_schema().inspect_err(|_| epoch.parsed.store(stale, Ordering::Release))
     }
 
-    /// Discards the cached schema, so that the next statement reads it. The caller must hold the lock.
+    /// Discards the cached schema, so that the next statement reads the schema again. The caller must hold
+    /// the lock.
     pub(super) fn forget_schema(&self) -> Result<(), Error> {
         if version_number() < RESET_VERSION_NUMBER {
             return self.fail_to_attach().inspect(|()| self.load_guard.forget());
         }
-        // RESET also turns the setting off.
+        // RESET also turns `writable_schema` off, so save and restore that setting.
         let is_writable = self.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, -1)?;
         self.check(self.execute_own(c"PRAGMA writable_schema=RESET"))?;
         self.load_guard.forget();
         self.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, is_writable).map(drop)
     }
 
-    /// Attaches a file that cannot be opened, after which SQLite discards all cached schemas. Before 3.37
-    /// this is the only way that needs no write, and keeps temporary tables and an open transaction.
+    /// Tries to attach a file that cannot be opened, because SQLite discards all cached schemas after a
+    /// failed ATTACH. Before SQLite 3.37, this is the only way to do so that needs no write, and that keeps
+    /// temporary tables and an open transaction.
     fn fail_to_attach(&self) -> Result<(), Error> {
         let name = "x".repeat(IMPOSSIBLE_NAME_LEN);
         let attach = CString::new(format!("ATTACH '{name}' AS {name}")).expect("the text has no NUL");
@@ -241,24 +265,27 @@ impl Inner {
         if code & 0xff == ffi::SQLITE_CANTOPEN { Ok(()) } else { Err(self.last_error()) }
     }
 
-    /// Executes a statement that clients may not execute. The caller must hold the lock.
+    /// Executes SQL of our own, bypassing the authorizer that restricts clients. Returns SQLite's result
+    /// code. The caller must hold the lock.
     pub(super) fn execute_own(&self, sql: &CStr) -> c_int {
         self.allow_parsing();
         self.noticed.as_library(|| {
-            // SAFETY: the handle is open and locked. Callback and message may be NULL.
+            // SAFETY: the handle is open and locked. The callback and the pointer for the message may be
+            // NULL.
             unsafe { ffi::sqlite3_exec(self.handle, sql.as_ptr(), None, ptr::null_mut(), ptr::null_mut()) }
         })
     }
 
-    /// Turns an option on (1) or off (0), or leaves it (-1). Returns its value. The caller must hold the
-    /// lock.
+    /// Turns a `sqlite3_db_config` option on (1) or off (0), or leaves it unchanged (-1). Returns the
+    /// resulting value. The caller must hold the lock.
     fn option(&self, option: c_int, mut value: c_int) -> Result<c_int, Error> {
-        // SAFETY: the handle is open and locked. The options of this file take an int and a pointer to int.
+        // SAFETY: the handle is open and locked. All options that this file uses take an int and a pointer to
+        // an int.
         self.check(unsafe { ffi::sqlite3_db_config(self.handle, option, value, &raw mut value) })?;
         Ok(value)
     }
 
-    /// Sets a limit, and returns its earlier value. The caller must hold the lock.
+    /// Calls `sqlite3_limit`, and returns the previous value of the limit. The caller must hold the lock.
     pub(super) fn set_limit(&self, limit: c_int, value: c_int) -> c_int {
         // SAFETY: the handle is open and locked. SQLite ignores unknown limits.
         unsafe { ffi::sqlite3_limit(self.handle, limit, value) }
@@ -266,7 +293,7 @@ impl Inner {
 
     /// Calls the progress hook. Returns whether the statement must be interrupted.
     pub(super) fn run_progress_hook(&self, activity: Activity) -> bool {
-        // The hook is removed during its call, so that it can install another one.
+        // Take the hook out of its mutex for the call, so that the hook can install another hook.
         let Some(mut hook) = self.progress.lock().take() else { return false };
         let answer = catch_unwind(AssertUnwindSafe(|| hook(activity)));
         self.progress.lock().get_or_insert(hook);
@@ -276,7 +303,8 @@ impl Inner {
         })
     }
 
-    /// Continues a panic of the progress hook, which must not unwind through SQLite.
+    /// If the progress hook has panicked, resumes that panic. The panic was caught in the hook because it
+    /// must not unwind through SQLite's C frames.
     pub(super) fn resume_hook_panic(&self) {
         if let Some(payload) = self.panic.lock().take() {
             resume_unwind(payload);
@@ -287,14 +315,14 @@ impl Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         let _guard = connection_guard(&self.lock);
-        // SAFETY: no other code has the handle, because every statement owns an `Arc` of this object.
+        // SAFETY: no other code has the handle, because every statement owns an `Arc` of this `Inner`.
         unsafe { ffi::sqlite3_close(self.handle) };
     }
 }
 
 impl Connection {
-    /// Opens an existing database of the given VFS and configures the connection. `keep_alive` is dropped
-    /// after the handle was closed.
+    /// Opens the existing database `file` in the VFS named `vfs`, and configures the connection. `keep_alive`
+    /// is dropped only after the SQLite handle was closed.
     pub fn open(
         file: &CStr,
         vfs: &CStr,
@@ -303,7 +331,8 @@ impl Connection {
         initialize()?;
         let process = super::process_guard();
         let mut handle = ptr::null_mut();
-        // The application may have enabled shared caches, which would change the isolation of transactions.
+        // The host application may have enabled SQLite's shared cache, which would change the isolation of
+        // transactions. So ask for a private cache.
         let private = ffi::SQLITE_OPEN_NOMUTEX | ffi::SQLITE_OPEN_PRIVATECACHE;
         let flags = ffi::SQLITE_OPEN_READWRITE | private | OPEN_EXRESCODE;
         // SAFETY: both names end with a NUL, and the result is written to a local variable.
@@ -343,13 +372,13 @@ impl Connection {
         }
         let inner = Arc::as_ptr(&self.inner).cast_mut();
         let check_row = Some(schema_load::check_row as _);
-        // SAFETY: the `Arc` outlives the handle.
+        // SAFETY: the callback's pointer stays valid, because the `Inner` outlives the handle.
         self.inner.check(unsafe {
             ffi::sqlite3_trace_v2(handle, ffi::SQLITE_TRACE_ROW, check_row, inner.cast())
         })?;
         let is_malformed = self.turn_syncs_off()?;
-        // `PRAGMA wal_autocheckpoint` keeps SQLite's default, which clients see in C, too. It has no effect,
-        // because the VFS refuses the lock for checkpoints.
+        // `PRAGMA wal_autocheckpoint` keeps SQLite's default, which is also the value that clients of C
+        // dqlite see. The setting has no effect, because our VFS refuses the checkpoint lock.
         for (option, on) in OPTIONS {
             self.inner.option(option, on)?;
         }
@@ -360,17 +389,18 @@ impl Connection {
             self.inner.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0)?;
             self.inner.forget_schema()?;
         }
-        // SAFETY: the `Arc` outlives the handle.
+        // SAFETY: the callback's pointer stays valid, because the `Inner` outlives the handle.
         let code = unsafe { ffi::sqlite3_set_authorizer(handle, Some(authorizer::authorize), inner.cast()) };
         self.inner.check(code)
     }
 
-    /// Turns syncs off, for which SQLite reads the schema. If that is malformed, reads it with
-    /// `writable_schema` and returns true. Such a database must open, so that a client can repair it.
+    /// Executes `PRAGMA synchronous=OFF`, for which SQLite reads the schema. If the schema is malformed,
+    /// tries again with `writable_schema` turned on, and returns true. Such a database must still open, so
+    /// that a client can repair it.
     fn turn_syncs_off(&self) -> Result<bool, Error> {
         let execute = || self.execute(b"PRAGMA synchronous=OFF");
         match execute() {
-            // The second code is that of several definitions which `LoadGuard` has refused.
+            // SQLite reports `SQLITE_TOOBIG` if `LoadGuard` has refused several definitions.
             Err(error) if matches!(error.primary_code(), ffi::SQLITE_CORRUPT | ffi::SQLITE_TOOBIG) => {
                 self.inner.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, 1)?;
                 execute().map(|()| true)
@@ -379,15 +409,15 @@ impl Connection {
         }
     }
 
-    /// Lets SQLite ask the VFS for the addresses of pages (`xFetch`) instead of copies. Nothing is mapped, so
-    /// any size above 0 does.
+    /// Makes SQLite ask the VFS for pointers to pages (`xFetch`) instead of copying the pages. Our VFS maps
+    /// no file, so any `mmap_size` above 0 is enough.
     pub(crate) fn read_pages_in_place(&self) -> Result<(), Error> {
         let _guard = self.inner.enter();
         self.inner.check(self.inner.execute_own(c"PRAGMA main.mmap_size=1"))
     }
 
-    /// Sets whether the client may set `writable_schema` and `schema_version`, and write to the tables behind
-    /// virtual tables. Such a client can corrupt its database, as with plain SQLite.
+    /// Sets whether the client may set `writable_schema` and `schema_version`, and may write to the shadow
+    /// tables of virtual tables. Such a client can corrupt its database, as with plain SQLite.
     pub fn set_may_write_schema(&self, may_write_schema: bool) -> Result<(), Error> {
         let _guard = self.inner.enter();
         self.inner.option(ffi::SQLITE_DBCONFIG_DEFENSIVE, c_int::from(!may_write_schema))?;
@@ -395,8 +425,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Removes the function that returns the address of a tokenizer and installs tokenizers at any address.
-    /// SQLite's setting for it does not prevent this if the address is a parameter, which clients can send.
+    /// Removes the SQL function `fts3_tokenizer`, which reveals the address of a tokenizer and installs
+    /// tokenizers at any address. `SQLITE_DBCONFIG_ENABLE_FTS3_TOKENIZER` does not prevent that if the
+    /// address is a bound parameter, and clients can bind parameters.
     fn remove_fts3_tokenizer(&self) -> Result<(), Error> {
         let handle = self.inner.handle;
         let name = c"fts3_tokenizer".as_ptr();
@@ -413,14 +444,15 @@ impl Connection {
         Ok(())
     }
 
-    /// Compiles the first statement of `sql`, which need not be UTF-8. Returns no statement if the text
-    /// contains only blanks and comments. A NUL ends the text, as in C.
+    /// Compiles the first statement of `sql`, which need not be UTF-8. The result has no statement if the
+    /// text contains only blanks and comments. A NUL ends the text.
     pub fn prepare(&self, sql: &[u8]) -> Result<Prepared, Error> {
         Statement::prepare(&self.inner, sql, false)
     }
 
-    /// Compiles like [`Connection::prepare`], but without side effects. Pragmas take effect while SQLite
-    /// compiles them, so [`Statement::acting`] must compile them again before they run.
+    /// Like [`Connection::prepare`], but without side effects. Some pragmas take effect while SQLite compiles
+    /// them. This function suppresses that, so [`Statement::acting`] must compile such a pragma again before
+    /// it runs.
     pub fn prepare_dry_run(&self, sql: &[u8]) -> Result<Prepared, Error> {
         Statement::prepare(&self.inner, sql, true)
     }
@@ -440,7 +472,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether no explicit transaction is open.
+    /// Whether the connection is in autocommit mode, that is, no explicit transaction is open.
     pub fn autocommit(&self) -> bool {
         let _guard = self.inner.enter();
         // SAFETY: the handle is open and locked.
@@ -458,7 +490,8 @@ impl Connection {
         }
     }
 
-    /// Whether a write transaction is open on the database with this name in the connection.
+    /// Whether a write transaction is open on the database `schema`, which is `main`, `temp` or the name of
+    /// an attached database.
     pub(super) fn writes_to(&self, schema: &[u8]) -> bool {
         let Ok(schema) = CString::new(schema) else { return false };
         let _guard = self.inner.enter();
@@ -493,8 +526,8 @@ impl Connection {
         u64::try_from(changes).unwrap_or(0)
     }
 
-    /// Returns the number of rows that were changed since the connection was opened, also by triggers. The
-    /// number may begin again at 0.
+    /// Returns the number of rows that were changed since the connection was opened, including changes by
+    /// triggers. The number has 32 bits, and wraps around to 0.
     pub fn total_changes(&self) -> u64 {
         let _guard = self.inner.enter();
         // SAFETY: the handle is open and locked.
@@ -502,26 +535,27 @@ impl Connection {
         u64::from(changes as u32)
     }
 
-    /// Returns code and message of the last error on this connection.
+    /// Returns the code and the message of the connection's last error.
     #[cfg(test)]
     pub fn last_error(&self) -> Error {
         self.inner.last_error()
     }
 
-    /// Calls `hook` about every `opcodes` instructions of SQLite's virtual machine, and while statements are
-    /// compiled. If it returns true, the statement fails with `SQLITE_INTERRUPT`. If it panics, the statement
-    /// is interrupted, too, and the panic continues when SQLite returns.
+    /// Installs `hook`, which is called about every `opcodes` bytecode instructions, and periodically while a
+    /// statement is compiled. If the hook returns true, the statement fails with `SQLITE_INTERRUPT`. If the
+    /// hook panics, the statement is interrupted too, and the panic resumes when SQLite has returned.
     pub fn set_progress_hook(&self, opcodes: c_int, hook: impl FnMut(Activity) -> bool + Send + 'static) {
         let _guard = self.inner.enter();
         *self.inner.progress.lock() = Some(Box::new(hook));
         let inner: *const Inner = Arc::as_ptr(&self.inner);
-        // SAFETY: the handle is open and locked. The `Arc` outlives the handle and the hook.
+        // SAFETY: the handle is open and locked. The callback's pointer stays valid, because the `Inner`
+        // outlives the handle.
         unsafe {
             ffi::sqlite3_progress_handler(self.inner.handle, opcodes, Some(progress), inner.cast_mut().cast())
         };
     }
 
-    /// Returns the means to interrupt a statement from another thread.
+    /// Returns a handle with which another thread can interrupt this connection's running statement.
     pub fn interrupter(&self) -> Interrupter {
         Interrupter(Arc::downgrade(&self.inner))
     }
@@ -535,17 +569,20 @@ impl Connection {
         *self.inner.progress.lock() = None;
     }
 
-    /// Sets the object that detects dropped states. Only the first call for a connection has an effect.
+    /// Makes the connection discard its cached schema whenever `epoch` is stale. Only the first call for a
+    /// connection has an effect.
     pub(crate) fn follow(&self, epoch: Arc<SchemaEpoch>) {
         self.inner.schema_epoch.get_or_init(|| epoch);
     }
 
-    /// Takes the lock of the connection, for steps that must happen between two statements.
+    /// Takes the connection's lock, so that the caller can do several steps without a statement running in
+    /// between.
     pub(crate) fn enter(&self) -> Guard<'_> {
         self.inner.enter()
     }
 
-    /// Returns the open file of the main database. It is valid as long as the connection is open.
+    /// Returns the VFS file object of the main database. The pointer is valid as long as the connection is
+    /// open.
     pub(crate) fn main_file(&self) -> Result<*mut ffi::sqlite3_file, Error> {
         let _guard = self.inner.enter();
         let mut file: *mut ffi::sqlite3_file = ptr::null_mut();
@@ -563,10 +600,12 @@ impl Connection {
     }
 }
 
+/// The callback for `sqlite3_progress_handler`.
+///
 /// # Safety
 /// `inner` must be the pointer that [`Connection::set_progress_hook`] has registered.
 unsafe extern "C" fn progress(inner: *mut c_void) -> c_int {
-    // SAFETY: the connection that executes the statement owns it.
+    // SAFETY: the connection that is executing the statement owns the `Inner`.
     let inner = unsafe { &*inner.cast::<Inner>() };
     c_int::from(inner.run_progress_hook(Activity::Executing))
 }

@@ -1,8 +1,17 @@
-//! Counts SQLite's allocations for the session that makes them, by a wrapper around its allocator. Blocks are
-//! passed on as they are, and those of the host are never refused.
+//! Attributes SQLite's memory allocations to the client whose request causes them.
 //!
-//! SQLite accepts the wrapper only before its initialisation. In a host that has used it earlier, sessions
-//! ask for its estimate after their requests, which lacks the memory of running statements.
+//! One client could fill the node's memory with temporary tables, sorts or huge values, and make the
+//! statements of all other clients fail. The node therefore has a memory budget, and must know how much each
+//! client uses. SQLite itself only counts a total for the process.
+//!
+//! So this module wraps SQLite's allocator. The wrapper charges each allocation to the account of the client
+//! that the current thread is serving, and fails the allocation if the budget refuses it. The memory blocks
+//! themselves are passed through unchanged. The program that embeds this library may use the same SQLite, and
+//! its allocations are never refused.
+//!
+//! SQLite accepts another allocator only before it is initialised. If the embedding program has used SQLite
+//! earlier, the wrapper cannot be installed. The node then falls back to [`Connection::estimate_memory`]
+//! after each request, which misses the memory of running statements.
 
 use std::ffi::{c_int, c_void};
 use std::ptr::null_mut;
@@ -11,7 +20,7 @@ use std::sync::OnceLock;
 use super::{Connection, ffi};
 use crate::memory_budget::{count_allocation, count_regardless};
 
-/// No methods. SQLite puts its default ones in their place.
+/// An allocator without any methods. SQLite replaces it with its default allocator.
 pub(super) const UNSET: ffi::sqlite3_mem_methods = ffi::sqlite3_mem_methods {
     xMalloc: None,
     xFree: None,
@@ -23,7 +32,7 @@ pub(super) const UNSET: ffi::sqlite3_mem_methods = ffi::sqlite3_mem_methods {
     pAppData: null_mut(),
 };
 
-/// Allocator that SQLite had before the wrapper.
+/// The allocator that SQLite had before the wrapper was installed, and to which the wrapper forwards.
 struct Wrapped {
     allocate: unsafe extern "C" fn(c_int) -> *mut c_void,
     free: unsafe extern "C" fn(*mut c_void),
@@ -56,22 +65,22 @@ impl Wrapped {
     }
 }
 
-/// Returns the allocator of SQLite, or `None` if SQLite is initialised.
+/// Returns SQLite's current allocator, or `None` if SQLite is already initialised.
 pub(super) fn methods() -> Option<ffi::sqlite3_mem_methods> {
     let mut methods = UNSET;
-    // SAFETY: this option takes a pointer to such a structure, and fills it.
+    // SAFETY: this option takes a pointer to a `sqlite3_mem_methods`, and fills it.
     let code = unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, &raw mut methods) };
     (code == ffi::SQLITE_OK).then_some(methods)
 }
 
-/// Replaces the allocator of SQLite, unless it is initialised.
+/// Replaces SQLite's allocator. Has no effect if SQLite is already initialised.
 pub(super) fn set_methods(methods: &ffi::sqlite3_mem_methods) {
-    // SAFETY: this option takes a pointer to such a structure, and copies it. It is refused once SQLite is
-    // initialised, before which SQLite allocates nothing.
+    // SAFETY: this option takes a pointer to a `sqlite3_mem_methods`, and copies it. No block of the old
+    // allocator exists: SQLite allocates nothing before it is initialised, and refuses the option afterwards.
     unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, std::ptr::from_ref(methods)) };
 }
 
-/// Puts the wrapper around the allocator, unless SQLite is initialised.
+/// Installs the counting wrapper around SQLite's allocator. Has no effect if SQLite is already initialised.
 pub(super) fn install() {
     let Some(methods) = methods() else { return };
     if Wrapped::of(&methods).is_some_and(|wrapped| WRAPPED.set(wrapped).is_ok()) {
@@ -92,7 +101,7 @@ unsafe extern "C" fn allocate(bytes: c_int) -> *mut c_void {
     if block.is_null() || count_allocation(unsafe { wrapped.size_of(block) }) {
         return block;
     }
-    // SAFETY: nobody else has the block.
+    // SAFETY: the block was allocated above, and SQLite has not seen it.
     unsafe { (wrapped.free)(block) };
     null_mut()
 }
@@ -121,23 +130,27 @@ unsafe extern "C" fn reallocate(block: *mut c_void, bytes: c_int) -> *mut c_void
 }
 
 impl Connection {
-    /// Frees the pages in the caches that can be read again.
+    /// Frees the pages in the connection's caches that can be read again when they are needed.
     pub fn shrink_caches(&self) {
         let _guard = self.inner.enter();
         // SAFETY: the handle is open and locked.
         unsafe { ffi::sqlite3_db_release_memory(self.inner.handle()) };
     }
 
-    /// Returns the size of caches, temporary tables, schemas and statements in bytes, if the allocations of
-    /// this connection cannot be counted, and the heap has changed by `step` since it had `heap_size` bytes.
-    /// Then updates that.
+    /// Estimates the memory of this connection's caches, temporary tables, schemas and statements, in bytes.
+    ///
+    /// Returns `None` if the wrapper counts all allocations of this connection, so that no estimate is
+    /// needed. Without the wrapper, also returns `None` if SQLite's total heap has changed by less than
+    /// `step` bytes since the previous estimate. `heap_size` is that total at the previous estimate, or 0 at
+    /// first, and is updated with each estimate.
     pub fn estimate_memory(&self, heap_size: &mut u64, step: u64) -> Option<u64> {
         let _guard = self.inner.enter();
-        // The threads of `PRAGMA threads` allocate and free without an account.
+        // With `PRAGMA threads`, SQLite's helper threads allocate and free memory without a client's account.
+        // Such a connection needs an estimate even if the wrapper is installed.
         if WRAPPED.get().is_some() && self.inner.set_limit(ffi::SQLITE_LIMIT_WORKER_THREADS, -1) == 0 {
             return None;
         }
-        // SAFETY: has no arguments. In single-thread mode, the guard keeps other threads out.
+        // SAFETY: the function has no arguments. In single-thread mode, the guard keeps other threads out.
         let current = unsafe { ffi::sqlite3_memory_used() }.unsigned_abs();
         if WRAPPED.get().is_none() && *heap_size > 0 && current.abs_diff(*heap_size) < step {
             return None;

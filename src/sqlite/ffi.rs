@@ -1,7 +1,12 @@
-//! SQLite's C API, the same with every version of `libsqlite3-sys` that `Cargo.toml` accepts.
+//! Provides the raw declarations of SQLite's C API, independently of the version of the `libsqlite3-sys`
+//! crate.
 //!
-//! Before 0.36 that crate describes SQLite 3.14. What the library uses of later releases is declared here,
-//! and hides the crate's own declarations where it has them.
+//! A Rust program can contain only one version of `libsqlite3-sys`, so this library accepts a wide range of
+//! versions, and the application chooses. But before 0.36, the crate's default bindings describe only SQLite
+//! 3.14, and we need functions and constants up to SQLite 3.34.
+//!
+//! This module re-exports the crate, and declares the missing items itself. Where the crate also has an item,
+//! the declaration here shadows it, so the rest of the code sees the same API with every version.
 
 use std::ffi::{c_char, c_int, c_uint};
 
@@ -20,7 +25,8 @@ pub const SQLITE_TXN_READ: c_int = 1;
 pub const SQLITE_TXN_WRITE: c_int = 2;
 pub const SQLITE_VTAB_DIRECTONLY: c_int = 3;
 
-/// Entry point of an extension. Older versions of the crate have a constant pointer for its error text.
+/// The entry point of a SQLite extension. It is declared here because older versions of `libsqlite3-sys` give
+/// the pointer to the error message a `const` type.
 type EntryPoint = unsafe extern "C" fn(*mut sqlite3, *mut *mut c_char, *const sqlite3_api_routines) -> c_int;
 
 // SAFETY: the signatures are those of sqlite3.h, and `libsqlite3-sys` links the library.

@@ -1,7 +1,12 @@
-//! Loadable extensions of SQLite for all connections that the process opens afterwards.
+//! Loads SQLite extensions from shared libraries, for all connections that the process opens afterwards.
 //!
-//! They are loaded through one automatic extension, so connections keep `load_extension` turned off, and
-//! our VFS needs no access to shared libraries. Libraries are never unloaded.
+//! An operator may want clients to have additional SQL functions or virtual tables. The usual way,
+//! `sqlite3_load_extension`, does not fit here: loading is turned off on our connections so that clients
+//! cannot run arbitrary code, and our in-memory VFS cannot open shared libraries.
+//!
+//! So [`load_extension`] opens the library once, through SQLite's default VFS, and remembers its entry point.
+//! A single callback, registered with `sqlite3_auto_extension`, then calls all remembered entry points for
+//! each new connection. Libraries are never unloaded.
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_char, c_int};
@@ -13,23 +18,26 @@ use parking_lot::Mutex;
 
 use super::{Error, copy_text, ffi, initialize, process_guard};
 
-/// Size of the buffer for an error of the dynamic linker, which may contain two paths.
+/// The size of the buffer for an error message of the dynamic linker. The message may contain two paths.
 const LINKER_ERROR_SIZE: usize = 2048;
 
 type EntryPoint =
     unsafe extern "C" fn(*mut ffi::sqlite3, *mut *mut c_char, *const ffi::sqlite3_api_routines) -> c_int;
 
-/// Names and entry points, in the order of loading.
+/// The names and entry points of the loaded extensions, in the order of loading.
 static LOADED: Mutex<Vec<(String, EntryPoint)>> = Mutex::new(Vec::new());
 
 thread_local! {
-    /// Whether this thread is in an entry point. A connection that one opens gets no extensions, or the
-    /// recursion would never end.
+    /// Whether this thread is inside an extension's entry point. If an entry point opens a connection itself,
+    /// that connection gets no extensions, because the recursion would otherwise never end.
     static IS_INITIALIZING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Loads an extension and tries it on a database in memory. As with `sqlite3_load_extension`, `.so` may be
-/// left out, and the entry point is found by the name of the file unless it is given.
+/// Loads the extension in `file` for all later connections, and tests it on an in-memory database. Loading
+/// the same extension again has no effect.
+///
+/// As with `sqlite3_load_extension`, the suffix `.so` may be left out, and the name of the entry point is
+/// derived from the file name unless `entry` is given.
 pub fn load_extension(file: &Path, entry: Option<&str>) -> Result<(), String> {
     initialize().map_err(|error| error.message)?;
     let _guard = process_guard();
@@ -54,7 +62,8 @@ pub fn extension_names() -> Vec<String> {
     names
 }
 
-/// Returns the entry points that SQLite tries for a library. Newer releases also try the name with digits.
+/// Returns the names of the entry points that SQLite would try for the library `name`. Newer releases of
+/// SQLite also try a name that keeps the library's digits.
 fn usual_entries(name: &str) -> Vec<String> {
     let name = name.to_ascii_lowercase();
     let name = name.strip_prefix("lib").unwrap_or(&name);
@@ -66,7 +75,8 @@ fn usual_entries(name: &str) -> Vec<String> {
     entries
 }
 
-/// Opens a library with the default VFS, and returns the first of these functions that it has.
+/// Opens a shared library through SQLite's default VFS, and returns the first of the functions `entries` that
+/// the library exports.
 fn find(file: &Path, entries: &[String]) -> Result<EntryPoint, String> {
     // SAFETY: SQLite is initialised, and NULL means the default VFS.
     let vfs = unsafe { ffi::sqlite3_vfs_find(ptr::null()) };
@@ -92,11 +102,13 @@ fn find(file: &Path, entries: &[String]) -> Result<EntryPoint, String> {
         unsafe { symbol(vfs, library, entry.as_ptr()) }
     });
     let found = found.ok_or_else(|| format!("it has no function {}", entries.join(" or ")))?;
-    // SAFETY: whoever names a function as an entry point vouches for its signature, as with SQLite itself.
+    // SAFETY: the operator who names a function as an entry point vouches for its signature, as with
+    // `sqlite3_load_extension`.
     Ok(unsafe { mem::transmute::<*const (), EntryPoint>(found as *const ()) })
 }
 
-/// Registers the automatic extension, and opens a connection with it.
+/// Registers [`initialize_all`] as an automatic extension, and opens a test connection to see whether all
+/// entry points succeed.
 fn try_all() -> Result<(), String> {
     // SAFETY: the function has the signature of an entry point. Registering it again has no effect.
     let code = unsafe { ffi::sqlite3_auto_extension(Some(initialize_all)) };
@@ -107,7 +119,7 @@ fn try_all() -> Result<(), String> {
     let flags = ffi::SQLITE_OPEN_READWRITE;
     // SAFETY: the name ends with a NUL, and the result is written to a local variable.
     let code = unsafe { ffi::sqlite3_open_v2(c":memory:".as_ptr(), &mut handle, flags, ptr::null()) };
-    // SAFETY: the handle is that of the last call, and may be NULL.
+    // SAFETY: the handle comes from the previous call. NULL is allowed.
     let text = unsafe { ffi::sqlite3_errmsg(handle) };
     // SAFETY: the text is valid until the handle is closed.
     let text = unsafe { copy_text(text) };
@@ -131,7 +143,8 @@ unsafe extern "C" fn initialize_all(
     let entry_points: Vec<EntryPoint> = LOADED.lock().iter().map(|(_, entry_point)| *entry_point).collect();
     // SAFETY: an entry point takes the arguments of this function.
     let mut codes = entry_points.into_iter().map(|entry_point| unsafe { entry_point(handle, error, api) });
-    // SQLite takes the second code for a failure if an automatic extension returns it.
+    // An entry point may report success as `SQLITE_OK_LOAD_PERMANENTLY`. That code must not be passed on,
+    // because SQLite treats it as a failure of an automatic extension.
     let failure = codes.find(|code| ![ffi::SQLITE_OK, ffi::SQLITE_OK_LOAD_PERMANENTLY].contains(code));
     IS_INITIALIZING.set(false);
     failure.unwrap_or(ffi::SQLITE_OK)

@@ -1,14 +1,36 @@
-//! Safe interface to SQLite's C API: connections, statements, errors. This module executes no SQL except the
-//! settings of a connection and queries of its schema, and knows nothing of replication.
+//! Wraps SQLite's C API in safe Rust types: connections, prepared statements and errors.
 //!
-//! **Threads.** Connections are opened with `SQLITE_OPEN_NOMUTEX`. Every call for a connection or one of its
-//! statements takes the lock of that connection, so all types can be moved between threads and shared. The
-//! application may have initialised SQLite in single-thread mode, in which even different connections must
-//! not be used at the same time. [`initialize`] detects this mode, and one lock for the whole process then
-//! replaces the locks of the connections. Consensus is not affected.
+//! We do not use a crate such as `rusqlite`, because a node must keep prepared statements from one request to
+//! the next and move them between threads. This module also protects the process against hostile SQL. It
+//! knows nothing about replication, and the only SQL of its own sets options on a connection or reads the
+//! schema.
 //!
-//! go-dqlite sets that mode when the program starts, and panics if SQLite is initialised already. So nothing
-//! initialises SQLite before a node or server is created.
+//! # Threads
+//!
+//! Connections are opened with `SQLITE_OPEN_NOMUTEX`. Instead, every call for a connection or one of its
+//! statements takes our own lock for that connection, so the types can be used from any thread.
+//!
+//! The library shares SQLite with the *host application*, the program that embeds the library. That program
+//! may have put SQLite into single-thread mode, in which even different connections must not be used at the
+//! same time. [`initialize`] detects this mode, and a single process-wide lock then replaces the
+//! per-connection locks. Statements then run one at a time, but Raft is not affected, because it executes no
+//! SQL.
+//!
+//! go-dqlite, the Go binding, selects single-thread mode when the program starts, and panics if SQLite is
+//! already initialised. So this library must not initialise SQLite before a node or server is created.
+//!
+//! # Submodules
+//!
+//! | module | job |
+//! |---|---|
+//! | `conn`, `stmt` | connections and prepared statements |
+//! | `guard` | refuses SQL that would crash the process or break replication |
+//! | `tokens` | classifies SQL tokens for those checks |
+//! | `table` | read-only virtual tables, through which a node reports its state |
+//! | `counting`, `allocator` | counts SQLite's memory for each client; a faster allocator for musl |
+//! | `loadable` | loads SQLite extensions that the operator has configured |
+//! | `complete` | tells whether a text ends with a complete statement |
+//! | `ffi` | the raw declarations |
 
 #[cfg(feature = "mimalloc")]
 mod allocator;
@@ -41,44 +63,45 @@ use std::sync::OnceLock;
 use crate::lock_order::{self, CONNECTION, Ordered};
 use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 
-/// Longest error text of SQLite that is sent to a client, in bytes. It may quote the statement.
+/// The longest error message of SQLite that is passed on to a client, in bytes. A message can be very long,
+/// because it may quote the statement.
 const ERROR_TEXT_MAX: usize = 64 << 10;
 
-/// Oldest supported version of SQLite, in the format of `sqlite3_libversion_number`. It has all functions
-/// that this module calls; the newest one is `sqlite3_txn_state`.
+/// The oldest supported version of SQLite, in the format of `sqlite3_libversion_number`. That version has all
+/// functions that this module calls, of which the newest is `sqlite3_txn_state`.
 pub const VERSION_NUMBER_MIN: c_int = 3_034_000;
 
-/// Error that a function of SQLite returned.
+/// An error from SQLite, or a refusal by this module in the same form.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message} (SQLite code {code})")]
 pub struct Error {
-    /// Extended result code.
+    /// SQLite's extended result code.
     pub code: c_int,
-    /// Error message of SQLite.
+    /// The message that describes the error.
     pub message: String,
 }
 
 impl Error {
-    /// Returns an error with SQLite's general message for a result code.
+    /// Returns an error with SQLite's generic message for a result code.
     pub fn from_code(code: c_int) -> Error {
-        // SAFETY: accepts any code, and needs no initialisation.
+        // SAFETY: `sqlite3_errstr` accepts any code, and does not need SQLite to be initialised.
         let text = unsafe { ffi::sqlite3_errstr(code) };
         // SAFETY: `sqlite3_errstr` returns a static text that ends with a NUL.
         Error { code, message: unsafe { copy_text(text) } }
     }
 
-    /// Returns an error with a message of this module.
+    /// Returns an error with a message of our own.
     pub(crate) fn new(code: c_int, message: impl Into<String>) -> Error {
         Error { code, message: message.into() }
     }
 
-    /// Returns the primary result code: the low byte of the extended one.
+    /// Returns the primary result code, which is the low byte of the extended code.
     pub fn primary_code(&self) -> c_int {
         self.code & 0xff
     }
 }
 
-/// Threading mode of SQLite in this process.
+/// The threading mode of SQLite in this process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Threading {
     /// Different connections can be used at the same time.
@@ -90,12 +113,13 @@ pub enum Threading {
 static THREADING: OnceLock<Result<Threading, Error>> = OnceLock::new();
 static PROCESS_LOCK: Ordered<ReentrantMutex<()>, CONNECTION> = Ordered::new(ReentrantMutex::new(()));
 
-/// Lock of a connection, or of SQLite as a whole, that this thread holds.
+/// The guard for a connection's lock, or for the process-wide lock in single-thread mode.
 pub(crate) type Guard<'a> = lock_order::Guard<ReentrantMutexGuard<'a, ()>, CONNECTION>;
 
-/// Initialises SQLite. Later calls return the result of the first one. All functions of this module that
-/// require it call it. It must not be called before the application has had the opportunity to configure
-/// SQLite, so the library does not call it when it is loaded.
+/// Initialises SQLite and detects its threading mode. Later calls return the result of the first call.
+///
+/// Every function of this module that needs an initialised SQLite calls this. The host application must first
+/// have had the opportunity to configure SQLite, so the library does not call this when it is loaded.
 pub fn initialize() -> Result<(), Error> {
     THREADING.get_or_init(detect_threading).as_ref().map(|_| ()).map_err(Error::clone)
 }
@@ -105,29 +129,30 @@ pub fn threading() -> Threading {
     THREADING.get_or_init(detect_threading).as_ref().copied().unwrap_or(Threading::OneAtATime)
 }
 
-/// Returns the number of bytes that SQLite has allocated in this process. Returns 0 if the application has
-/// disabled this statistic, and in single-thread mode, in which the call would have to wait for the lock.
+/// Returns the number of bytes that SQLite has allocated in this process. Returns 0 if the host application
+/// has disabled this statistic. Also returns 0 in single-thread mode, where the call would have to wait for
+/// the process-wide lock.
 pub fn memory_used() -> u64 {
     if threading() == Threading::OneAtATime {
         return 0;
     }
-    // SAFETY: has no arguments, and may be called in any thread.
+    // SAFETY: the function has no arguments, and may be called from any thread.
     unsafe { ffi::sqlite3_memory_used() }.try_into().unwrap_or(0)
 }
 
 /// Returns the version of SQLite, in the format of `sqlite3_libversion_number`.
 pub fn version_number() -> u32 {
-    // SAFETY: has no arguments and no preconditions.
+    // SAFETY: the function has no arguments and no preconditions.
     let version = unsafe { ffi::sqlite3_libversion_number() };
     version.unsigned_abs()
 }
 
-/// Takes the lock of the whole process in single-thread mode. Does nothing otherwise.
+/// Takes the process-wide lock if SQLite is in single-thread mode. Otherwise returns `None`.
 pub(crate) fn process_guard() -> Option<Guard<'static>> {
     (threading() == Threading::OneAtATime).then(|| PROCESS_LOCK.lock())
 }
 
-/// Takes the lock of a connection, or of the whole process in single-thread mode.
+/// Takes a connection's `own` lock, or the process-wide lock in single-thread mode.
 fn connection_guard(own: &Ordered<ReentrantMutex<()>, CONNECTION>) -> Guard<'_> {
     match threading() {
         Threading::PerConnection => own.lock(),
@@ -136,7 +161,7 @@ fn connection_guard(own: &Ordered<ReentrantMutex<()>, CONNECTION>) -> Guard<'_> 
 }
 
 fn detect_threading() -> Result<Threading, Error> {
-    // SAFETY: has no arguments and no preconditions.
+    // SAFETY: the function has no arguments and no preconditions.
     let version = unsafe { ffi::sqlite3_libversion_number() };
     if version < VERSION_NUMBER_MIN {
         return Err(Error::new(
@@ -144,15 +169,16 @@ fn detect_threading() -> Result<Threading, Error> {
             format!("SQLite {version} is too old: dqlite needs at least {VERSION_NUMBER_MIN}"),
         ));
     }
-    // Serialized is SQLite's default mode, so it is never weaker than the application expects. If SQLite is
-    // already initialised, the call fails and the mode does not change; `has_mutexes` detects it afterwards.
-    // But the failed call also writes a message to the application's error log, so it is omitted if possible.
+    // Ask for serialized mode. That is SQLite's default, so it is never weaker than what the host application
+    // expects. If SQLite is already initialised, the call fails and the mode stays as it is; `has_mutexes`
+    // detects the actual mode afterwards. But a failed call writes a message to the application's error log,
+    // so skip the call if SQLite is known to be initialised.
     if !has_allocated() {
         // SAFETY: this option has no further argument.
         unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_SERIALIZED) };
         counting::install();
     }
-    // SAFETY: may be called any number of times.
+    // SAFETY: `sqlite3_initialize` may be called any number of times.
     let code = unsafe { ffi::sqlite3_initialize() };
     if code != ffi::SQLITE_OK {
         return Err(Error::from_code(code));
@@ -168,20 +194,21 @@ fn detect_threading() -> Result<Threading, Error> {
     Ok(Threading::OneAtATime)
 }
 
-/// Whether SQLite has allocated memory, which it does only after its initialisation. If the application has
-/// disabled the memory statistics, this returns false.
+/// Whether SQLite has ever allocated memory, which proves that it is initialised. Always returns false if the
+/// host application has disabled SQLite's memory statistics.
 fn has_allocated() -> bool {
     let mut current = 0;
     let mut highest = 0;
     let operation = ffi::SQLITE_STATUS_MEMORY_USED;
-    // SAFETY: needs no initialisation. The results are written to local variables.
+    // SAFETY: `sqlite3_status` does not need SQLite to be initialised, and writes to local variables.
     let code = unsafe { ffi::sqlite3_status(operation, &mut current, &mut highest, 0) };
     code == ffi::SQLITE_OK && highest > 0
 }
 
-/// Whether SQLite uses mutexes. In single-thread mode, all mutexes are the same object.
+/// Whether SQLite uses real mutexes. In single-thread mode, `sqlite3_mutex_alloc` returns the same dummy
+/// object each time.
 fn has_mutexes() -> bool {
-    // SAFETY: has no arguments and no preconditions.
+    // SAFETY: the function has no arguments and no preconditions.
     if unsafe { ffi::sqlite3_threadsafe() } == 0 {
         return false;
     }
@@ -190,18 +217,18 @@ fn has_mutexes() -> bool {
     // SAFETY: SQLite is initialised.
     let second = unsafe { ffi::sqlite3_mutex_alloc(ffi::SQLITE_MUTEX_FAST) };
     let distinct = first != second;
-    // SAFETY: allocated above and not used elsewhere. NULL is allowed.
+    // SAFETY: the mutex was allocated above and is not used elsewhere. NULL is allowed.
     unsafe { ffi::sqlite3_mutex_free(first) };
-    // SAFETY: see `first`.
+    // SAFETY: as for `first`.
     unsafe { ffi::sqlite3_mutex_free(second) };
     distinct
 }
 
-/// Copies an error message, at most [`ERROR_TEXT_MAX`] bytes, because it may contain text of a client.
-/// Returns an empty text for NULL, and replaces invalid UTF-8.
+/// Copies an error message of SQLite. At most [`ERROR_TEXT_MAX`] bytes are copied, because the message may
+/// quote a client's SQL. Returns an empty string for NULL, and replaces invalid UTF-8.
 ///
 /// # Safety
-/// `text` must be NULL or a text that ends with a NUL and does not change during the call.
+/// `text` must be NULL, or a NUL-terminated string that does not change during the call.
 unsafe fn copy_text(text: *const c_char) -> String {
     if text.is_null() {
         return String::new();

@@ -1,4 +1,14 @@
-//! Prepared statements: compilation, parameters, execution, columns.
+//! Wraps SQLite's prepared statements in a safe API: compiling, binding parameters, stepping, and reading
+//! columns.
+//!
+//! A node keeps a client's statements from one request to the next, and the requests may run on different
+//! threads. So a [`Statement`] does not borrow its connection. It shares ownership of the SQLite handle, and
+//! takes the connection's lock for each call.
+//!
+//! Compilation also does two things that plain SQLite does not. It first refuses SQL that is nested deeply
+//! enough to overflow the stack. And it determines whether the statement may write ([`Statement::writes`]),
+//! correcting the cases in which `sqlite3_stmt_readonly` is wrong. The node needs that answer in advance,
+//! because a write must wait for other writers and be replicated.
 
 use std::ffi::{CStr, c_char, c_int, c_uchar};
 use std::ptr;
@@ -14,17 +24,18 @@ use super::{Error, Guard, ffi, tokens};
 const TOO_NESTED: &str = "statement is nested too deeply: use fewer common table expressions, generated \
                           columns or subqueries in each other";
 
-/// End of SQLite's message for tables that belong to itself or to a module.
+/// The end of SQLite's error message for a DROP of a table that belongs to SQLite itself or to a virtual
+/// table module.
 const MAY_NOT_BE_DROPPED: &str = "may not be dropped";
 
-/// Compiled statement. It keeps the handle of its connection open, and can be moved to another thread.
+/// A compiled statement. It keeps the handle of its connection open, and can be moved to another thread.
 #[derive(Debug)]
 pub struct Statement {
     raw: *mut ffi::sqlite3_stmt,
     inner: Arc<Inner>,
     writes: bool,
     deepens_schema: bool,
-    /// Whether the statement parses the stored texts of the schema.
+    /// Whether the statement parses the stored definitions of the schema, as ALTER TABLE and VACUUM do.
     parses_schema: bool,
     pragma: Option<Pragma>,
     begins_savepoint: bool,
@@ -33,25 +44,25 @@ pub struct Statement {
 // SAFETY: the statement is used only under the lock of its connection, which any thread may take.
 unsafe impl Send for Statement {}
 
-/// Result of compiling the first statement of a text.
+/// The result of compiling the first statement of a text.
 #[derive(Debug)]
 pub struct Prepared {
-    /// Statement, or `None` if the text contains only blanks and comments.
+    /// The statement, or `None` if the text contains only blanks and comments.
     pub statement: Option<Statement>,
-    /// Offset of the first byte after the statement.
+    /// The offset of the first byte after the statement.
     pub tail_offset: usize,
 }
 
-/// Result of a step.
+/// The result of [`Statement::step`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// The statement has a row.
+    /// The statement has produced a row, whose columns can be read.
     Row,
     /// The statement has ended.
     Done,
 }
 
-/// Value of a column in the current row. Texts are bytes, because SQLite does not guarantee UTF-8.
+/// The value of a column or a parameter. Texts are byte slices, because SQLite does not guarantee UTF-8.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Value<'a> {
     /// `NULL`.
@@ -67,8 +78,8 @@ pub enum Value<'a> {
 }
 
 impl Statement {
-    /// Compiles the first statement of `sql`. If `is_dry_run` is true, a pragma does not take effect yet: see
-    /// [`Statement::acting`].
+    /// Compiles the first statement of `sql`. If `is_dry_run` is true, a pragma that would take effect during
+    /// compilation does not. [`Statement::acting`] compiles such a pragma for real.
     pub(super) fn prepare(inner: &Arc<Inner>, sql: &[u8], is_dry_run: bool) -> Result<Prepared, Error> {
         let Ok(len) = c_int::try_from(sql.len()) else { return Err(Error::from_code(ffi::SQLITE_TOOBIG)) };
         if !nesting::fits(sql) {
@@ -92,10 +103,12 @@ impl Statement {
         let is_refused =
             || code == ffi::SQLITE_ERROR && inner.last_error().message.ends_with(MAY_NOT_BE_DROPPED);
         if !was_interrupted && (inner.noticed().drops_added_table() || is_refused()) {
-            // If this drops a table that SQLite knows without CREATE, the database has none of this name, and
-            // with IF EXISTS the statement must do nothing. The flag hides such tables. Old versions of
-            // SQLite do not refuse to drop them.
-            // SAFETY: `raw` is NULL or was compiled above, and is replaced.
+            // The statement may drop an eponymous virtual table, which exists without CREATE. Then the
+            // database has no table of this name, and with IF EXISTS the statement must do nothing. Recent
+            // versions of SQLite refuse such a DROP, and old versions do not even refuse it. So compile again
+            // with a flag that hides virtual tables.
+            //
+            // SAFETY: `raw` is NULL or was compiled above, and is replaced on the next line.
             unsafe { ffi::sqlite3_finalize(raw) };
             (code, raw) = compile(ffi::SQLITE_PREPARE_NO_VTAB);
         }
@@ -110,13 +123,15 @@ impl Statement {
         }
         let statement = Statement::new(inner, raw, sql, found);
         if statement.pragma == Some(Pragma::ResetSchema) && !is_dry_run {
-            // Versions before 3.37 have only turned the setting off, and would say nothing.
+            // SQLite before 3.37 has only turned `writable_schema` off, without an error. So discard the
+            // schema here.
             inner.forget_schema()?;
         }
         Ok(Prepared { statement: Some(statement), tail_offset })
     }
 
-    /// Takes over `raw`, which was just compiled from `sql`. The caller must hold the lock.
+    /// Takes ownership of `raw`, which was just compiled from `sql`, and classifies the statement. `found` is
+    /// what the authorizer has observed. The caller must hold the lock.
     fn new(inner: &Arc<Inner>, raw: *mut ffi::sqlite3_stmt, sql: &[u8], found: Properties) -> Statement {
         if found.creates_temporary_table && nesting::has_definitions(sql) {
             inner.noticed().add_temporary_definition();
@@ -125,14 +140,16 @@ impl Statement {
         let is_explained = unsafe { ffi::sqlite3_stmt_isexplain(raw) } != 0;
         // SAFETY: `raw` is a compiled statement, and its connection is locked.
         let readonly = unsafe { ffi::sqlite3_stmt_readonly(raw) } != 0;
-        // EXPLAIN executes nothing of its statement.
+        // EXPLAIN does not execute its statement, so the properties of that statement do not apply.
         let found = if is_explained { Properties::default() } else { found };
         let writes = match found.pragma {
             Some(Pragma::Optimize) => true,
             Some(Pragma::JournalMode | Pragma::JournalModeWal) => false,
             _ if is_explained => false,
-            // These may have nothing to do now, and much when SQLite compiles them again in their first step.
-            // Old versions also report CREATE TABLE IF NOT EXISTS and DROP TABLE IF EXISTS as read-only then.
+            // CREATE, DROP and REINDEX always count as writes. They may have nothing to do at present, but
+            // have work when SQLite compiles them again in their first step. Old versions of SQLite also
+            // report CREATE TABLE IF NOT EXISTS and DROP TABLE IF EXISTS as read-only when there is nothing
+            // to do.
             _ => !readonly || begins_with(sql, &["CREATE", "DROP", "REINDEX"]),
         };
         let changes_rows = || begins_with(sql, &["INSERT", "REPLACE", "UPDATE", "WITH"]);
@@ -143,20 +160,20 @@ impl Statement {
         Statement { raw, inner, writes, deepens_schema, parses_schema, pragma, begins_savepoint }
     }
 
-    /// Whether this statement may write to a database. SQLite reports `PRAGMA optimize` as read-only, but it
-    /// executes statements that write.
+    /// Whether this statement may write to a database. This corrects `sqlite3_stmt_readonly`, which for
+    /// example reports `PRAGMA optimize` as read-only although that pragma executes statements that write.
     pub fn writes(&self) -> bool {
         self.writes
     }
 
-    /// Whether a client that must not change a database may execute this statement. Unlike
-    /// [`Statement::writes`], this is also right for a pragma that has not taken effect.
+    /// Whether a read-only client may execute this statement. Unlike [`Statement::writes`], this is also
+    /// correct for a pragma that was compiled as a dry run and has not taken effect yet.
     pub fn only_reads(&self) -> bool {
         !self.writes && !self.pragma.is_some_and(Pragma::may_change_database)
     }
 
-    /// Whether this statement can lengthen a chain of definitions, so that
-    /// [`Connection::check_schemas`](super::Connection::check_schemas) must follow it.
+    /// Whether this statement can lengthen a chain of views or other definitions that use each other. If so,
+    /// [`Connection::check_schemas`](super::Connection::check_schemas) must be called after it has run.
     pub fn deepens_schema(&self) -> bool {
         self.deepens_schema
     }
@@ -171,8 +188,8 @@ impl Statement {
         self.pragma.is_some_and(Pragma::acts)
     }
 
-    /// Compiles a pragma again, which now takes effect. The result must be executed instead of this
-    /// statement. Returns `None` for other statements.
+    /// If this is a pragma that takes effect during compilation, compiles it again so that it takes effect.
+    /// The returned statement must be executed instead of `self`. Returns `None` for other statements.
     pub fn acting(&self) -> Result<Option<Statement>, Error> {
         if !self.acts() {
             return Ok(None);
@@ -189,7 +206,7 @@ impl Statement {
         Ok(unsafe { copy_bytes(text) }?.unwrap_or_default())
     }
 
-    /// Returns the number of the highest parameter.
+    /// Returns the largest parameter number of the statement, which is the number of values that it takes.
     pub fn parameter_count(&self) -> usize {
         let _guard = self.inner.enter();
         // SAFETY: the statement exists as long as `self`.
@@ -197,7 +214,7 @@ impl Statement {
         usize::try_from(count).unwrap_or(0)
     }
 
-    /// Sets a parameter. The first one has number 1. Texts and blobs are copied.
+    /// Binds a value to a parameter. Parameters are numbered from 1. Texts and blobs are copied.
     pub fn bind(&mut self, number: usize, value: Value<'_>) -> Result<(), Error> {
         let Ok(number) = c_int::try_from(number) else { return Err(Error::from_code(ffi::SQLITE_RANGE)) };
         let _guard = self.inner.enter();
@@ -205,22 +222,22 @@ impl Statement {
         let code = match value {
             // SAFETY: the statement exists as long as `self`, and SQLite checks the number.
             Value::Null => unsafe { ffi::sqlite3_bind_null(raw, number) },
-            // SAFETY: see `Null`.
+            // SAFETY: as for `Null`.
             Value::Integer(value) => unsafe { ffi::sqlite3_bind_int64(raw, number, value) },
-            // SAFETY: see `Null`.
+            // SAFETY: as for `Null`.
             Value::Real(value) => unsafe { ffi::sqlite3_bind_double(raw, number, value) },
             Value::Text(text) => {
                 let encoding = ffi::SQLITE_UTF8 as c_uchar;
                 let copy = ffi::SQLITE_TRANSIENT();
                 let start = text.as_ptr().cast();
                 let len = text.len() as u64;
-                // SAFETY: see `Null`. SQLite copies the `len` readable bytes during the call.
+                // SAFETY: as for `Null`. SQLite copies the `len` readable bytes during the call.
                 unsafe { ffi::sqlite3_bind_text64(raw, number, start, len, copy, encoding) }
             }
             Value::Blob(blob) => {
                 let start = blob.as_ptr().cast();
                 let len = blob.len() as u64;
-                // SAFETY: see `Null`. SQLite copies the `len` readable bytes during the call.
+                // SAFETY: as for `Null`. SQLite copies the `len` readable bytes during the call.
                 unsafe { ffi::sqlite3_bind_blob64(raw, number, start, len, ffi::SQLITE_TRANSIENT()) }
             }
         };
@@ -248,7 +265,8 @@ impl Statement {
         error_of_last_step == ffi::SQLITE_OK
     }
 
-    /// Returns how often SQLite has compiled the statement again. Its columns change only then.
+    /// Returns how often SQLite has compiled the statement again, as it does after a change of the schema.
+    /// The result columns can change only then.
     pub fn recompilations(&self) -> u32 {
         let _guard = self.inner.enter();
         // SAFETY: the statement exists as long as `self`. The counter is not reset.
@@ -263,7 +281,7 @@ impl Statement {
         usize::try_from(count).unwrap_or(0)
     }
 
-    /// Returns the name of a column. The first one has number 0. Fails if there is not enough memory.
+    /// Returns the name of a column. Columns are numbered from 0. Fails if there is not enough memory.
     pub fn column_name(&self, column: usize) -> Result<Vec<u8>, Error> {
         let _guard = self.inner.enter();
         // SAFETY: the statement exists as long as `self`. The name of a missing column is NULL.
@@ -282,14 +300,14 @@ impl Statement {
         unsafe { copy_bytes(name) }
     }
 
-    /// See [`Run::value`].
+    /// Returns the value of a column in the current row. See [`Run::value`], which is faster for many values.
     pub fn value(&self, column: usize) -> Result<Value<'_>, Error> {
         let _guard = self.inner.enter();
         self.read_column(column)
     }
 
-    /// Takes the lock of the connection for many steps and values, because taking it costs as much as reading
-    /// a value.
+    /// Takes the connection's lock once for many steps and column reads. Taking the lock for each value would
+    /// cost as much as reading the value.
     pub fn run(&mut self) -> Run<'_> {
         let guard = self.inner.enter();
         Run { statement: self, _guard: guard }
@@ -323,17 +341,17 @@ impl Statement {
         let raw = unsafe { ffi::sqlite3_column_value(self.raw, column_number(column)) };
         // SAFETY: the value belongs to the current row, and the lock keeps other threads from using it.
         let value = match unsafe { ffi::sqlite3_value_type(raw) } {
-            // SAFETY: see `sqlite3_value_type`.
+            // SAFETY: as for `sqlite3_value_type`.
             ffi::SQLITE_INTEGER => Value::Integer(unsafe { ffi::sqlite3_value_int64(raw) }),
-            // SAFETY: see `sqlite3_value_type`.
+            // SAFETY: as for `sqlite3_value_type`.
             ffi::SQLITE_FLOAT => Value::Real(unsafe { ffi::sqlite3_value_double(raw) }),
             ffi::SQLITE_TEXT => {
-                // SAFETY: see `sqlite3_value_type`.
+                // SAFETY: as for `sqlite3_value_type`.
                 let start = unsafe { ffi::sqlite3_value_text(raw) };
                 Value::Text(self.value_bytes(raw, start.cast())?)
             }
             ffi::SQLITE_BLOB => {
-                // SAFETY: see `sqlite3_value_type`.
+                // SAFETY: as for `sqlite3_value_type`.
                 let start = unsafe { ffi::sqlite3_value_blob(raw) };
                 Value::Blob(self.value_bytes(raw, start.cast())?)
             }
@@ -342,8 +360,8 @@ impl Statement {
         Ok(value)
     }
 
-    /// Returns the bytes of a text or blob, whose address SQLite has just returned. They are valid until the
-    /// next step or reset, which need `&mut self`.
+    /// Returns the bytes of a text or blob, whose address `start` SQLite has just returned. The bytes are
+    /// valid until the next step or reset. Both need `&mut self`, so the slice cannot outlive them.
     fn value_bytes(&self, raw: *mut ffi::sqlite3_value, start: *const u8) -> Result<&[u8], Error> {
         // SAFETY: the value belongs to the current row. Called directly after the function that returned
         // `start`, as SQLite requires.
@@ -361,14 +379,15 @@ impl Statement {
     }
 }
 
-/// Statement whose connection this thread has locked.
+/// A statement whose connection is locked by the current thread, so that steps and column reads need no
+/// further locking.
 pub struct Run<'a> {
     statement: &'a Statement,
     _guard: Guard<'a>,
 }
 
 impl Run<'_> {
-    /// See [`Statement::step`].
+    /// Executes the statement up to its next row or its end.
     pub fn step(&mut self) -> Result<Step, Error> {
         self.statement.make_step()
     }
@@ -399,6 +418,8 @@ fn column_number(column: usize) -> c_int {
     c_int::try_from(column).unwrap_or(-1)
 }
 
+/// Copies a C string, or returns `None` for NULL. Fails if there is not enough memory.
+///
 /// # Safety
 /// `text` must be NULL, or end with a NUL and be valid during the call.
 unsafe fn copy_bytes(text: *const c_char) -> Result<Option<Vec<u8>>, Error> {

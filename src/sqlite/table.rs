@@ -1,9 +1,13 @@
-//! Virtual tables whose rows are computed when a statement reads them.
+//! Implements read-only virtual tables whose rows a Rust closure computes each time they are queried.
 //!
-//! A table exists in a connection as soon as it was added, without CREATE VIRTUAL TABLE ("eponymous" in
-//! SQLite's documentation). It is in no schema, dump or backup. A table of the database with this name hides
-//! it. It can only be read, and not by views and triggers: these belong to the database and would fail on
-//! servers without the table.
+//! A node uses such tables to report its state, for example its servers and its running statements. Any SQL
+//! client can then monitor the cluster with a plain SELECT, and needs no special protocol.
+//!
+//! The tables must not become part of a replicated database. So they are *eponymous* in SQLite's terms: a
+//! table exists on a connection as soon as [`Connection::add_table`] has added it, without CREATE VIRTUAL
+//! TABLE. It appears in no schema, dump or backup, and a real table with the same name hides it. Views and
+//! triggers may not read it, because they are stored in the database, and would fail on a server that does
+//! not have the table.
 
 use std::ffi::{CString, c_char, c_int, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,7 +16,7 @@ use std::sync::Arc;
 
 use super::{Connection, Error, ffi};
 
-/// Value in a row of a [`Table`].
+/// One value in a row of a [`Table`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Cell {
     /// `NULL`.
@@ -31,7 +35,8 @@ impl<T: Into<Cell>> From<Option<T>> for Cell {
 
 impl From<u64> for Cell {
     fn from(number: u64) -> Cell {
-        // Ids of servers use all 64 bits. Clients and SQLite convert them in this way, too.
+        // Server ids use all 64 bits, so large values wrap to negative numbers. Clients and SQLite convert
+        // them in the same way.
         Cell::Integer(number as i64)
     }
 }
@@ -54,17 +59,17 @@ impl From<String> for Cell {
     }
 }
 
-/// Rows of a [`Table`].
+/// All rows of a [`Table`], each with one cell for every column.
 pub type Rows = Vec<Vec<Cell>>;
 
-/// Table that can be added to connections.
+/// The definition of a virtual table. One `Table` can be added to many connections.
 pub struct Table {
     name: CString,
     columns: &'static [(&'static str, &'static str)],
-    /// `CREATE TABLE` statement that declares the columns.
+    /// The `CREATE TABLE` statement that declares the columns to SQLite.
     declaration: CString,
     compute: Box<dyn Fn() -> Rows + Send + Sync>,
-    /// Message of the error for every statement that reads the table.
+    /// If set, every statement that reads the table fails with this message.
     refusal: Option<CString>,
 }
 
@@ -75,9 +80,11 @@ impl std::fmt::Debug for Table {
 }
 
 impl Table {
-    /// Creates a table with these names and types of columns. `compute` returns all rows, each with a value
-    /// for every column. It is called while the connection is locked, so it must be short and may take only
-    /// locks that are allowed then.
+    /// Creates a table. `columns` has the name and the SQL type of each column. `compute` returns all rows,
+    /// each with a value for every column.
+    ///
+    /// `compute` is called while the SQLite connection is locked. So it must be quick, and may take only
+    /// those locks that come after a connection's lock in the lock order (`lock_order`).
     pub fn new(
         name: &str,
         columns: &'static [(&'static str, &'static str)],
@@ -89,7 +96,8 @@ impl Table {
         Table { name: text(name.to_owned()), columns, declaration, compute: Box::new(compute), refusal: None }
     }
 
-    /// Returns a table with the same name and columns, whose rows pass through `filter`.
+    /// Returns a table with the same name and columns, whose rows are this table's rows after `filter` has
+    /// modified them. Used to hide what a client has no right to see.
     pub fn filtered(self: &Arc<Table>, filter: impl Fn(&mut Rows) + Send + Sync + 'static) -> Table {
         let whole = self.clone();
         Table::new(self.name(), self.columns, move || {
@@ -99,13 +107,14 @@ impl Table {
         })
     }
 
-    /// Returns a table with the same name and columns, which fails with `SQLITE_AUTH` and this message.
+    /// Returns a table with the same name and columns, which fails every read with `SQLITE_AUTH` and
+    /// `message`.
     pub fn refusing(&self, message: &str) -> Table {
         let refusal = Some(CString::new(message).unwrap_or_default());
         Table { refusal, ..Table::new(self.name(), self.columns, Rows::new) }
     }
 
-    /// Returns the name.
+    /// Returns the name by which SQL refers to the table.
     pub fn name(&self) -> &str {
         self.name.to_str().expect("the name was a text")
     }
@@ -119,20 +128,22 @@ impl Table {
         self.name.as_bytes().eq_ignore_ascii_case(name)
     }
 
-    /// Computes the rows.
+    /// Computes the table's current rows.
     pub fn rows(&self) -> Rows {
         (self.compute)()
     }
 }
 
-/// Table in a connection. SQLite uses it through a pointer to its first field.
+/// A [`Table`] as one connection has opened it. SQLite refers to this struct through a pointer to its first
+/// field.
 #[repr(C)]
 struct OpenTable {
     base: ffi::sqlite3_vtab,
     table: Arc<Table>,
 }
 
-/// Position in the rows of a table. SQLite uses it through a pointer to its first field.
+/// A cursor over the rows that were computed for one scan. SQLite refers to this struct through a pointer to
+/// its first field.
 #[repr(C)]
 struct Cursor {
     base: ffi::sqlite3_vtab_cursor,
@@ -140,8 +151,8 @@ struct Cursor {
     position: usize,
 }
 
-/// Functions of a table. Without `xCreate`, SQLite creates the table by itself. Without `xUpdate`, it is
-/// read-only.
+/// The callbacks of all our virtual tables. Without `xCreate`, a table is eponymous and needs no CREATE.
+/// Without `xUpdate`, it is read-only.
 static MODULE: ffi::sqlite3_module = ffi::sqlite3_module {
     xConnect: Some(connect),
     xBestIndex: Some(best_index),
@@ -154,13 +165,13 @@ static MODULE: ffi::sqlite3_module = ffi::sqlite3_module {
     xEof: Some(eof),
     xColumn: Some(column),
     xRowid: Some(rowid),
-    // SAFETY: the structure has a number and optional functions, for which zeros are valid. Its last fields
-    // depend on the version of the bindings.
+    // SAFETY: the struct consists of an integer and optional function pointers, for which all zeros are
+    // valid. The remaining fields cannot be listed, because they depend on the version of the bindings.
     ..unsafe { std::mem::zeroed() }
 };
 
 impl Connection {
-    /// Adds a table to this connection, in the place of an earlier one with its name.
+    /// Adds a table to this connection. It replaces any table of the same name that was added earlier.
     pub fn add_table(&self, table: &Arc<Table>) -> Result<(), Error> {
         let _guard = self.inner.enter();
         let handle = self.inner.handle();
@@ -174,7 +185,8 @@ impl Connection {
     }
 }
 
-/// Calls `body`. A panic must not unwind through SQLite, and becomes an error of the statement.
+/// Calls `body`, and turns a panic into an error of the statement, because a panic must not unwind through
+/// SQLite.
 fn guarded(body: impl FnOnce() -> c_int) -> c_int {
     catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|_| {
         tracing::error!("internal error: a table about the node has panicked");
@@ -200,12 +212,12 @@ unsafe extern "C" fn connect(
     unsafe { Arc::increment_strong_count(data) };
     // SAFETY: the reference was added above.
     let table = unsafe { Arc::from_raw(data) };
-    // SAFETY: the handle is that of the caller, and the text ends with a NUL.
+    // SAFETY: the handle is the connection that is calling `xConnect`, and the text ends with a NUL.
     let code = unsafe { ffi::sqlite3_declare_vtab(handle, table.declaration.as_ptr()) };
     if code != ffi::SQLITE_OK {
         return code;
     }
-    // SAFETY: allowed during `xConnect`. This option has no further argument.
+    // SAFETY: this call is allowed during `xConnect`. This option has no further argument.
     unsafe { ffi::sqlite3_vtab_config(handle, ffi::SQLITE_VTAB_DIRECTONLY) };
     let base = ffi::sqlite3_vtab { pModule: ptr::null(), nRef: 0, zErrMsg: ptr::null_mut() };
     let open = Box::into_raw(Box::new(OpenTable { base, table }));
@@ -268,14 +280,14 @@ unsafe extern "C" fn filter(
 }
 
 unsafe extern "C" fn next(cursor: *mut ffi::sqlite3_vtab_cursor) -> c_int {
-    // SAFETY: see `filter`.
+    // SAFETY: as for the cursor in `filter`.
     let cursor = unsafe { &mut *cursor.cast::<Cursor>() };
     cursor.position += 1;
     ffi::SQLITE_OK
 }
 
 unsafe extern "C" fn eof(cursor: *mut ffi::sqlite3_vtab_cursor) -> c_int {
-    // SAFETY: see `filter`.
+    // SAFETY: as for the cursor in `filter`.
     let cursor = unsafe { &*cursor.cast::<Cursor>() };
     (cursor.position >= cursor.rows.len()).into()
 }
@@ -285,28 +297,28 @@ unsafe extern "C" fn column(
     result: *mut ffi::sqlite3_context,
     column: c_int,
 ) -> c_int {
-    // SAFETY: see `filter`.
+    // SAFETY: as for the cursor in `filter`.
     let cursor = unsafe { &*cursor.cast::<Cursor>() };
     let row = cursor.rows.get(cursor.position);
     match row.and_then(|row| row.get(usize::try_from(column).ok()?)) {
-        // SAFETY: SQLite passes the place of the result.
+        // SAFETY: `result` is the context that SQLite has passed for this call.
         Some(Cell::Integer(number)) => unsafe { ffi::sqlite3_result_int64(result, *number) },
         Some(Cell::Text(text)) => {
             let start = text.as_ptr().cast();
             let len = text.len() as u64;
             let copy = ffi::SQLITE_TRANSIENT();
             let encoding = ffi::SQLITE_UTF8 as u8;
-            // SAFETY: see `Integer`. SQLite copies the `len` readable bytes during the call.
+            // SAFETY: as for `Integer`. SQLite copies the `len` readable bytes during the call.
             unsafe { ffi::sqlite3_result_text64(result, start, len, copy, encoding) }
         }
-        // SAFETY: see `Integer`.
+        // SAFETY: as for `Integer`.
         Some(Cell::Null) | None => unsafe { ffi::sqlite3_result_null(result) },
     }
     ffi::SQLITE_OK
 }
 
 unsafe extern "C" fn rowid(cursor: *mut ffi::sqlite3_vtab_cursor, out: *mut ffi::sqlite3_int64) -> c_int {
-    // SAFETY: see `filter`.
+    // SAFETY: as for the cursor in `filter`.
     let cursor = unsafe { &*cursor.cast::<Cursor>() };
     // SAFETY: SQLite passes the address of its own variable.
     unsafe { out.write(cursor.position as i64) };

@@ -1,17 +1,25 @@
-//! Kinds of the tokens of SQL, as far as they matter for the size and the nesting of a statement.
+//! Classifies the tokens of a SQL text for the checks that run before SQLite compiles it.
+//!
+//! The node estimates in advance how deeply a statement is nested and how large it becomes, because a hostile
+//! statement could overflow SQLite's stack or take minutes to compile. These estimates cannot use SQLite's
+//! parser, since running that parser is the danger. They also do not need a full grammar.
+//!
+//! `sql_tokens` splits a text into words and symbols. This module maps each of them to one of the few kinds
+//! that matter for the estimates: parentheses, separators, operators and a dozen keywords.
 
 use crate::sql_tokens::{self, next_token};
 
-/// Kind of a token.
+/// The kind of a token. Most variants stand for the symbol or keyword of the same name; `Open` and `Close`
+/// are parentheses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Token {
     Open,
     Close,
     Comma,
     Semicolon,
-    /// Operator, which adds a level to an expression.
+    /// An operator, which adds a level to an expression tree.
     Operator,
-    /// Token without a level of its own that an operand must follow: a dot, FROM or ESCAPE.
+    /// A dot, FROM or ESCAPE. Such a token must be followed by an operand, but adds no level.
     Link,
     As,
     Case,
@@ -28,14 +36,14 @@ pub(super) enum Token {
     Other,
 }
 
-/// Tokens of a text, with their kinds.
+/// A scanner that yields the kind of each token of a text, and remembers the text of the last token.
 pub(super) struct Tokens<'a> {
     rest: &'a [u8],
     last: sql_tokens::Token<'a>,
 }
 
 impl<'a> Tokens<'a> {
-    /// Returns the tokens of a text.
+    /// Starts to scan `sql`.
     pub(super) fn of(sql: &'a [u8]) -> Tokens<'a> {
         Tokens { rest: sql, last: sql_tokens::Token::Other(&[]) }
     }
@@ -45,7 +53,8 @@ impl<'a> Tokens<'a> {
         self.last.text()
     }
 
-    /// Returns the last token if it can be a name. SQLite accepts many keywords and all texts as names.
+    /// Returns the text of the last token if that token can be a name. SQLite accepts many keywords, and any
+    /// quoted string, as names.
     pub(super) fn last_name(&self) -> Option<&'a [u8]> {
         match self.last {
             sql_tokens::Token::Word(text) if !text[0].is_ascii_digit() => Some(text),
@@ -76,15 +85,15 @@ pub fn has_statement(sql: &[u8]) -> bool {
     !first_word(sql).is_empty()
 }
 
-/// Returns the first token of the first statement, or nothing if there is no statement.
+/// Returns the first token of the first statement, or an empty slice if the text has no statement.
 pub(super) fn first_word(sql: &[u8]) -> &[u8] {
     let mut tokens = Tokens::of(sql);
     let found = std::iter::from_fn(|| tokens.next()).any(|token| token != Token::Semicolon);
     if found { tokens.last() } else { &[] }
 }
 
-/// Returns a hash (FNV-1a) that is the same for all spellings of a name. Users of it only estimate too high
-/// if two names have the same one.
+/// Returns a hash (FNV-1a) of a name that ignores case and quotes, so that all spellings of the name have the
+/// same hash. Collisions are harmless: they can only make the callers' estimates too high.
 pub(super) fn name_hash(name: &[u8]) -> u64 {
     let bytes = name.iter().filter(|byte| !is_quote(**byte)).map(u8::to_ascii_lowercase);
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))

@@ -1,11 +1,21 @@
-//! Authorizer: refuses statements of clients that would replace the journal mode, page size, locking or
-//! checkpoints on which replication depends, that would access files outside the VFS, or that affect the
-//! whole process. Refused statements fail with `SQLITE_AUTH` and "not authorized", unless there is a more
-//! specific message.
+//! Implements SQLite's authorizer callback, which refuses client statements that would harm replication or
+//! the server.
 //!
-//! SQLite calls the progress handler only while it executes a statement, but can need minutes to compile
-//! one: for instance, if views refer to each other twice. The authorizer is called for each column and
-//! subquery, so it calls the progress hook, too.
+//! SQLite calls the authorizer for each action of a statement while it compiles the statement. We refuse
+//! three kinds of statement:
+//!
+//! * those that change the journal mode, the page size, locking or checkpoints, on which replication depends;
+//! * those that access files on the server, such as `ATTACH` with a file name;
+//! * those that change a setting of the whole process, and so would affect other clients.
+//!
+//! A refused statement fails with `SQLITE_AUTH` and "not authorized", unless we have a more specific message.
+//!
+//! The authorizer is also the only callback that SQLite makes regularly during a compilation: once for each
+//! column and subquery. We use that for three more jobs. First, the authorizer records [`Properties`] of the
+//! statement that SQLite's API does not report. Second, it ends a compilation that is about to overflow the
+//! stack. Third, it calls the connection's progress hook, which SQLite itself calls only during execution.
+//! Without that, nobody could cancel a compilation that takes minutes, as it can if each of many views uses
+//! the previous view twice.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::sync::Arc;
@@ -19,21 +29,23 @@ use crate::config::STATEMENT_STACK_RESERVE;
 use crate::sqlite::conn::{Activity, Inner};
 use crate::sqlite::{Error, Table, ffi};
 
-/// Number of calls of the authorizer between two checks whether the compilation of a statement must end. An
-/// ordinary statement needs fewer calls.
+/// The number of authorizer calls between two calls of the progress hook during compilation. An ordinary
+/// statement needs fewer calls than this.
 const CHECKED_AUTHORIZATIONS: u32 = 64;
 
-/// Table-valued function that executes `PRAGMA optimize` when it is read.
+/// A table-valued function that executes `PRAGMA optimize` when it is read.
 const OPTIMIZE_TABLE: &[u8] = b"pragma_optimize";
 
-/// Virtual table of some builds of SQLite through which pages can be written. The VFS relies on their format.
+/// A virtual table in some builds of SQLite, through which SQL can overwrite raw pages. Such writes are
+/// refused, because our VFS relies on the format of the pages.
 pub const PAGE_TABLE: &[u8] = b"sqlite_dbpage";
-/// Names of the tables that contain the schemas.
+/// The names of the tables in which SQLite stores schemas.
 const SCHEMA_TABLES: [&[u8]; 4] =
     [b"sqlite_master", b"sqlite_schema", b"sqlite_temp_master", b"sqlite_temp_schema"];
 
-/// Error message that the VFS returns, too, after other statements in the transaction. The VFS does not
-/// notice savepoints, and a rollback to one would not undo the deletion.
+/// The error message for `PRAGMA delete_database` in a transaction that has done something else. The VFS
+/// returns this message after other statements. The authorizer returns it after a savepoint, because the VFS
+/// does not notice savepoints, and a rollback to a savepoint would not undo the deletion.
 pub const DELETE_MUST_BE_ALONE: &str =
     "PRAGMA delete_database must be the only statement run in the transaction.";
 
@@ -44,49 +56,50 @@ const NEEDS_ADMIN: &str = "not authorized: only a client with the right admin ma
                            schema_version";
 const SCHEMA_IN_TRIGGER: &str = "not authorized: a trigger may not write to sqlite_schema";
 
-/// Properties of a statement that the authorizer finds while SQLite compiles it.
+/// The facts about a statement that the authorizer collects while SQLite compiles the statement.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Properties {
-    /// Kind of the statement if it is a pragma or reads `pragma_optimize`.
+    /// The kind of pragma, if the statement is a pragma other than [`Pragma::Plain`], or has the effect of
+    /// `PRAGMA optimize`.
     pub pragma: Option<Pragma>,
     pub begins_savepoint: bool,
     pub creates_temporary_table: bool,
     /// Whether the statement creates a view or a virtual table, or alters a table.
     pub defines: bool,
-    /// Whether the statement inserts or updates rows of a schema table, which every CREATE does, too.
+    /// Whether the statement inserts or updates rows of a schema table. Every CREATE statement does that too.
     pub writes_schema_table: bool,
-    /// Whether the statement may drop a [`Table`] of the connection.
+    /// Whether the statement may drop a [`Table`] that we have added to the connection.
     drops_added_table: bool,
 }
 
-/// State of the authorizer of a connection.
+/// The authorizer's state for one connection: the client's rights, and what the authorizer has observed.
 #[derive(Debug, Default)]
 pub struct Noticed {
-    /// Whether the client may change the schema table. This lasts for the connection.
+    /// Whether the client may write to the schema table. This setting lasts for the life of the connection.
     may_write_schema: AtomicBool,
-    /// Whether the library itself executes the statement, so that nothing is refused.
+    /// Whether the current statement is our own and not a client's, so that nothing is refused.
     is_own: AtomicBool,
-    /// Tables that were added to the connection.
+    /// The virtual tables that we have added to the connection.
     added_tables: Mutex<Vec<Arc<Table>>>,
     properties: Mutex<Properties>,
-    /// Code and message for a refused statement, if there are specific ones.
+    /// The result code and the message for the refused statement, if they are more specific than SQLite's.
     refusal: Mutex<Option<(c_int, &'static str)>>,
-    /// Whether the statement is compiled only to examine it. Pragmas take effect during compilation, so they
-    /// are suppressed in this case.
+    /// Whether the statement is compiled only to examine it. Pragmas that take effect during compilation are
+    /// suppressed in that case.
     is_dry_run: AtomicBool,
-    /// Whether a savepoint was begun in the current transaction.
+    /// Whether a savepoint was opened in the current transaction.
     savepoint_used: AtomicBool,
     /// Whether a statement of this connection has created temporary views, triggers or generated columns.
     temporary_definitions: AtomicBool,
-    /// Number of calls of the authorizer.
+    /// The number of authorizer calls so far. It wraps around.
     authorizations: AtomicU32,
     /// Whether the progress hook has interrupted the compilation.
     interrupted: AtomicBool,
 }
 
 impl Noticed {
-    /// Resets the properties of the previous statement. `is_dry_run` is true if the next one is compiled only
-    /// to examine it.
+    /// Forgets what was observed about the previous statement. `is_dry_run` is true if the next statement is
+    /// compiled only to examine it.
     pub fn begin(&self, is_dry_run: bool) {
         self.is_dry_run.store(is_dry_run, Ordering::Relaxed);
         self.interrupted.store(false, Ordering::Relaxed);
@@ -94,13 +107,15 @@ impl Noticed {
         *self.properties.lock() = Properties::default();
     }
 
-    /// Whether the statement that was compiled may drop a [`Table`] of the connection.
+    /// Whether the statement that was just compiled may drop a [`Table`] that we have added to the
+    /// connection.
     pub fn drops_added_table(&self) -> bool {
         self.properties.lock().drops_added_table
     }
 
-    /// Ends the compilation. Must be called before the next statement runs, because SQLite compiles further
-    /// statements while it executes one.
+    /// Ends the compilation, and returns what was observed about the statement. Must be called before any
+    /// statement runs. SQLite compiles further statements during an execution, and these must not be treated
+    /// as dry runs.
     pub fn end(&self) -> Properties {
         self.is_dry_run.store(false, Ordering::Relaxed);
         *self.properties.lock()
@@ -116,7 +131,8 @@ impl Noticed {
         self.added_tables.lock().push(Arc::clone(table));
     }
 
-    /// Calls `execute`, whose statements are neither refused nor interrupted while they are compiled.
+    /// Calls `execute` with the authorizer turned off, for SQL of our own. Its statements are neither refused
+    /// nor interrupted while they are compiled.
     pub fn as_library<T>(&self, execute: impl FnOnce() -> T) -> T {
         self.is_own.store(true, Ordering::Relaxed);
         let result = execute();
@@ -124,32 +140,34 @@ impl Noticed {
         result
     }
 
-    /// Records that the statement creates a temporary definition.
+    /// Records that the connection may have a temporary view, trigger or generated column from here on.
     pub fn add_temporary_definition(&self) {
         self.temporary_definitions.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the connection may have temporary definitions.
+    /// Whether the connection may have temporary views, triggers or generated columns. Any of its statements
+    /// may then take long to compile.
     pub fn has_temporary_definitions(&self) -> bool {
         self.temporary_definitions.load(Ordering::Relaxed)
     }
 
-    /// Records that a savepoint was begun.
+    /// Records that a savepoint was opened in the current transaction.
     pub fn use_savepoint(&self) {
         self.savepoint_used.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a savepoint was begun in the current transaction.
+    /// Whether a savepoint was opened in the current transaction.
     pub fn savepoint_used(&self) -> bool {
         self.savepoint_used.load(Ordering::Relaxed)
     }
 
-    /// Records that no transaction is open.
+    /// Records that no transaction is open, so that earlier savepoints no longer count.
     pub fn leave_transaction(&self) {
         self.savepoint_used.store(false, Ordering::Relaxed);
     }
 
-    /// Returns the specific error if the statement was refused.
+    /// Returns the error for the refused statement, if the authorizer has a more specific error than
+    /// SQLite's.
     pub fn refusal(&self) -> Option<Error> {
         self.refusal.lock().map(|(code, text)| Error::new(code, text))
     }
@@ -159,12 +177,12 @@ impl Noticed {
         self.interrupted.load(Ordering::Relaxed)
     }
 
-    /// Does the same as [`Noticed::was_interrupted`], which then returns false.
+    /// Like [`Noticed::was_interrupted`], but also clears the flag.
     pub fn take_interruption(&self) -> bool {
         self.interrupted.swap(false, Ordering::Relaxed)
     }
 
-    /// Whether the progress hook is due.
+    /// Counts one authorizer call, and returns whether the progress hook should be called this time.
     fn is_hook_due(&self) -> bool {
         let calls = self.authorizations.load(Ordering::Relaxed).wrapping_add(1);
         self.authorizations.store(calls, Ordering::Relaxed);
@@ -177,7 +195,8 @@ impl Noticed {
     }
 
     fn judge_pragma(&self, pragma: Pragma) -> c_int {
-        // Virtual tables execute pragmas while a statement that uses them is compiled.
+        // Virtual tables execute plain pragmas while a statement that uses them is compiled. Such a pragma
+        // says nothing about the statement itself, so it is not recorded.
         if pragma != Pragma::Plain {
             self.note(|found| found.pragma = Some(pragma));
         }
@@ -195,8 +214,12 @@ impl Noticed {
         }
     }
 
-    /// Decides about an INSERT or UPDATE. SQLite compiles triggers anew in the first step if they have
-    /// changed, when it is too late to prepare the check of the schema.
+    /// Decides whether an INSERT or UPDATE of `table` is allowed.
+    ///
+    /// A write to a schema table must be followed by a check of the schema, for which a savepoint is opened
+    /// before the statement runs. Triggers may therefore not write to a schema table at all. If a trigger has
+    /// changed, SQLite compiles the statement again in its first step, when it is too late for that
+    /// savepoint.
     fn judge_write(&self, table: &[u8], is_in_trigger: bool) -> c_int {
         if table.eq_ignore_ascii_case(PAGE_TABLE) {
             ffi::SQLITE_DENY
@@ -232,7 +255,8 @@ pub unsafe extern "C" fn authorize(
     _schema: *const c_char,
     trigger: *const c_char,
 ) -> c_int {
-    // SAFETY: registered together with this callback. The connection that compiles the statement owns it.
+    // SAFETY: the pointer was registered together with this callback. The connection that is compiling the
+    // statement owns the `Inner`.
     let inner = unsafe { &*inner.cast::<Inner>() };
     let noticed = inner.noticed();
     if noticed.is_own.load(Ordering::Relaxed) {
@@ -247,7 +271,7 @@ pub unsafe extern "C" fn authorize(
     }
     // SAFETY: SQLite passes texts that are NULL or end with a NUL.
     let first = unsafe { bytes(first) };
-    // SAFETY: see `first`.
+    // SAFETY: as for `first`.
     let second = unsafe { bytes(second) };
     match action {
         ffi::SQLITE_ATTACH if !may_attach(first) => ffi::SQLITE_DENY,
@@ -255,7 +279,8 @@ pub unsafe extern "C" fn authorize(
         ffi::SQLITE_READ if first.is_some_and(|table| table.eq_ignore_ascii_case(OPTIMIZE_TABLE)) => {
             noticed.note(|found| found.pragma = Some(Pragma::Optimize))
         }
-        // This function of FTS3 and FTS4 writes from a SELECT, as that pragma does.
+        // The function `optimize` of FTS3 and FTS4 writes from within a SELECT, so treat it like
+        // `PRAGMA optimize`.
         ffi::SQLITE_FUNCTION if second.is_some_and(|name| name.eq_ignore_ascii_case(b"optimize")) => {
             noticed.note(|found| found.pragma = Some(Pragma::Optimize))
         }
@@ -263,7 +288,7 @@ pub unsafe extern "C" fn authorize(
             noticed.judge_write(first.unwrap_or_default(), !trigger.is_null())
         }
         ffi::SQLITE_DROP_VIEW => noticed.note_drop(first.unwrap_or_default()),
-        // The second argument is the module, whose name an added table has.
+        // The second argument is the name of the module. An added table has the same name as its module.
         ffi::SQLITE_DROP_VTABLE => noticed.note_drop(second.unwrap_or_default()),
         ffi::SQLITE_SAVEPOINT => noticed.note(|found| found.begins_savepoint = first == Some(b"BEGIN")),
         ffi::SQLITE_CREATE_TEMP_TRIGGER => {
@@ -282,6 +307,8 @@ pub unsafe extern "C" fn authorize(
     }
 }
 
+/// Returns the bytes of a C string, or `None` for NULL.
+///
 /// # Safety
 /// `text` must be NULL or end with a NUL, and must not change while the result is used.
 pub(super) unsafe fn bytes<'a>(text: *const c_char) -> Option<&'a [u8]> {
@@ -289,8 +316,8 @@ pub(super) unsafe fn bytes<'a>(text: *const c_char) -> Option<&'a [u8]> {
     (!text.is_null()).then(|| unsafe { CStr::from_ptr(text) }.to_bytes())
 }
 
-/// Whether this file may be attached. Only the empty name is allowed, which creates a private temporary
-/// database. `None` is a name that is not a literal, and so not known here.
+/// Whether ATTACH may open `file`. Only the empty name is allowed, which creates a private temporary
+/// database. `None` means that the name is an expression and not a literal, so its value is unknown here.
 fn may_attach(file: Option<&[u8]>) -> bool {
     file == Some(b"")
 }

@@ -1,29 +1,44 @@
-//! Chains of definitions that use each other: views, common table expressions and generated columns. SQLite
-//! resolves a chain recursively, so it needs the stack of all its links.
+//! Finds the deepest chain of SQL definitions that use each other, in order to bound SQLite's stack use.
+//!
+//! A *definition* is a view, a common table expression or a generated column. If view `a` selects from view
+//! `b`, and `b` from `c`, SQLite resolves all three recursively, and needs the stack for all three at once.
+//! SQLite has no limit for the length of such a chain, so a client could overflow the stack and crash the
+//! server.
+//!
+//! The callers estimate the stack that each definition needs by itself, and list the names that it mentions.
+//! This module treats that as a weighted graph, and returns the weight of the heaviest path. For example, if
+//! `a`, `b` and `c` need 2, 3 and 1 KiB, and an unrelated view `d` needs 4 KiB, the deepest chain needs 6
+//! KiB.
+//!
+//! Names are matched without knowing what they refer to, so the result can be too high, but never too low.
 
 use std::collections::HashMap;
 
-/// Definition with a name, which others can use.
+/// A named definition that other definitions can use: one vertex of the graph.
 #[derive(Debug, Default)]
 pub(super) struct ChainLink {
-    /// Hash of the name.
+    /// The hash of the definition's name.
     pub(super) name: u64,
-    /// Stack in bytes that the definition needs without those that it uses.
+    /// The stack that the definition needs by itself, without the definitions that it uses, in bytes.
     pub(super) stack: usize,
-    /// Hashes of all names in the definition, whatever they name.
+    /// The hashes of all names that occur in the definition, whatever they refer to.
     pub(super) uses: Vec<u64>,
-    /// Whether `uses` is incomplete, because there are too many names.
+    /// Whether `uses` is incomplete because there were too many names. The definition may then use any other
+    /// definition.
     pub(super) may_use_all: bool,
 }
 
-/// Returns the stack in bytes that the deepest chain needs at most. A result up to `enough` may be far too
-/// high, which saves the search for nearly all statements and schemas.
+/// Returns an upper bound for the stack that the deepest chain needs, in bytes.
+///
+/// If the sum over all definitions is at most `enough`, that sum is returned without a search. It may be far
+/// too high, but the shortcut applies to nearly all statements and schemas.
 pub(super) fn deepest<'a>(links: impl Iterator<Item = &'a ChainLink> + Clone, enough: usize) -> usize {
     let sum = links.clone().fold(0, |sum: usize, link| sum.saturating_add(link.stack));
     if sum <= enough || links.clone().any(|link| link.may_use_all) {
         return sum;
     }
-    // Definitions with the same name become one node, because a chain may contain all of them.
+    // Definitions with the same name become one node with the sum of their stacks, because a chain may
+    // contain all of them.
     let mut numbers = HashMap::new();
     for link in links.clone() {
         let next = numbers.len();
@@ -41,21 +56,23 @@ pub(super) fn deepest<'a>(links: impl Iterator<Item = &'a ChainLink> + Clone, en
 #[derive(Debug, Default)]
 struct Node {
     stack: usize,
-    /// Nodes that this one uses and that the search has not looked at yet.
+    /// The nodes that this node uses, and that the search has not examined yet.
     unseen: Vec<usize>,
-    /// Position among the open nodes of the search, from the first visit on.
+    /// The node's position on the search's stack of open nodes. `None` before the first visit.
     position: Option<usize>,
-    /// Lowest position of an open node that this one leads to.
+    /// The lowest position of an open node that is reachable from this node (Tarjan's lowlink).
     lowest: usize,
-    /// Greatest depth of the closed nodes that this one uses.
+    /// The greatest depth of the closed nodes that this node uses.
     below: usize,
-    /// Stack of the deepest chain that begins here. The node is closed when it is known.
+    /// The stack that the deepest chain from this node needs. The node is *closed* once this is known.
     depth: Option<usize>,
 }
 
-/// Returns the depth of a node. Names can form circles, also in valid SQL, if a column has the name of a
-/// view. A chain contains each definition at most once, so the nodes that lead to each other count with their
-/// sum. They are found by Tarjan's algorithm, without recursion.
+/// Returns the stack that the deepest chain from the node `start` needs.
+///
+/// The graph can have cycles even for valid SQL, for example if a column has the same name as a view. A real
+/// chain contains each definition at most once, so a strongly connected component counts with the sum of its
+/// nodes. The components are found with Tarjan's algorithm, implemented without recursion.
 fn depth(nodes: &mut [Node], start: usize) -> usize {
     let mut path = vec![start];
     let mut open = Vec::new();

@@ -1,64 +1,78 @@
-//! Size of statements after SQLite has inserted the definitions that they use: views, common table
-//! expressions, generated columns and triggers. It determines how long the compilation takes.
+//! Predicts whether a SQL statement will take long to compile, by estimating its size after SQLite has
+//! expanded it.
 //!
-//! Each use of a definition is a copy. Twenty views that each name the one before twice become a million
-//! copies, and SQLite cannot be interrupted while it makes them. So the size is estimated before. The
-//! estimate counts every occurrence of a name, also that of a column, so it can be too high.
+//! SQLite compiles a statement by inserting a copy of each *definition* that the statement uses: each view,
+//! common table expression, generated column and trigger. If twenty views each use the previous view twice, a
+//! short SELECT from the last view expands to a million copies. SQLite cannot be interrupted while it makes
+//! those copies, and it slows down all other statements meanwhile. So the node must recognise such a
+//! statement in advance, in order to limit how many are compiled at once.
+//!
+//! The *expanded size* of a text is its own length, plus the expanded size of a definition for each time that
+//! the text mentions the definition's name. For example, if view `a` has 1,000 bytes, and view `b` has 100
+//! bytes and mentions `a` twice, then `b` expands to 2,100 bytes. [`Definitions`] stores these sizes for a
+//! database's schema.
+//!
+//! The estimate works on tokens and does not parse. It counts every occurrence of a name, even a column that
+//! happens to be named like a view, so it can be too high.
 
 use crate::config::LONG_COMPILATION_SIZE;
 use crate::sqlite::tokens::{Token, Tokens, name_hash};
 use crate::sqlite::{Connection, Error, Step, Value};
 use std::collections::{HashMap, HashSet};
 
-/// Number of passes in which the sizes of definitions are added to those that use them. With each pass, the
-/// sizes are correct for one more level, or for all levels if the definitions are in their order.
+/// The largest number of passes in which the sizes of definitions are added to the definitions that use them.
+/// Each pass makes the sizes correct for one more level of nesting. If each definition comes after those that
+/// it uses, one pass is enough for all levels.
 const EXPANSION_PASSES: usize = 32;
 
-/// Largest size that is distinguished.
+/// The size at which estimates saturate, in bytes.
 const SIZE_MAX: usize = 1 << 28;
 
-/// Selects the definitions of a schema. Tables matter only if they have generated columns.
+/// The query that reads the definitions of a schema. Tables matter only if they may have generated columns.
 const SCHEMA: &[u8] = b"SELECT type, tbl_name, sql FROM main.sqlite_schema \
                         WHERE type IN ('view', 'trigger') OR type = 'table' AND sql LIKE '%AS%(%'";
 
-/// Definitions in the schema of a database that make statements much longer.
+/// The expanded sizes of those views, and tables with triggers or generated columns, that make a statement
+/// much larger if it mentions them.
 #[derive(Debug, Default)]
 pub struct Definitions {
     sizes: Sizes,
 }
 
-/// Expanded size in bytes of each definition, by the hash of its name.
+/// The expanded size of each definition in bytes, by the hash of the definition's name.
 type Sizes = HashMap<u64, usize>;
 
-/// Part of a text: a definition, or everything outside of definitions.
+/// One part of a SQL text: either a nested definition (`name AS (...)`), or everything outside of such
+/// definitions.
 #[derive(Debug, Default)]
 struct Part {
     name: u64,
     len: usize,
-    /// All names in this part.
+    /// The hashes of all names in this part, once for each occurrence.
     uses: Vec<u64>,
 }
 
-/// Extent of what [`Definitions::parts`] divides.
+/// How much of a text [`Definitions::parts`] examines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Extent {
-    /// The whole text, which is a definition. That of a trigger contains statements.
+    /// The whole text, which is a definition from the schema. Semicolons do not end it, because a trigger
+    /// contains statements.
     Definition,
-    /// The first statement, or its beginning if it is long.
+    /// Only the first statement, and only its start if it is long.
     Statement,
 }
 
-/// Level of parentheses.
+/// One level of parentheses in a text.
 struct Level {
-    /// Number of the part to which it belongs.
+    /// The index of the [`Part`] to which the level's tokens belong.
     part: usize,
-    /// First name since the beginning of the level or the last comma. It is the name of the definition that
-    /// may follow.
+    /// The first name since the start of the level or the last comma. If `AS (` follows, this is the name of
+    /// that definition.
     first: Option<u64>,
 }
 
 impl Definitions {
-    /// Reads the definitions of the main database.
+    /// Reads the schema of the main database, and computes the expanded sizes of its definitions.
     pub fn read(connection: &Connection) -> Result<Definitions, Error> {
         let mut definitions = Definitions::default();
         let mut views = Vec::new();
@@ -75,7 +89,7 @@ impl Definitions {
             let mut parts = Definitions::parts(sql, Extent::Definition);
             let name = name_hash(table);
             if kind == b"table" {
-                // A statement can use every column.
+                // A statement that mentions the table may use each of its generated columns.
                 parts[0].uses = parts[1..].iter().map(|column| column.name).collect();
             }
             parts[0].name = name;
@@ -89,8 +103,12 @@ impl Definitions {
         Ok(definitions)
     }
 
-    /// Adds triggers to the sizes of their tables. They may fire each other in a circle, and SQLite compiles
-    /// each only once. So a table counts in other triggers only with its own ones, or if they take long.
+    /// Adds the sizes of triggers to the sizes of their tables.
+    ///
+    /// Triggers may fire each other in a cycle, but SQLite compiles each trigger only once, so the sizes must
+    /// not be added around the cycle. A table therefore counts with its own triggers only. The exception is a
+    /// trigger that is slow to compile because of the tables that it mentions: its table then counts as slow
+    /// too.
     fn add_triggers(&mut self, triggers: &[Vec<Part>]) {
         let mut tables = Sizes::new();
         for parts in triggers {
@@ -115,8 +133,9 @@ impl Definitions {
         }
     }
 
-    /// Returns the expanded size in bytes of the first statement of `sql`. Of the text itself, only the first
-    /// [`LONG_COMPILATION_SIZE`] count, and for many statements that are shorter the result is 0.
+    /// Returns the expanded size of the first statement of `sql`, in bytes. Only about the first
+    /// [`LONG_COMPILATION_SIZE`] bytes of the statement are examined. For many short statements that cannot
+    /// expand, a fast path returns 0.
     pub fn size_with(&self, sql: &[u8]) -> usize {
         match self.sizes.is_empty() && is_short_without_definitions(sql) {
             true => 0,
@@ -133,7 +152,7 @@ impl Definitions {
         parts[0].size(&sizes)
     }
 
-    /// Divides a text into its parts. The first part is outside of all definitions.
+    /// Splits a text into its parts. The first part is everything outside of nested definitions.
     fn parts(sql: &[u8], extent: Extent) -> Vec<Part> {
         let mut parts = vec![Part::default()];
         let mut levels = vec![Level { part: 0, first: None }];
@@ -186,7 +205,8 @@ impl Part {
     }
 }
 
-/// Changes the names of the definitions inside of another one, so that they differ from those elsewhere.
+/// Renames the definitions that are nested in `parts[0]`, by mixing its name into their hashes. They then
+/// cannot be confused with definitions of the same name elsewhere in the schema.
 fn make_local(parts: &mut [Part]) {
     let outer = parts[0].name;
     let names: HashSet<u64> = parts[1..].iter().map(|part| part.name).collect();
@@ -197,7 +217,7 @@ fn make_local(parts: &mut [Part]) {
     }
 }
 
-/// Adds the expanded sizes of definitions, which may use each other in any order.
+/// Computes the expanded sizes of `parts`, which may use each other in any order, and adds them to `sizes`.
 fn expand(parts: &[Part], sizes: &mut Sizes) {
     for pass in 0..=EXPANSION_PASSES {
         let mut is_complete = true;
@@ -205,7 +225,7 @@ fn expand(parts: &[Part], sizes: &mut Sizes) {
             let size = part.size(sizes);
             let known = sizes.entry(part.name).or_default();
             if size > *known {
-                // Definitions that still grow in the last pass form a circle or a very long chain.
+                // A definition that still grows in the last pass is part of a cycle or of a very long chain.
                 *known = if pass < EXPANSION_PASSES { size } else { SIZE_MAX };
                 is_complete = false;
             }
@@ -216,8 +236,8 @@ fn expand(parts: &[Part], sizes: &mut Sizes) {
     }
 }
 
-/// Whether the first statement of a text is short and contains no definitions. Looks only for what rules this
-/// out, so it may return false for such a statement, too.
+/// Whether the first statement of a text is certainly short and has no common table expression. This is a
+/// quick scan that gives up when in doubt, so it may also return false for such a statement.
 fn is_short_without_definitions(sql: &[u8]) -> bool {
     let mut before = b';';
     let mut may_hide_end = false;
@@ -226,7 +246,7 @@ fn is_short_without_definitions(sql: &[u8]) -> bool {
             b';' | b' ' | b'\t' | b'\n' | b'\r' if before == b';' => continue,
             b';' => return !may_hide_end,
             b'\'' | b'"' | b'`' | b'[' | b'-' | b'/' => may_hide_end = true,
-            // The word WITH.
+            // These letters may be the start of the keyword WITH.
             b'i' | b'I' if matches!(before, b'w' | b'W') => return false,
             _ => {}
         }

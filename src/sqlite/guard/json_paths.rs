@@ -1,10 +1,16 @@
-//! Limits for the paths of the JSON functions that create missing objects and arrays.
+//! Limits the length of the paths that clients pass to `json_set`, `json_insert` and related SQL functions.
 //!
-//! `json_set` and `json_insert` recursively create an object or array for each step of a path that does not
-//! exist, and SQLite limits neither the steps nor the length of the path. So every connection gets
-//! replacements for these functions. A replacement counts the steps, and then calls the original function on
-//! a separate connection, which is opened when it is called first. JSON arguments are passed through
-//! `json()`, because parameters lose their subtype.
+//! These functions recursively create an object or array for each step of a path that does not exist yet.
+//! SQLite limits neither the number of steps nor the length of the path. So a client could overflow the
+//! stack, and crash the server, with a path such as `$.a.a.a...`.
+//!
+//! Every connection therefore gets wrappers that replace these functions. A wrapper fails if a path has more
+//! than [`JSON_PATH_STEPS_MAX`] steps, and otherwise calls the original function. The wrapper hides the
+//! original on its own connection, so it runs the original in a SELECT on a private in-memory connection,
+//! which it opens at its first call.
+//!
+//! SQLite marks a value as JSON with a subtype, and a bound parameter loses that subtype. So the SELECT
+//! passes each JSON argument through `json()` again.
 
 use std::ffi::{CStr, CString, c_int, c_void};
 use std::ptr;
@@ -14,33 +20,36 @@ use std::sync::OnceLock;
 use crate::config::JSON_PATH_STEPS_MAX;
 use crate::sqlite::ffi;
 
-/// Functions that create missing parts of a path, including those of SQLite 3.45 and later.
+/// The functions that create the missing parts of a path, including those that exist only in SQLite 3.45 and
+/// later.
 const CREATORS: [&CStr; 6] =
     [c"json_set", c"json_insert", c"jsonb_set", c"jsonb_insert", c"json_array_insert", c"jsonb_array_insert"];
 
-/// Subtype of JSON values, according to SQLite's documentation of `sqlite3_value_subtype`.
+/// The subtype that marks a value as JSON, according to SQLite's documentation of `sqlite3_value_subtype`.
 const JSON: u32 = b'J' as u32;
 
-/// Replacement for one function on one connection.
+/// The state of the wrapper for one function on one connection.
 struct Bounded {
     name: &'static CStr,
-    /// Connection with the original function. NULL until the first call.
+    /// The private connection that still has the original function. NULL until the first call.
     original: *mut ffi::sqlite3,
-    /// Statement that calls the original function, and for each of its arguments whether it is JSON.
+    /// The cached statement that calls the original function. `call_is_for` says which of that statement's
+    /// arguments are JSON.
     call: *mut ffi::sqlite3_stmt,
     call_is_for: Vec<bool>,
 }
 
 impl Drop for Bounded {
     fn drop(&mut self) {
-        // SAFETY: owned by this object and not used again. Both functions accept NULL.
+        // SAFETY: this object owns the statement, which is not used again. NULL is allowed.
         unsafe { ffi::sqlite3_finalize(self.call) };
-        // SAFETY: see `finalize`.
+        // SAFETY: this object owns the connection, which is not used again. NULL is allowed.
         unsafe { ffi::sqlite3_close(self.original) };
     }
 }
 
-/// Replaces the functions on a new connection.
+/// Replaces each function of [`CREATORS`] that this SQLite has with its wrapper, on a new connection. Returns
+/// SQLite's result code.
 ///
 /// # Safety
 /// `handle` must be an open connection that no other thread uses during the call.
@@ -58,8 +67,8 @@ pub unsafe fn bound_paths(handle: *mut ffi::sqlite3) -> c_int {
             | ffi::SQLITE_INNOCUOUS
             | ffi::SQLITE_SUBTYPE
             | RESULT_SUBTYPE;
-        // SAFETY: the connection is open and the name static. SQLite calls `free` once, even if this call
-        // fails.
+        // SAFETY: the connection is open, and the name is static. SQLite calls `free` exactly once, even if
+        // this call fails.
         let code = unsafe {
             ffi::sqlite3_create_function_v2(
                 handle,
@@ -83,8 +92,8 @@ pub unsafe fn bound_paths(handle: *mut ffi::sqlite3) -> c_int {
 /// `SQLITE_RESULT_SUBTYPE`, which the bindings do not contain yet. Older versions of SQLite ignore it.
 const RESULT_SUBTYPE: c_int = 0x0100_0000;
 
-/// Whether SQLite has a function. Compiling a call instead would write a message to the application's error
-/// log if it does not exist.
+/// Whether SQLite has the SQL function `name`. This searches the list of functions instead of compiling a
+/// call, because a failed compilation would write a message to the host application's error log.
 ///
 /// # Safety
 /// See [`bound_paths`].
@@ -95,15 +104,15 @@ unsafe fn exists(handle: *mut ffi::sqlite3, name: &CStr) -> bool {
     // variable.
     if unsafe { ffi::sqlite3_prepare_v2(handle, sql, -1, &mut statement, ptr::null_mut()) } != ffi::SQLITE_OK
     {
-        // This SQLite was built without the list of functions. If the original does not exist either, calls
-        // of its replacement fail, as they should.
+        // This SQLite was built without the list of functions, so assume that the function exists. If it does
+        // not, calls of the wrapper fail, as calls of the function would.
         return true;
     }
     // SAFETY: the statement has one parameter, and the text is static.
     unsafe { ffi::sqlite3_bind_text(statement, 1, name.as_ptr(), -1, ffi::SQLITE_STATIC()) };
-    // SAFETY: compiled above.
+    // SAFETY: the statement was compiled above.
     let found = unsafe { ffi::sqlite3_step(statement) } == ffi::SQLITE_ROW;
-    // SAFETY: compiled above and not used again.
+    // SAFETY: the statement was compiled above, and is not used again.
     unsafe { ffi::sqlite3_finalize(statement) };
     found
 }
@@ -118,21 +127,24 @@ unsafe extern "C" fn call(
     count: c_int,
     values: *mut *mut ffi::sqlite3_value,
 ) {
-    // SAFETY: registered together with this function. SQLite never calls it recursively.
+    // SAFETY: the user data was registered together with this function. SQLite never calls the function
+    // recursively, so the reference is unique.
     let bounded = unsafe { &mut *ffi::sqlite3_user_data(context).cast::<Bounded>() };
     let values = match usize::try_from(count) {
         // SAFETY: SQLite passes `count` values.
         Ok(count) if count > 0 => unsafe { slice::from_raw_parts(values, count) },
         _ => &[],
     };
-    // SAFETY: paths have odd positions, and the values belong to this call.
+    // The paths are the arguments at odd positions.
+    //
+    // SAFETY: the values belong to this call.
     if values.iter().skip(1).step_by(2).any(|path| unsafe { steps(*path) } > JSON_PATH_STEPS_MAX) {
         let text = c"JSON path has too many steps";
         // SAFETY: the context is valid and the text static.
         unsafe { ffi::sqlite3_result_error(context, text.as_ptr(), -1) };
         return;
     }
-    // SAFETY: context and values are those of this call.
+    // SAFETY: the context and the values belong to this call.
     let code = unsafe { bounded.run(context, values) };
     match code {
         ffi::SQLITE_ROW => {}
@@ -151,12 +163,12 @@ unsafe extern "C" fn call(
     }
     // SAFETY: the statement is compiled, or NULL, which both functions accept.
     unsafe { ffi::sqlite3_reset(bounded.call) };
-    // SAFETY: see `reset`. The bound values are copies.
+    // SAFETY: as for `sqlite3_reset`. The bound values are copies.
     unsafe { ffi::sqlite3_clear_bindings(bounded.call) };
 }
 
-/// Returns the number of steps in a path. Each step begins with a dot or a bracket. Returns 0 for short paths
-/// without counting.
+/// Returns an upper bound for the number of steps in a JSON path: each step starts with a dot or a bracket.
+/// Returns 0, without counting, for a path that is too short to exceed the limit.
 ///
 /// # Safety
 /// `path` must be a value that no other thread uses during the call.
@@ -174,7 +186,8 @@ unsafe fn steps(path: *mut ffi::sqlite3_value) -> usize {
 }
 
 impl Bounded {
-    /// Calls the original function. Returns `SQLITE_ROW`, or an error code.
+    /// Calls the original function with `values`, and sets its result as the result of `context`. Returns
+    /// `SQLITE_ROW` on success, and otherwise an error code.
     ///
     /// # Safety
     /// `context` and `values` must be those of a running call.
@@ -230,7 +243,7 @@ impl Bounded {
         let Ok(sql) = CString::new(format!("SELECT {name}({})", parameters.join(","))) else {
             return ffi::SQLITE_ERROR;
         };
-        // SAFETY: owned by this object. NULL is allowed.
+        // SAFETY: this object owns the statement. NULL is allowed.
         unsafe { ffi::sqlite3_finalize(self.call) };
         self.call = ptr::null_mut();
         self.call_is_for = is_json;

@@ -1,50 +1,59 @@
-//! Estimate of the stack that SQLite needs for a statement, so that it does not exhaust that of a client
-//! thread.
+//! Estimates how much stack SQLite will need for a SQL statement, so that the node can refuse a statement
+//! that would overflow the stack.
 //!
-//! SQLite has no limit for chains of common table expressions, views and generated columns, for subqueries in
-//! FROM and for COLLATE, and resolves them recursively without calling the authorizer. It also inserts their
-//! expressions into each other, beyond its limit for the depth of an expression. Only depth counts here:
-//! lists, and definitions beside each other, may have any length.
+//! A stack overflow kills the whole process, and SQLite does not limit all of its recursion. It has no limit
+//! for chains of common table expressions, views and generated columns, for subqueries in FROM, or for
+//! repeated COLLATE. It resolves these recursively without any callback, so we cannot stop it once it has
+//! started. It also substitutes their expressions into each other, which bypasses its own limit for the depth
+//! of an expression.
 //!
-//! The sizes are the largest that were measured with SQLite 3.34, 3.40 and 3.54 on x86-64, rounded up.
+//! So this module scans the tokens of a statement before SQLite sees it. Each level of parentheses, each CASE
+//! and each operator is charged a fixed number of bytes, and the estimate is the cost of the deepest path.
+//! Only depth counts: lists, and definitions that do not use each other, may have any length. For example,
+//! `IN (1, 2, 3, ...)` with a million values needs two levels, but a million nested subqueries are refused.
+//!
+//! The costs are the largest that were measured with SQLite 3.34, 3.40 and 3.54 on x86-64, rounded up.
 
 use super::chain::{self, ChainLink};
 use crate::config::{EXPRESSION_DEPTH_MAX, STATEMENT_STACK_RESERVE};
 use crate::sqlite::tokens::{Token, Tokens, name_hash};
 
-/// Stack in bytes that each of four parts of one compilation may need: the statement, the temporary views,
-/// the other views, and the generated columns of a table.
+/// The stack that one statement or one chain of definitions may need, in bytes. It is a quarter of the
+/// reserve, because one compilation can nest four of these: the statement, temporary views, other views, and
+/// the generated columns of a table.
 pub const STACK_MAX: usize = STATEMENT_STACK_RESERVE / 4;
 
-/// Stack for a subquery, a definition, a function or a CASE, in bytes.
+/// The stack for one subquery, definition, function call or CASE, in bytes.
 const LEVEL_STACK: usize = 128 * size_of::<usize>();
-/// Stack for an operator in bytes.
+/// The stack for one operator, in bytes.
 const OPERATOR_STACK: usize = 88 * size_of::<usize>();
-/// Stack for a COLLATE, and for a column by which tables are joined, in bytes.
+/// The stack for one COLLATE, and for each column by which tables are joined, in bytes.
 const TERM_STACK: usize = 16 * size_of::<usize>();
-/// Largest number of operators in each other that SQLite accepts. It counts anew after each COLLATE.
+/// The largest number of nested operators that SQLite accepts. SQLite starts to count again after each
+/// COLLATE.
 const OPERATORS_MAX: usize = EXPRESSION_DEPTH_MAX as usize;
-/// Largest number of definitions, and of names in them, that are kept for one text. Further names make the
-/// estimate higher, and further definitions do not fit.
+/// The largest number of definitions, and of names in them, that are recorded for one text. With more names,
+/// the estimate assumes that each definition uses all others. With more definitions, the text is refused.
 const NAMES_MAX: usize = 1 << 20;
 
-/// Whether the stack is sufficient for the first statement of `sql`.
+/// Whether SQLite can compile the first statement of `sql` with [`STACK_MAX`] bytes of stack.
 pub fn fits(sql: &[u8]) -> bool {
     fits_in(sql, STACK_MAX)
 }
 
-/// Whether this many bytes of stack are sufficient for it.
+/// Whether SQLite can compile the first statement of `sql` with `stack` bytes of stack.
 pub(super) fn fits_in(sql: &[u8], stack: usize) -> bool {
-    // No byte needs more than a level.
+    // Fast path: no byte of SQL costs more than one level, so a short text always fits.
     sql.len() <= stack / LEVEL_STACK || Nesting::of(sql, false).stack() <= stack
 }
 
-/// Whether the first statement contains common table expressions or generated columns.
+/// Whether the first statement of `sql` contains common table expressions or generated columns.
 pub fn has_definitions(sql: &[u8]) -> bool {
     Nesting::of(sql, false).parts.len() > 1
 }
 
-/// Returns name, stack and used names of a statement in a schema. These are sorted.
+/// Describes a CREATE statement from a schema for the search of chains: the name that it defines, the stack
+/// that it needs, and the names that it mentions. The list of mentioned names is sorted.
 pub(super) fn link(sql: &[u8]) -> ChainLink {
     let nesting = Nesting::of(sql, true);
     let mut link = ChainLink { name: nesting.parts[0].name, stack: nesting.stack(), ..ChainLink::default() };
@@ -58,38 +67,39 @@ pub(super) fn link(sql: &[u8]) -> ChainLink {
     link
 }
 
-/// Reason why a level was opened.
+/// The construct that has opened a [`Level`].
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     #[default]
     Plain,
     Case,
-    /// Common table expression or generated column.
+    /// The body of a common table expression or a generated column.
     Definition,
-    /// Columns of a table.
+    /// The column list of a CREATE TABLE.
     Columns,
-    /// Columns by which tables are joined.
+    /// The column list of a join's USING.
     Using,
 }
 
-/// The statement itself, a pair of parentheses, or a CASE.
+/// One level of nesting: the statement itself, a pair of parentheses, or a CASE.
 #[derive(Debug, Default)]
 struct Level<'a> {
     kind: Kind,
-    /// Number of the part to which the level belongs.
+    /// The index of the element of [`Nesting::parts`] to which the level belongs.
     part: usize,
-    /// Name of the definition that may follow: the first name of a column, or the last name before AS.
+    /// The name of the definition that may follow. In a column list, that is the first name of the current
+    /// column. Elsewhere it is the last name before AS.
     name: Option<&'a [u8]>,
     /// Whether the last tokens were `AS`, or `AS [NOT] MATERIALIZED`.
     is_after_as: bool,
-    /// Operators of the current item of a list.
+    /// The number of operators in the current item of a comma-separated list.
     operators: usize,
     collations: usize,
-    /// Greatest stack for the operators of an earlier item.
+    /// The largest stack that the operators of any earlier item need.
     item_stack: usize,
-    /// Stack for the conditions of joins that SQLite makes itself.
+    /// The stack for the join conditions that SQLite generates for USING and NATURAL.
     join_stack: usize,
-    /// Stack of the two deepest levels in this one.
+    /// The stacks of the two deepest levels that are nested in this level.
     inner: [usize; 2],
     is_query: bool,
 }
@@ -110,29 +120,30 @@ impl Level<'_> {
 
     fn stack(&mut self) -> usize {
         self.end_item();
-        // The expressions of a subquery in FROM are inserted into those of the query.
+        // SQLite substitutes the expressions of a subquery in FROM into those of the query. So the two
+        // deepest inner levels of a query can add up.
         let second = if self.is_query { self.inner[1] } else { 0 };
         let all = [self.item_stack, self.join_stack, self.inner[0], second];
         all.into_iter().fold(LEVEL_STACK, usize::saturating_add)
     }
 }
 
-/// Nesting in the first statement of a text.
+/// The state of the scan over the first statement of a text.
 #[derive(Default)]
 struct Nesting<'a> {
-    /// The statement without its definitions, followed by these.
+    /// The first element is the statement without its definitions. The definitions follow.
     parts: Vec<ChainLink>,
-    /// Innermost open level.
+    /// The innermost open level.
     level: Level<'a>,
-    /// Levels around it.
+    /// The open levels around `level`, outermost first.
     outer: Vec<Level<'a>>,
-    /// Number of names in `parts`.
+    /// The number of names that were seen for `parts`.
     names: usize,
-    /// Whether the names outside of definitions are kept, too.
+    /// Whether names outside of definitions are recorded too.
     keeps_all_names: bool,
-    /// Whether the name of what the statement creates is known.
+    /// Whether the name of the object that the statement creates has been determined.
     is_named: bool,
-    /// Whether the next parenthesis begins the columns of a table.
+    /// Whether the next parenthesis starts the column list of a table.
     expects_columns: bool,
 }
 
@@ -148,7 +159,8 @@ impl<'a> Nesting<'a> {
         while let Some(token) = tokens.next() {
             if token == Token::Semicolon {
                 nesting.close_cases();
-                // A trigger contains statements. It ends with an END after a semicolon.
+                // A trigger contains statements, so a semicolon does not end it. It ends with an END that
+                // follows a semicolon.
                 let ends = !is_trigger || (before, last) == (Token::Semicolon, Token::End);
                 match words {
                     0 => continue,
@@ -156,7 +168,7 @@ impl<'a> Nesting<'a> {
                     _ => {}
                 }
             }
-            // The longest beginning is EXPLAIN QUERY PLAN CREATE TEMP TRIGGER.
+            // TRIGGER is at most the sixth word, as in EXPLAIN QUERY PLAN CREATE TEMP TRIGGER.
             is_trigger |= words < 6 && tokens.last().eq_ignore_ascii_case(b"TRIGGER");
             nesting.add(token, last, tokens.last_name());
             if nesting.outer.len() > STACK_MAX / LEVEL_STACK || nesting.parts.len() > NAMES_MAX {
@@ -172,7 +184,7 @@ impl<'a> Nesting<'a> {
         nesting
     }
 
-    /// Returns the stack in bytes that the statement needs at most.
+    /// Returns an upper bound for the stack that the statement needs, in bytes.
     fn stack(&self) -> usize {
         self.parts[0].stack.saturating_add(chain::deepest(self.parts[1..].iter(), STACK_MAX / 64))
     }
@@ -185,12 +197,12 @@ impl<'a> Nesting<'a> {
         let is_after_as = self.level.is_after_as;
         self.level.is_after_as =
             token == Token::As || is_after_as && matches!(token, Token::Not | Token::Materialized);
-        // A name after AS is an alias or a type.
+        // A name after AS is an alias or a type, and so refers to no definition.
         if !is_after_as && token != Token::As {
             name.into_iter().for_each(|name| self.note_name(name));
         }
         let is_case = self.level.kind == Kind::Case;
-        // END is the name of a column where an operand must follow.
+        // END closes a CASE only after an operand. Where an operand is expected, END is the name of a column.
         let follows_operand = matches!(last, Token::Other | Token::Close | Token::End);
         match token {
             Token::Open if is_after_as && self.level.name.is_some() => self.open(Kind::Definition),
@@ -242,7 +254,8 @@ impl<'a> Nesting<'a> {
         self.outer.push(std::mem::replace(&mut self.level, Level { kind, part, ..Level::default() }));
     }
 
-    /// Closes the innermost level. Returns false if that is the statement itself.
+    /// Closes the innermost level, and charges its stack to the enclosing level or its definition. Returns
+    /// false if the innermost level is the statement itself.
     fn close(&mut self) -> bool {
         let Some(outer) = self.outer.pop() else { return false };
         let mut closed = std::mem::replace(&mut self.level, outer);
@@ -256,7 +269,7 @@ impl<'a> Nesting<'a> {
         true
     }
 
-    /// Closes each CASE whose END was taken for a name.
+    /// Closes each CASE that is still open because its END was mistaken for a name.
     fn close_cases(&mut self) {
         while self.level.kind == Kind::Case && self.close() {}
     }

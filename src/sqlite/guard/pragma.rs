@@ -1,46 +1,61 @@
-//! Rules for the pragmas of clients.
+//! Classifies the pragmas that clients execute, so that the node can refuse the dangerous ones and run the
+//! others correctly.
+//!
+//! On a shared, replicated database, some pragmas must be refused. `journal_mode = DELETE` would break
+//! replication, which needs WAL mode, and `hard_heap_limit` would affect every client of the process.
+//!
+//! Other pragmas need special handling. The node must know before a statement runs whether it writes, because
+//! a write has to wait for other writers and be replicated. For several pragmas, SQLite's
+//! `sqlite3_stmt_readonly` gives the wrong answer. And many pragmas take effect while they are compiled,
+//! instead of when they are executed.
+//!
+//! [`Pragma::of`] sorts a pragma into these categories by its name and argument. SQLite's authorizer callback
+//! then enforces the result.
 
 use crate::sql_tokens::is_one_of;
 use crate::sql_tokens::pragmas::{ANSWERING_SETTINGS, OFF, REPORTS, SILENT_SETTINGS};
 
-/// Pragmas on which replication depends. Clients may read but not set them.
+/// The settings on which replication depends. Clients may read them but not set them.
 const FIXED: [&str; 4] = ["journal_mode", "page_size", "wal_autocheckpoint", "synchronous"];
 /// Pragmas that clients can neither read nor set.
 const DENIED: [&str; 5] =
     ["wal_checkpoint", "busy_timeout", "read_uncommitted", "locking_mode", "lock_proxy_file"];
-/// Settings of the whole process, which clients may read. One client could leave all others without memory or
-/// temporary files.
+/// The settings that apply to the whole process. Clients may read them but not set them, because one client
+/// could leave all other clients without memory or temporary files.
 const OF_PROCESS: [&str; 4] =
     ["hard_heap_limit", "soft_heap_limit", "temp_store_directory", "data_store_directory"];
 
-/// Kind of a pragma, as far as rights and replication are concerned.
+/// The category of a pragma, as far as access rights and replication are concerned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pragma {
-    /// Has no argument. Whether it writes, SQLite reports.
+    /// A pragma without an argument, for which SQLite reports correctly whether it writes.
     Plain,
-    /// Executes ANALYZE, although SQLite reports it as read-only.
+    /// `PRAGMA optimize`, which may execute ANALYZE although SQLite reports it as read-only.
     Optimize,
-    /// Reads the journal mode. SQLite reports this as a write.
+    /// `PRAGMA journal_mode` without an argument, which only reads although SQLite reports it as a write.
     JournalMode,
-    /// Asks for the journal mode that every database has.
+    /// `PRAGMA journal_mode = WAL`, which has no effect because every database is already in that mode.
     JournalModeWal,
-    /// Has an argument, and changes at most a setting of its connection.
+    /// A pragma with an argument that changes at most a setting of its own connection.
     Harmless,
-    /// Turns `writable_schema` off, and lets the connection read its schema again.
+    /// `PRAGMA writable_schema = RESET`, which turns that setting off and makes the connection read its
+    /// schema again.
     ResetSchema,
-    /// Has an argument, and may change the database.
+    /// Any other pragma with an argument. It may change the database.
     Setting,
-    /// Lets the client change the schema behind SQLite's back.
+    /// Turns `writable_schema` on or sets `schema_version`, which lets the client change the schema without
+    /// SQLite's checks.
     SchemaAccess,
-    /// Deletes the database. The VFS implements it.
+    /// `PRAGMA delete_database`, which our VFS implements.
     DeleteDatabase,
-    /// Would change the whole process.
+    /// A pragma that would change a setting of the whole process. It is refused.
     ProcessSetting,
-    /// Would break replication.
+    /// A pragma that would break replication. It is refused.
     Denied,
 }
 
 impl Pragma {
+    /// Classifies a pragma by the name and the argument that SQLite passes to the authorizer.
     pub fn of(name: &[u8], argument: Option<&[u8]>) -> Pragma {
         let is = |names: &[&str]| is_one_of(name, names);
         match argument {
@@ -60,12 +75,13 @@ impl Pragma {
         }
     }
 
-    /// Whether SQLite executes the pragma, or a part of it, while it compiles it.
+    /// Whether SQLite executes the pragma, or a part of it, during compilation.
     pub fn acts(self) -> bool {
         matches!(self, Pragma::Harmless | Pragma::ResetSchema) || self.may_change_database()
     }
 
-    /// Whether the pragma may write, which SQLite can tell only after it has taken effect.
+    /// Whether the pragma may write to the database. SQLite itself can tell that only after it has compiled
+    /// the pragma for real, by which time the pragma has taken effect.
     pub fn may_change_database(self) -> bool {
         matches!(self, Pragma::Setting | Pragma::SchemaAccess | Pragma::DeleteDatabase)
     }

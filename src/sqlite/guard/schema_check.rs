@@ -1,8 +1,16 @@
-//! Check of the schemas after a statement that may have made them deeper than the stack allows.
+//! Checks that a change of the schema has not nested views so deeply that SQLite would overflow its stack.
 //!
-//! SQLite reads a schema and resolves its views without calling the authorizer, so no later statement could
-//! be refused in time. The check reads only the column `sql`. With `writable_schema`, the other columns may
-//! contain anything, and SQLite ignores them.
+//! Each `CREATE VIEW` may be harmless by itself, but thousands of views that each select from the previous
+//! view form a chain that SQLite resolves recursively. SQLite makes no callback while it loads a schema or
+//! resolves its views, so a later query of the last view could not be stopped in time, and would crash the
+//! server. The statement that makes the chain too long must therefore be refused.
+//!
+//! So after each statement that may deepen the schema, and before its commit, [`Connection::check_schemas`]
+//! reads the stored definitions and estimates the stack that the deepest chain needs. If that exceeds
+//! [`STACK_MAX`], the caller undoes the statement.
+//!
+//! The check uses only the column `sql` of `sqlite_schema`. With `PRAGMA writable_schema`, a client can put
+//! anything into the other columns, and SQLite ignores them.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -18,21 +26,24 @@ pub(super) const TOO_DEEP: &str = "the schema would be nested too deeply: use fe
                                    or subqueries in each other";
 const RAW_PAGES: &str = "a schema may not contain a table of the module sqlite_dbpage";
 
-/// Number of definitions that a connection remembers beyond twice the size of its schemas.
+/// How many definitions a connection remembers beyond twice the number in its schemas, before it forgets
+/// those that no longer exist.
 const SPARE_DEFINITIONS: usize = 1000;
 
-/// Definitions by the hash of their text. Only views and virtual tables are links of chains.
+/// Checked definitions, by the hash of their SQL text. The value is `Some` only for views and virtual tables,
+/// which can be links of a chain.
 type Definitions = HashMap<u64, Option<ChainLink>>;
 
-/// Definitions that a connection has checked.
+/// The definitions that a connection has already checked.
 ///
-/// Definitions stay when their rows are gone: `writable_schema` can remove a row while SQLite keeps its view,
-/// and further views could continue that chain. They are forgotten together with SQLite's cached schema.
+/// A definition stays here even after its row has left `sqlite_schema`. With `writable_schema`, a client can
+/// delete the row while SQLite keeps the view in its cached schema, and further views could continue that
+/// chain. Definitions are therefore forgotten only together with SQLite's cached schema.
 #[derive(Debug)]
 pub struct Checked {
     seed: u64,
     definitions: Definitions,
-    /// Stack in bytes that the deepest chain of these definitions needs at most.
+    /// An upper bound for the stack that the deepest chain of these definitions needs, in bytes.
     stack: usize,
 }
 
@@ -43,9 +54,12 @@ impl Default for Checked {
 }
 
 impl Connection {
-    /// Fails if a schema that the open transaction writes to could exhaust the stack. Must be called after
-    /// each statement for which [`Statement::deepens_schema`](crate::sqlite::Statement::deepens_schema) is
-    /// true, before any other. If it fails, the statement must be undone.
+    /// Fails if a schema that the open transaction writes to could overflow the stack. The caller must then
+    /// undo the last statement.
+    ///
+    /// Must be called after each statement for which
+    /// [`Statement::deepens_schema`](crate::sqlite::Statement::deepens_schema) is true, and before any other
+    /// statement runs.
     pub fn check_schemas(&self) -> Result<(), Error> {
         let _guard = self.enter();
         let Checked { seed, definitions, stack } = &mut *self.checked.lock();
@@ -78,8 +92,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns the names of the schemas with a write transaction, with doubled quotes. Reading another one
-    /// would begin a transaction there that the client has not asked for.
+    /// Returns the names of the attached databases that have a write transaction, with double quotes escaped
+    /// for use in SQL. The other databases must not be read, because that would start a transaction on them
+    /// that the client has not asked for.
     fn written_schemas(&self) -> Result<Vec<Vec<u8>>, Error> {
         let mut names = Vec::new();
         self.for_each_text(b"PRAGMA database_list", 1, |name| {
@@ -108,7 +123,8 @@ impl Connection {
     }
 }
 
-/// Fails if a schema with these statements could exhaust the stack. They must be in UTF-8.
+/// Fails if a schema that consists of these CREATE statements could overflow the stack. The statements must
+/// be in UTF-8.
 pub fn check_definitions(statements: impl Iterator<Item = impl AsRef<[u8]>>) -> Result<(), Error> {
     let links = statements.map(|sql| check_definition(sql.as_ref())).collect::<Result<Vec<_>, _>>()?;
     if stack_of(links.iter()) <= STACK_MAX { Ok(()) } else { Err(Error::new(ffi::SQLITE_ERROR, TOO_DEEP)) }
@@ -118,8 +134,11 @@ fn stack_of<'a>(definitions: impl Iterator<Item = &'a Option<ChainLink>> + Clone
     chain::deepest(definitions.flatten(), STACK_MAX / 64)
 }
 
-/// Returns a sufficient stack without a search, if that is possible. A new view that no other one uses can
-/// only begin a chain. This is the usual case, and a search after each of thousands of views would be slow.
+/// Returns an upper bound for the stack after the `new` definitions are added, without searching the graph.
+/// Returns `None` if a search is needed.
+///
+/// A single new view that no existing view mentions can only be the start of a chain, so it adds at most its
+/// own stack. This is the usual case, and a full search after each of thousands of views would be slow.
 fn stack_on_top(old: &Definitions, old_stack: usize, new: &Definitions) -> Option<usize> {
     let mut links = new.values().flatten();
     let Some(link) = links.next() else { return Some(old_stack) };
@@ -128,20 +147,22 @@ fn stack_on_top(old: &Definitions, old_stack: usize, new: &Definitions) -> Optio
     old_stack.checked_add(link.stack).filter(|stack| is_on_top && *stack <= STACK_MAX)
 }
 
-/// Whether a statement of a schema has this word in its beginning, of which the longest is CREATE TEMP VIEW.
+/// Whether `keyword` is among the first three words of a statement from a schema. Three words are enough for
+/// the longest case, CREATE TEMP VIEW.
 fn begins_with(sql: &[u8], keyword: &[u8]) -> bool {
     let mut tokens = Tokens::of(sql);
     let words = std::iter::from_fn(|| tokens.next().map(|_| tokens.last()));
     words.take(3).any(|word| word.eq_ignore_ascii_case(keyword))
 }
 
-/// Whether a statement of a schema can be part of a chain. A virtual table can, because full-text indexes
-/// read their content from views.
+/// Whether a statement from a schema can be a link of a chain. Besides views, virtual tables can, because a
+/// full-text index can read its content from a view.
 pub(super) fn is_link(sql: &[u8]) -> bool {
     begins_with(sql, b"VIEW") || begins_with(sql, b"VIRTUAL")
 }
 
-/// Checks a statement of a schema by itself. Returns its link if it has one.
+/// Checks one statement from a schema on its own. If the statement can be a link of a chain, returns that
+/// link, and leaves the check of its stack to the caller.
 fn check_definition(sql: &[u8]) -> Result<Option<ChainLink>, Error> {
     if !is_link(sql) {
         return if nesting::fits(sql) { Ok(None) } else { Err(Error::new(ffi::SQLITE_ERROR, TOO_DEEP)) };

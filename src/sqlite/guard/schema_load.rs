@@ -1,9 +1,15 @@
-//! Last check of the nesting of a schema: of each definition, at the moment before SQLite parses it.
+//! Stops SQLite from loading a schema that is nested so deeply that it would overflow the stack.
 //!
-//! The checks of statements and of commits do not see every definition. A forged table can share a page with
-//! `sqlite_schema`, and an ordinary INSERT then stores one. SQLite reads its schema with a query, whose rows
-//! reach the callback of `sqlite3_trace_v2`. That cannot fail the query, so it lowers the limit for the
-//! length of SQL until the next row or statement. SQLite then reports a malformed schema.
+//! This is the last line of defence. The node already checks the nesting when a statement changes the schema,
+//! and when a client commits raw pages. But those checks can be bypassed. For example, a client can forge a
+//! table that shares a b-tree page with `sqlite_schema`, and then store a definition with an ordinary INSERT.
+//! So this module checks each definition again, at the moment before SQLite parses it.
+//!
+//! SQLite has no hook for that, so we use two tricks. SQLite reads its schema with an internal query, and the
+//! rows of that query reach the callback of `sqlite3_trace_v2` before they are parsed. That callback
+//! ([`check_row`]) cannot make the query fail. So if a definition is too deep, the callback lowers
+//! `SQLITE_LIMIT_SQL_LENGTH` until the next row or statement. SQLite then cannot parse the definition, and
+//! reports a malformed schema instead of crashing.
 
 use std::collections::HashMap;
 use std::ffi::{c_int, c_uint, c_void};
@@ -20,39 +26,43 @@ use super::schema_check::{TOO_DEEP, is_link};
 use crate::sqlite::conn::Inner;
 use crate::sqlite::{Error, ffi};
 
-/// Stack in bytes that a schema may need. It is more than the other checks allow, so that only those refuse
-/// what a client does in the ordinary way, and schemas that C has written stay usable.
+/// The stack that a schema may need when it is loaded, in bytes. It is twice what the other checks allow. So
+/// a client that changes the schema in the ordinary way is refused only by those checks, and schemas that C
+/// dqlite has written stay usable.
 const LOADED_STACK_MAX: usize = 2 * STACK_MAX;
-/// Stack of new definitions after which the deepest chain is searched again. A chain can exceed the limit by
-/// this much.
+/// The search for the deepest chain is repeated whenever the newly loaded definitions need this much stack in
+/// total. So a chain can exceed the limit by this much before it is noticed.
 const UNSEARCHED_STACK_MAX: usize = STACK_MAX / 2;
 
-/// Length of SQL that is enough for what SQLite parses after the last row, so that an admin can open the
-/// database and delete that row.
+/// A limit for the length of SQL that blocks a deeply nested definition, but is enough for the statements
+/// that SQLite parses after the last row. An administrator can thus still open the database and delete the
+/// definition.
 const SHORT_SQL_LEN: c_int = 256;
 
 const SQL_COLUMN: c_int = 4;
 
-/// State of the check for one connection. It is used under the lock of the connection.
+/// The state of the check for one connection. It is used only under the connection's lock.
 #[derive(Debug, Default)]
 pub struct LoadGuard {
     chains: Mutex<Chains>,
-    /// Whether `chains` has changed since it was last asked whether it is stale.
+    /// Whether `chains` has changed since the last call of [`LoadGuard::is_stale`].
     has_news: AtomicBool,
-    /// Whether the rows of the running query are definitions, although it is not one of SQLite.
+    /// Whether the running query is that of [`Inner::check_stored_schema`], whose rows must be checked
+    /// although SQLite is not loading a schema.
     is_checking: AtomicBool,
     has_refused: AtomicBool,
-    /// Limit for the length of SQL while that is lowered, and else 0.
+    /// While the limit for the length of SQL is lowered, its original value. Otherwise 0.
     lifted_limit: AtomicI32,
 }
 
-/// Views and virtual tables that SQLite has parsed since the library last discarded its cached schema. SQLite
-/// does not tell when it drops some of them.
+/// The views and virtual tables that SQLite has parsed since we last discarded the connection's cached
+/// schema. They only accumulate, because SQLite does not report when it drops a definition.
 #[derive(Debug, Default)]
 struct Chains {
     hasher: RandomState,
     links: HashMap<u64, ChainLink>,
-    /// Sum of the stacks of all links: now, after the first statement, and at the last search.
+    /// The sum of the stacks of all links. `first_stack` is that sum after the first statement, and
+    /// `searched_stack` is that sum at the last search.
     stack: usize,
     first_stack: Option<usize>,
     searched_stack: usize,
@@ -60,7 +70,8 @@ struct Chains {
 }
 
 impl Chains {
-    /// Adds a definition. Returns a limit for the length of SQL if SQLite must not parse it.
+    /// Records a definition that SQLite is about to parse. If SQLite must not parse it, returns the limit for
+    /// the length of SQL that prevents that.
     fn add(&mut self, sql: &[u8]) -> Option<c_int> {
         if !nesting::fits_in(sql, LOADED_STACK_MAX) {
             return Some(SHORT_SQL_LEN);
@@ -71,7 +82,7 @@ impl Chains {
         if !self.is_too_deep {
             self.add_link(sql);
         }
-        // The links of a chain can be as short as any SQL.
+        // A view in a chain can be very short, so only a limit of 0 is sure to block it.
         self.is_too_deep.then_some(0)
     }
 
@@ -87,14 +98,15 @@ impl Chains {
         }
     }
 
-    /// Whether links that the schema does not have any more may lead to a refusal.
+    /// Whether so many links have accumulated that definitions which no longer exist may cause a refusal.
     fn is_stale(&mut self) -> bool {
         let first_stack = *self.first_stack.get_or_insert(self.stack);
         self.is_too_deep || self.stack - first_stack > first_stack.max(UNSEARCHED_STACK_MAX)
     }
 }
 
-/// Whether a connection would load a schema with these statements. They must be in UTF-8.
+/// Whether a connection would load a schema that consists of these CREATE statements. The statements must be
+/// in UTF-8.
 pub fn is_loadable(mut statements: impl Iterator<Item = Vec<u8>>) -> bool {
     let mut chains = Chains::default();
     statements.all(|sql| chains.add(&sql).is_none())
@@ -106,13 +118,14 @@ impl LoadGuard {
         self.has_news.load(Ordering::Relaxed)
     }
 
-    /// Whether the cached schema should be discarded, so that the check can forget old definitions.
+    /// Whether the connection should discard its cached schema, so that this check can forget definitions
+    /// that no longer exist.
     pub fn is_stale(&self) -> bool {
         self.has_news.store(false, Ordering::Relaxed);
         self.chains.lock().is_stale()
     }
 
-    /// Must be called after the cached schema was discarded.
+    /// Forgets all definitions. Must be called after the cached schema was discarded.
     pub fn forget(&self) {
         self.has_news.store(false, Ordering::Relaxed);
         *self.chains.lock() = Chains::default();
@@ -120,7 +133,8 @@ impl LoadGuard {
 }
 
 impl Inner {
-    /// Lets SQLite parse again after a definition was refused. The caller must hold the lock.
+    /// Restores the limit for the length of SQL, if it was lowered to refuse a definition. The caller must
+    /// hold the lock.
     pub(in crate::sqlite) fn allow_parsing(&self) {
         let lifted = &self.load_guard().lifted_limit;
         if lifted.load(Ordering::Relaxed) != 0 {
@@ -128,8 +142,8 @@ impl Inner {
         }
     }
 
-    /// Fails if the stored schema is too deep. ALTER TABLE and VACUUM need this, because they parse its texts
-    /// without loading it. The caller must hold the lock.
+    /// Fails if the stored schema is nested too deeply. ALTER TABLE and VACUUM need this check, because they
+    /// parse the stored definitions without loading the schema. The caller must hold the lock.
     pub(in crate::sqlite) fn check_stored_schema(&self) -> Result<(), Error> {
         let guard = self.load_guard();
         guard.has_refused.store(false, Ordering::Relaxed);
@@ -144,28 +158,35 @@ impl Inner {
     }
 }
 
-/// Callback for `sqlite3_trace_v2` with `SQLITE_TRACE_ROW`. Its user data is the [`Inner`] of the connection.
+/// The callback for `sqlite3_trace_v2` with `SQLITE_TRACE_ROW`, which SQLite calls for each row of every
+/// query. It checks the rows from which SQLite loads a schema. Its user data is the [`Inner`] of the
+/// connection.
 ///
 /// # Safety
-/// `inner` must point to a valid [`Inner`], and `statement` to a statement of it that has a row.
+/// `inner` must point to a valid [`Inner`], and `statement` to a statement of that connection that has a
+/// current row.
 pub unsafe extern "C" fn check_row(
     _: c_uint,
     inner: *mut c_void,
     statement: *mut c_void,
     _: *mut c_void,
 ) -> c_int {
-    // SAFETY: registered together with this callback. The connection that executes the statement owns it.
+    // SAFETY: the pointer was registered together with this callback. The connection that is executing the
+    // statement owns the `Inner`.
     let inner = unsafe { &*inner.cast::<Inner>() };
     let guard = inner.load_guard();
     let statement = statement.cast();
-    // SQLite keeps the text of every statement, except of those with which it loads a schema.
+    // SQLite keeps the text of every statement except its internal ones, such as the query that loads a
+    // schema.
+    //
     // SAFETY: guaranteed by the caller.
     if !unsafe { ffi::sqlite3_sql(statement) }.is_null() && !guard.is_checking.load(Ordering::Relaxed) {
         return 0;
     }
     // SAFETY: guaranteed by the caller. A column that does not exist has no name.
     let name = unsafe { ffi::sqlite3_column_name(statement, SQL_COLUMN) };
-    // The other ones without a text read statistics or blobs.
+    // SQLite's other internal statements read statistics or blobs, and have no column `sql`.
+    //
     // SAFETY: the name is NULL or ends with a NUL, and lasts as long as the statement.
     if !unsafe { bytes(name) }.is_some_and(|name| name.ends_with(b"sql")) {
         return 0;

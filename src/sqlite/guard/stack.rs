@@ -1,17 +1,22 @@
-//! Remaining stack of the current thread.
+//! Measures how much stack the current thread has left.
 //!
-//! SQLite compiles nested subqueries, views and triggers recursively, without a limit for their number. It
-//! calls the authorizer at each level, which ends the compilation before the stack is exhausted.
+//! SQLite compiles nested subqueries, views and triggers recursively, and does not limit their depth. A
+//! client could therefore overflow the stack, which would kill the whole process. But SQLite calls its
+//! authorizer callback at each level of this recursion. Our authorizer calls [`has_left`], and fails the
+//! compilation before the stack runs out.
+//!
+//! Each thread that runs SQL records the size of its stack when it starts. The remaining stack is then
+//! computed from the address of a local variable.
 
 use std::cell::Cell;
 
 thread_local! {
-    /// Lowest address of this thread's stack, or 0 if it is unknown.
+    /// The lowest address of this thread's stack, or 0 if it is unknown.
     static LOWEST: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Sets the size of the current thread's stack in bytes. Must be called at the beginning of the thread. In
-/// threads that do not call it, the nesting of statements is not limited.
+/// Records that the current thread has a stack of `size` bytes. Must be called at the start of the thread. On
+/// a thread that has not called this, [`has_left`] always returns true.
 pub fn thread_begins(size: usize) {
     LOWEST.set(here().saturating_sub(size));
 }
