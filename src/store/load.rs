@@ -59,7 +59,7 @@
 //! | found | C dqlite | this loader |
 //! |---|---|---|
 //! | a valid batch after a damaged batch in an open segment | drops the valid batch | refuses |
-//! | a last write cut short by the end of an open segment's file | crashes or refuses | drops it |
+//! | an open segment cut off in a batch, or before the first | crashes or refuses | drops the torn write |
 //! | an open segment with an entry of an unknown type | crashes | refuses |
 //! | two closed segments with one first index (crash in truncation) | loses writes later | uses the shorter |
 //! | a log that a snapshot has replaced (interrupted installation) | may mix the two | drops the log |
