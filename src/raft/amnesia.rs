@@ -1,108 +1,146 @@
-//! Amnesia: a voter whose directory was emptied, or replaced by an old copy, has forgotten votes and
-//! acknowledgements. Part of the core.
+//! Keeps a server that has lost data from voting, until the forgotten data can no longer matter.
 //!
-//! Raft relies on votes and acknowledgements that are never forgotten. A server that lost them and starts
-//! again under its id could vote twice in a term, or help to elect a leader that lacks entries which the
-//! server had helped to commit. So it is treated like a server that is down until nothing that it has
-//! forgotten can matter any more. A cluster of 2n + 1 voters tolerates n such servers: as long as a majority
-//! keeps its disks, no acknowledged entry is lost. If more have amnesia, a [`roll_call`](super::roll_call)
-//! lifts the restrictions below.
+//! # The problem
 //!
-//! **Detection.** A server that starts without a log cannot know whether it is new or was emptied, so it is
-//! assumed to have amnesia. A server with an old copy of its directory cannot know that either, but the
-//! leader notices (see below). The file `past-unknown` in the directory marks a server with amnesia, so that
-//! the state survives restarts; C ignores the file. It is written before the first term. Like a vote, its
-//! removal must be durable before any message is sent that relies on it.
+//! Raft assumes that a server never forgets a vote that it has granted or an entry that it has acknowledged.
+//! In practice a data directory gets emptied, damaged or restored from a backup, and the server restarts
+//! under its old id. Such a server could vote twice in one term, or help to elect a leader that lacks
+//! committed entries.
 //!
-//! **Restrictions.** A server with amnesia stores entries like any other. But it grants no votes and no
-//! pre-votes, does not campaign, not even when the leader requests it, and does not confirm reads. It
-//! acknowledges only entries that the leader has committed without it, so its acknowledgements commit
-//! nothing.
+//! For example, the voters are S1, S2 and S3. The leader S1 commits entry 100 with the acknowledgement of S3,
+//! while the log of S2 still ends at 99. Then S3 restarts with an empty disk, and S1 crashes. If S3 voted for
+//! S2, then S2 would lead without entry 100, and a committed write would be lost.
 //!
-//! **End of amnesia.** The server follows a leader L of term T and knows an index e at which L's log ended at
-//! some moment *after the server's own start*. One of these conditions must hold:
+//! # The solution
+//!
+//! A server that may have forgotten votes or acknowledged entries has *amnesia*. Such a server stores entries
+//! like any follower, but for every quorum it counts as if it were down:
+//!
+//! * The server grants no votes and no pre-votes, and does not campaign, even if the leader asks it to.
+//! * Its replies do not help a leader to confirm linearizable reads.
+//! * The server acknowledges only entries that the leader has already committed without it, so its
+//!   acknowledgements commit nothing.
+//!
+//! A cluster of 2n + 1 voters tolerates n voters with amnesia: as long as a majority keeps its disks, no
+//! committed entry is lost. If more voters have amnesia, a poll of all voters lifts the restrictions; see
+//! [`roll_call`](super::roll_call).
+//!
+//! Amnesia begins in these situations:
+//!
+//! * The server starts without a log. It cannot know whether it is new or was emptied, so it assumes the
+//!   worst.
+//! * The server finds at startup that its disk lacks votes or entries that the disk once had.
+//! * The leader notices that the server has fewer entries than it had acknowledged, and notifies the server
+//!   ([`RequestVoteResult::log_lost`]). This catches a directory that was restored from a backup, which the
+//!   server cannot detect by itself.
+//!
+//! The file `past-unknown` in the data directory records amnesia across restarts. The file is written before
+//! the server stores its first term. Like a vote, the removal of the file must be durable before the server
+//! sends any message that relies on the removal.
+//!
+//! # When amnesia ends
+//!
+//! Let W be the server with amnesia, and let W follow a leader L of term T. First, W needs an index e at
+//! which the log of L ended at some moment *after W's start*. W asks L for that index
+//! ([`RequestVote::asks_log_end`]). The reply repeats a random nonce from the request, which shows that L
+//! sent the reply after W's start. L also appends a no-op entry (a barrier), so that there is an entry after
+//! e even if no client writes.
+//!
+//! Amnesia then ends as soon as one of these conditions holds:
 //!
 //! 1. An entry after e is committed.
-//! 2. The server's log matches L's up to e, and L and the server are the only voters there: in a cluster of
-//!    two voters, or when a sole voter gets its first companion. This must be true of the configuration at e,
-//!    and if that is not committed, also of the one before it.
-//! 3. L knows nothing of amnesia, the server's log matches L's up to e, and the configuration there is
-//!    committed and does not make the server a voter. C servers and our first release are such leaders.
+//! 2. The log of W matches the log of L up to e, and there are no voters besides L and W. This is the case in
+//!    a cluster of two voters, or when a sole voter promotes a second server. The condition must hold for the
+//!    configuration at e and, if that configuration is not committed, also for the configuration before it.
+//! 3. L does not implement amnesia, the log of W matches the log of L up to e, and the configuration at e is
+//!    committed and does not make W a voter. Such a leader runs C dqlite (Canonical's original C
+//!    implementation) or the first release of this library.
 //!
-//! *Condition 1 is sufficient.* Let w be the server, E the entry after e, and Q the voters that stored E in
-//! term T so that it was committed. Q does not contain w, whose acknowledgements did not count. Let X be a
-//! candidate of a term T' > T that has a forgotten vote of w, or w itself before its loss. X requested that
-//! vote before w's start, and its log has not changed since, so it lacks E. No member of Q votes for X. It
-//! did not do so before storing E, because it would then have been in T' and not in T. It does not do so
-//! after that either, unless X's last entry is of a term between T and T'. The leader of that term was
-//! elected with the vote of a member of Q that had stored E, hence after w's start, so X cannot have its
-//! entries. So X is not elected, whatever w does. Forgotten votes of term T are harmless, because w now has
-//! an entry of T and does not vote for other candidates of T, who have none. If no such entry is durable yet,
-//! w also stores a vote for L, because a full disk and a restart could take the entry away again.
+//! In the example above, suppose that S1 stays up. S3 asks S1 where its log ends. S1 replies with e = 100 and
+//! appends a barrier at index 101. S3 receives the log up to 101, but acknowledges at most 100. When S2 has
+//! stored entry 101, S1 commits the entry and reports that to S3. Condition 1 holds, so S3 removes
+//! `past-unknown` and may vote again.
 //!
-//! *Forgotten acknowledgements* are harmless, because the entries are in w's log again if they were
-//! committed. A leader of a term above T that committed them would have been elected by a member of Q, hence
-//! after w's start. L has all entries committed in terms up to T, since neither its election nor those
-//! commits relied on anything that w did after its loss; and all of them are before E. If the configuration
-//! changes, quorums of successive configurations intersect, and all changes in between were committed without
-//! w.
+//! # Why this is safe
 //!
-//! *Condition 2 is sufficient*, because L was in term T after w's start, and L and w are the only possible
-//! candidates.
+//! ## Condition 1: forgotten votes are harmless
 //!
-//! *Condition 3 is sufficient* for entries: before L counts w as a voter, it must append a later
-//! configuration, which is committed without w, so that no server without it can be elected. One case
-//! remains: a leader that was replaced before w's start and does not know it. For less than an election
-//! timeout, until it steps down for lack of a quorum, w might vote in a term in which it had voted before. C
-//! leaders send nothing that would exclude this, and a new server that waited for condition 1 would block a C
-//! cluster that promotes it.
+//! Let E be the entry after e. Let Q be the quorum of voters that stored E in term T and thereby committed E.
+//! Let X be a candidate of a term T' > T that holds a forgotten vote of W, or let X be W itself before the
+//! loss. We show that X is never elected, so that a second vote of W in T' cannot produce a second leader.
 //!
-//! **Finding e.** The server asks its leader ([`RequestVote::asks_log_end`]). The answer returns the nonce of
-//! the question, so it was sent after the server's start. The leader also appends a barrier, so that E exists
-//! even if no client writes. A C leader regards the question as a pre-vote and refuses it, without any other
-//! effect. This answer shows that it is a C leader. All messages of a C leader reach to the end of its log.
-//! The first message that arrives was sent after the start, because a restart closes all connections, so its
-//! end is e.
+//! 1. Q does not contain W, because the acknowledgements of W did not count.
+//! 2. X requested the forgotten vote before W's start, and the log of X has not changed since. L appended E
+//!    after W's start. So X lacks E.
+//! 3. No member of Q voted for X before storing E. Such a vote would have moved the member to term T', and
+//!    the member would then have rejected E, which was sent in term T.
+//! 4. After storing E, a member of Q votes only for a candidate whose log is at least as up-to-date as E. X
+//!    lacks E. So if the last entry of X is from term T, that entry comes before E, and the member refuses.
+//!    The member also refuses if that entry is from an earlier term. This leaves only a last entry from a
+//!    term between T and T'.
+//! 5. X has no entry of such a term. The leader of that term needed the vote of a member of Q, because
+//!    quorums intersect. By the argument of step 3, that member had stored E before it voted. So that leader
+//!    was elected after W's start, when the log of X had already stopped changing.
+//! 6. By steps 3 to 5, no member of Q votes for X. Every quorum contains a member of Q, so X is not elected,
+//!    whatever W does.
 //!
-//! A leader of our first release also refuses the question as a pre-vote. The late refusal of a real pre-vote
-//! looks the same, so the server asks again with a term that contains its nonce. That release returns the
-//! term of a pre-vote, and later ones ignore this question. Its first message need not reach the end of its
-//! log, but its end or its commit index is at or after all that the server has acknowledged. The higher of
-//! the two is e. This keeps all entries; for votes the same case remains as with a C leader.
+//! Forgotten votes of term T itself are harmless too. W has an entry of term T by now, so W refuses the other
+//! candidates of term T, which have no such entry. If no entry of term T is durable on W yet, W also stores a
+//! vote for L, because a full disk and a restart could take the entry away again.
 //!
-//! **Old copies of a directory.** The leader notices when a server has fewer entries than it had
-//! acknowledged, and tells it ([`RequestVoteResult::log_lost`]). From then on the server has amnesia. Two
-//! cases are not covered: a vote that the server grants before it receives this notice, and a change of the
-//! leader before the loss is noticed, because the new leader does not know what the server had acknowledged.
-//! So copies must be restored on one server at a time, while the leader is up.
+//! ## Condition 1: forgotten acknowledgements are harmless
 //!
-//! *Leases* stay valid in all cases: a server that lost its directory has restarted, and the vote window of
-//! [`lease`](super::lease) begins at its start.
+//! We show that every entry that was committed with a forgotten acknowledgement is in the log of W again.
 //!
-//! **Founders.** An emptied founder bootstraps its cluster again, since `dqlite_node_start` cannot ask
-//! anybody. The two clusters may then have different entries with the same index and term, so comparing terms
-//! proves nothing. As long as its bootstrap configuration is its only one, the server grants no votes. If
-//! its log contains nothing else and a leader sends to it, it has amnesia: its log is compared with the
-//! leader's entry by entry, from the first one on, or replaced by a snapshot. If it has written more entries
-//! by itself, it follows no leader and reports the difference: two histories are never merged, and no foreign
-//! leader can overwrite the data of a single server. A founder with an old copy of its directory, from the
-//! time when it was alone, is treated in the same way. The owner of the core may learn of the other cluster
-//! before a leader sends anything, and passes [`Input::ClaimedByOtherCluster`](super::Input) then.
+//! 1. No leader of a term above T has committed such an entry. That leader would have needed the vote of a
+//!    member of Q, so it was elected after W's start and never received a forgotten acknowledgement.
+//! 2. L has all entries that were committed in terms up to T. This is the usual guarantee of Raft. The
+//!    guarantee holds because neither the election of L nor those commits relied on anything that W did after
+//!    the loss.
+//! 3. The committed entries that W acknowledged before the loss come before E in the log of L, because L
+//!    appended E after W's start. The log of W matches the log of L up to E, so W has these entries.
 //!
-//! *A sole voter that has lost the end of its log* may have lost the configuration that added others. The
-//! store looks for it in the damaged segments, and marks the server with amnesia if it finds other voters. So
-//! the server does not lead by its old configuration. Its log is a part of theirs, since they got it from
-//! this server, and need not be compared.
+//! The argument also holds if the configuration changes, because the quorums of successive configurations
+//! intersect, and all changes in between were committed without W.
 //!
-//! *Two voters*: if one of them loses its disk, the cluster recovers only if the other one leads until the
-//! amnesia has ended. Otherwise no leader can be elected, because that needs the vote of the server with
-//! amnesia. If both have it, a roll call counts.
+//! ## Condition 2
 //!
-//! *C leaders* do not notice a loss. They continue to count what was acknowledged, and ignore most refusals
-//! below it; `press_c_leader` makes them send the entries again.
+//! L and W are the only possible candidates. L was still in term T after W's start, so L had neither
+//! campaigned nor voted in a later term before W's start. Hence no forgotten vote can decide a later term. W
+//! also has the log of L up to e, and with it every entry that W may have acknowledged.
 //!
-//! *C servers* that were emptied vote and acknowledge as soon as they have a configuration. Nothing is
-//! guaranteed then.
+//! ## Condition 3
+//!
+//! Condition 3 protects all entries. Before L counts W as a voter, L must append a later configuration. That
+//! configuration is committed without W, so no server that lacks the configuration can be elected. The
+//! configuration comes after e, so every later leader also has the entries up to e, which include all that W
+//! may have acknowledged.
+//!
+//! For votes, one case remains: L may have been replaced before W's start without knowing it. Until L steps
+//! down for lack of a quorum, which takes less than an election timeout, W might vote in a term in which W
+//! had voted before. We accept this risk. A C dqlite leader sends nothing that would exclude the case, and a
+//! new server that waited for condition 1 would block a cluster of C dqlite servers that promotes it.
+//!
+//! ## Leases
+//!
+//! Amnesia never breaks a leader's [`lease`](super::lease). A server that has lost its directory has
+//! restarted, and after every start a server refuses votes for longer than any lease lasts.
+//!
+//! # Limits
+//!
+//! * **Restore backups on one server at a time, while the leader is up.** A restored server learns of its
+//!   loss only from the leader, so two cases are not covered: a vote that the server grants before the
+//!   leader's notice arrives, and a change of leader before the loss is noticed. A new leader does not know
+//!   what the server had acknowledged.
+//! * **A cluster of two voters** recovers from the loss of one disk only if the other voter leads until the
+//!   amnesia has ended. Otherwise no leader can be elected, because an election needs the vote of the server
+//!   with amnesia. If both voters have amnesia, the poll of all voters applies.
+//! * **C dqlite ignores `past-unknown`.** An emptied C dqlite server votes and acknowledges as soon as it has
+//!   a configuration, and then nothing is guaranteed.
+//!
+//! Further special cases are described where they are handled: leaders that do not implement amnesia at
+//! `receive_log_notice` and `press_c_leader`, an emptied server that bootstraps its cluster a second time at
+//! `may_follow`, and a sole voter with a damaged log at `restore_amnesia`.
 
 use super::election::Follower;
 use super::input::{Peer, Start};
@@ -114,59 +152,73 @@ use super::roll_call::Roll;
 use super::types::{Entry, Index, ServerId, Stamp, Term, Time};
 use super::{Configuration, Raft, StateData};
 
-/// Lowest index that is not taken for the end of a log. A message from there on is a marker, see
-/// [`answer_counter`](super::answer_counter).
+/// Lowest index that cannot be the end of a leader's log. An AppendEntries at such an index is a marker,
+/// which the leader sends only to provoke a rejection; see [`answer_counter`](super::answer_counter).
 const LOG_END_MAX: Index = Index(super::log::INDEX_MAX.0 / 4);
 
-/// Number of successive heartbeats refused after which the leader seems to ignore refusals. Other leaders
-/// send the missing entries after the first one, unless they are sending a snapshot.
+/// Number of consecutive rejected heartbeats after which a follower concludes that its leader ignores
+/// rejections. A leader normally sends the missing entries after the first rejection, unless it is sending a
+/// snapshot.
 const IGNORED_REFUSALS: u32 = 3;
 
-/// State of a server with amnesia.
+/// State of a server while it has amnesia: what it has learnt so far towards ending the amnesia.
 #[derive(Debug, Clone)]
 pub struct Amnesia {
-    /// Whether the file that marks amnesia is written or being written.
+    /// Whether the file `past-unknown` has been written, or its write has been requested.
     marked: bool,
+    /// Random number that the leader must repeat in its reply, which proves that the reply is not an old one.
     nonce: Nonce,
-    /// Time of the last question to the leader.
+    /// Time at which this server last asked the leader where the leader's log ends.
     asked: Option<Time>,
-    /// Term of the leader to which the following fields belong.
+    /// Term of the leader to which `asked`, `first_end`, `end` and `matched` refer.
     term: Term,
-    /// End of the first message that arrived from this leader.
+    /// Last index or commit index, whichever is higher, of the first AppendEntries from this leader. This
+    /// value serves as `end` if the leader does not implement amnesia.
     first_end: Option<Index>,
-    /// End of the leader's log at some moment after our start, once known.
+    /// End of the leader's log at some moment after this server's start, once known. The module documentation
+    /// calls this index e.
     end: Option<LogEnd>,
-    /// Index up to which our log matches the leader's.
+    /// Index up to which the log of this server is known to match the leader's log.
     matched: Index,
-    /// Index up to which a founder's log was compared with the leader's; `None` if no comparison is needed.
+    /// Index up to which the log of a bootstrap node has been compared with the leader's log, payloads
+    /// included. `None` if no comparison is needed, or if the comparison is complete.
     proven: Option<Index>,
     pub(super) roll: Roll,
 }
 
+/// Index at which the leader's log ended at some moment after this server's start.
 #[derive(Debug, Clone, Copy)]
 struct LogEnd {
     index: Index,
-    /// Whether the leader knows nothing of amnesia, so that it appends no barrier and may promote the server.
+    /// Whether the leader does not implement amnesia. Such a leader appends no barrier, and may promote this
+    /// server to voter while the server still has amnesia.
     of_unaware_leader: bool,
 }
 
-/// Result of comparing a founder's log with the leader's.
+/// Result of comparing the log of a bootstrap node with an AppendEntries of the leader.
 enum HistoryComparison {
-    /// The message can be handled as usual.
+    /// The logs agree so far, or need no comparison. The message can be handled as usual.
     Same,
-    /// The leader must first send the entries after this index.
+    /// The message starts too late in the log. The leader must first send the entries after this index.
     From(Index),
-    /// The histories differ at this index.
+    /// The two logs have different entries at this index, so they belong to different clusters.
     Differs(Index),
 }
 
 impl Raft {
-    /// Whether this server may have forgotten votes and acknowledgements.
+    /// Whether this server may have forgotten votes or acknowledged entries, and therefore must not vote.
     pub fn has_amnesia(&self) -> bool {
         self.amnesia.is_some()
     }
 
-    /// Sets the initial state, after log and configuration are loaded.
+    /// Decides at startup whether this server has amnesia. Log and configuration must be loaded already.
+    ///
+    /// Amnesia also applies to a server that is the sole voter of its configuration. If such a server has
+    /// lost the end of its log, it may have lost the configuration that added other voters. The store
+    /// searches the damaged segments for that configuration, and records amnesia if it finds other voters.
+    /// The server then does not lead on the basis of its outdated configuration. Its log need not be compared
+    /// with the logs of the other voters: they received their logs from this server, so the remaining log is
+    /// a prefix of theirs.
     pub(super) fn restore_amnesia(&mut self, had_amnesia: bool, had_no_log: bool) {
         let is_sole_voter = self.configurations.current().is_sole_voter(self.options.id);
         let forgets = had_amnesia
@@ -193,7 +245,8 @@ impl Raft {
         }
     }
 
-    /// Requests the file that marks amnesia, before anything else is written.
+    /// Requests the write of the file `past-unknown`, if this server has amnesia and has not requested the
+    /// write yet. Must be called before any other disk request.
     pub(super) fn mark_amnesia(&mut self, out: &mut Outputs) {
         if let Some(amnesia) = self.amnesia.as_mut().filter(|amnesia| !amnesia.marked) {
             amnesia.marked = true;
@@ -202,7 +255,8 @@ impl Raft {
         }
     }
 
-    /// Begins amnesia, if this server does not have it, and requests the file that marks it.
+    /// Starts amnesia, unless this server already has amnesia, and requests the write of the file
+    /// `past-unknown`.
     pub(super) fn become_amnesiac(&mut self, out: &mut Outputs) {
         if self.amnesia.is_none() {
             self.amnesia = Some(self.amnesia(false));
@@ -210,8 +264,8 @@ impl Raft {
         }
     }
 
-    /// Whether this server is the only one in its cluster, and always was: the bootstrap configuration is its
-    /// only one. Then no other server can lead or campaign in that cluster.
+    /// Whether this server is a bootstrap node that no other server has joined: its only configuration is the
+    /// bootstrap entry, which lists only this server. No other server can lead or campaign in such a cluster.
     pub fn is_lone_founder(&self) -> bool {
         let configuration = self.configurations.current();
         configuration.servers.len() == 1
@@ -219,9 +273,25 @@ impl Raft {
             && self.configurations.current_index() <= Index(1)
     }
 
-    /// Whether to follow another server that leads. A lone founder with nothing but its bootstrap entry was
-    /// probably emptied, so it follows with amnesia. With further entries it refuses, because a foreign
-    /// leader would overwrite them.
+    /// Decides whether to follow `leader`. Only a bootstrap node that is still alone may refuse.
+    ///
+    /// A bootstrap node whose directory was emptied bootstraps its cluster a second time, because
+    /// `dqlite_node_start` cannot ask any other server. The old and the new cluster may then have different
+    /// entries with the same index and term, so comparing terms proves nothing. These rules keep the two
+    /// histories apart:
+    ///
+    /// * As long as the bootstrap configuration is its only configuration, the server grants no votes
+    ///   (`may_vote`).
+    /// * If a leader sends a message and the log contains only the bootstrap entry, the server was probably
+    ///   emptied. The server follows that leader, with amnesia. Its log is compared with the leader's log
+    ///   entry by entry from index 1 on (`compare_histories`), or is replaced by a snapshot.
+    /// * If the server has written further entries on its own, it follows no leader and emits
+    ///   [`Output::HistoriesDiffer`]. So two histories are never merged, and the leader of another cluster
+    ///   cannot overwrite the data of a single server.
+    ///
+    /// The same rules apply to a bootstrap node that was restored from a backup of the time when it was
+    /// alone. The caller may learn of the other cluster before any leader sends a message, and then passes
+    /// [`Input::ClaimedByOtherCluster`](super::Input).
     pub(super) fn may_follow(&mut self, leader: &Peer, out: &mut Outputs) -> bool {
         if self.amnesia.is_some() || !self.is_lone_founder() {
             return true;
@@ -234,8 +304,9 @@ impl Raft {
         true
     }
 
-    /// Gives up the cluster of a lone founder that has written nothing, because another cluster counts it as
-    /// a member. The server then waits for the leader of that cluster.
+    /// Abandons the cluster that this server has bootstrapped, because another cluster lists this server as a
+    /// member. The server then waits, with amnesia, for the leader of that other cluster. Does nothing unless
+    /// the server is still alone and its log contains only the bootstrap entry.
     pub(super) fn yield_to_other_cluster(&mut self, out: &mut Outputs) {
         if self.is_lone_founder() && self.log.last_index() <= Index(1) {
             self.become_amnesiac(out);
@@ -243,14 +314,16 @@ impl Raft {
         }
     }
 
-    /// Reports different histories, once, although the leader goes on sending.
+    /// Emits [`Output::HistoriesDiffer`]. The output is emitted only once, although the leader keeps sending.
     fn report_difference(&mut self, leader: &Peer, index: Index, out: &mut Outputs) {
         if !std::mem::replace(&mut self.difference_reported, true) {
             out.push(Output::HistoriesDiffer { leader: leader.id, index });
         }
     }
 
-    /// Whether this server may vote, as far as amnesia is concerned.
+    /// Whether the rules of this module allow a vote for this candidate. A server with amnesia may vote only
+    /// after a roll call, for a candidate whose log is complete enough. A bootstrap node that is still alone
+    /// never votes.
     pub(super) fn may_vote(&self, request: &RequestVote) -> bool {
         let is_harmless =
             self.amnesia.is_none() || self.reaches_floor((request.last_term, request.last_index));
@@ -259,8 +332,9 @@ impl Raft {
 
     // ---- following ----
 
-    /// Asks the leader where its log ends, after a message from it. If that was an AppendEntries, `end` is
-    /// its last index or its commit index, whichever is higher.
+    /// Asks the leader where its log ends, unless that index is known already. Called for each message from
+    /// the leader, but sends at most one request in a heartbeat interval. For an AppendEntries, `end` is the
+    /// last index or the commit index of the message, whichever is higher.
     pub(super) fn ask_for_log_end(&mut self, leader: &Peer, end: Option<Index>, out: &mut Outputs) {
         let now = self.now;
         let term = self.term;
@@ -301,8 +375,24 @@ impl Raft {
         self.send(leader.id, &leader.address, Message::RequestVote(question), None, out);
     }
 
-    /// Handles answers and notices of the leader about a log. Returns whether the message came from the
-    /// leader, so that it is no vote.
+    /// Handles a `RequestVoteResult` from the current leader: either the reply to the request for the end of
+    /// its log, or the notice that this server has lost entries. Returns whether the message came from the
+    /// leader, in which case the message must not be counted as a vote.
+    ///
+    /// A leader that does not implement amnesia takes the request for an ordinary pre-vote and refuses it,
+    /// without any other effect. The end of the log (e in the module documentation) is then derived from the
+    /// first AppendEntries of that leader:
+    ///
+    /// * **A C dqlite leader** is recognised by a refusal without `supports_lease`. Every message of such a
+    ///   leader reaches to the end of its log. The first message that arrives was sent after this server's
+    ///   start, because a restart closes all connections. So the end of that message is e.
+    /// * **A leader of the first release of this library** sends a refusal that looks like the late refusal
+    ///   of a real pre-vote. So this server asks again, with a term that encodes its nonce. The first release
+    ///   repeats the term of a pre-vote in its reply, whereas later releases ignore this second request. The
+    ///   first message of such a leader need not reach the end of its log. But either the end of the message
+    ///   or its commit index is at or after everything that this server has acknowledged, so the higher of
+    ///   the two is e. This protects all entries. For votes, the same case remains open as with a C dqlite
+    ///   leader; see condition 3 in the module documentation.
     pub(super) fn receive_log_notice(
         &mut self,
         from: &Peer,
@@ -323,7 +413,8 @@ impl Raft {
             let is_refusal = !result.granted && result.log_end.is_none();
             let returned_term = Term(term.0 + 2 + u64::from(nonce.0));
             amnesia.end = match result.log_end {
-                // An earlier end is sufficient and is reached sooner.
+                // Keep an end that is already known: it is sufficient, and is reached sooner than a later
+                // end.
                 _ if amnesia.end.is_some() => amnesia.end,
                 Some((nonce, index)) if nonce == amnesia.nonce && result.term == term => {
                     Some(LogEnd { index, of_unaware_leader: false })
@@ -341,14 +432,24 @@ impl Raft {
         true
     }
 
-    /// Makes a C leader send missing entries, if `refused` is one of several heartbeats refused in a row.
+    /// Makes a C dqlite leader resend entries that this server has lost. `refused` is an AppendEntries that
+    /// this server has just rejected. Nothing happens until [`IGNORED_REFUSALS`] heartbeats in a row were
+    /// rejected.
     ///
-    /// A C leader ignores refusals up to the index that this server acknowledged before it lost its log,
-    /// until a client writes. After it has sent a snapshot it ignores all refusals for 30 s, except one at
-    /// the index of the snapshot. A refusal above its log ends the first state, one at our last index the
-    /// second. It ignores both in every other state.
+    /// A C dqlite leader does not notice that a follower has lost entries, and keeps counting what the
+    /// follower had acknowledged. The leader can be stuck in two states:
+    ///
+    /// 1. The leader ignores rejections up to the index that this server acknowledged before the loss, until
+    ///    a client writes. A rejection at an index beyond the leader's log ends this state.
+    /// 2. After sending a snapshot, the leader ignores all rejections for 30 s, except a rejection at the
+    ///    index of the snapshot. So a rejection at the last index of this server ends this state.
+    ///
+    /// This function sends these two rejections in turn. In every other state the leader ignores both. If the
+    /// leader has not yet shown that it runs C dqlite, the function asks for the end of the log instead,
+    /// because the reply reveals the implementation.
     pub(super) fn press_c_leader(&mut self, leader: &Peer, refused: &AppendEntries, out: &mut Outputs) {
-        // Servers with this defect stand for C servers in the simulator.
+        // In the simulator, servers with this defect play the role of C dqlite, which does not send these
+        // rejections.
         if !refused.entries.is_empty() || self.has(RaftDefect::NoLeaseSupport) {
             return;
         }
@@ -363,8 +464,9 @@ impl Raft {
             self.send_log_end_question(leader, self.term.next(), nonce, out);
             return;
         }
-        // The leader must handle an ordinary refusal between these two, because in the state that follows it
-        // could take the next one for an answer to a message.
+        // Every third time nothing is sent. The leader must handle an ordinary rejection between the two
+        // artificial rejections, because in the state that follows it could mistake the next artificial
+        // rejection for the reply to a real message.
         let last_index = self.log.last_index();
         let rejected = match refusals.count % 3 {
             0 => last_index,
@@ -374,11 +476,14 @@ impl Raft {
         self.refuse_append(leader, rejected, last_index, Stamp(0), out);
     }
 
-    /// Ends amnesia if one of the conditions holds, now that our log matches the leader's up to `matched`.
+    /// Records that the log matches the leader's log up to `matched`. Then ends amnesia if one of the three
+    /// conditions in the module documentation holds, or if the log has reached the position that a roll call
+    /// requires.
     pub(super) fn end_amnesia_if_safe(&mut self, matched: Index, out: &mut Outputs) {
         let commit_index = self.commit_index;
         let wrongly_ends = self.wrongly_ends_amnesia();
-        // The leader may be unknown when the installation of its snapshot ends.
+        // The leader may be unknown, if a new term started while a snapshot was being installed. The vote
+        // below then goes to this server itself.
         let leader = self.role().1.unwrap_or(self.options.id);
         let Some(amnesia) = &mut self.amnesia else { return };
         amnesia.matched = amnesia.matched.max(matched);
@@ -391,7 +496,8 @@ impl Raft {
             commit_index > end.index || matched >= end.index && self.is_harmless_at(end, leader)
         };
         if end.is_some_and(reaches) || self.has_reached_floor() || wrongly_ends {
-            // Entries of this term prevent a second vote in it, but a full disk may still drop them.
+            // An entry of the current term prevents a second vote in this term, but a full disk may still
+            // drop an entry that is not durable. In that case, store a vote as well.
             let stored_term = self.log.term_at(self.persistence.persisted_index());
             let may_vote = self.voted_for.is_none() && stored_term != Some(self.term);
             if may_vote && !self.has(RaftDefect::AmnesiaEndsWithoutVote) {
@@ -401,14 +507,15 @@ impl Raft {
         }
     }
 
+    /// Ends amnesia unconditionally, and requests the removal of the file `past-unknown`.
     pub(super) fn end_amnesia(&mut self, out: &mut Outputs) {
         self.amnesia = None;
         let seq = self.persistence.write_metadata();
         out.push(Output::PersistAmnesia { has_amnesia: false, seq });
     }
 
-    /// Whether the configuration at the end of the leader's log excludes any effect of forgotten votes:
-    /// conditions 2 and 3 of the module's documentation.
+    /// Whether the configuration at `end` makes forgotten votes harmless. These are conditions 2 and 3 of the
+    /// module documentation, except that the caller checks that the logs match up to `end`.
     fn is_harmless_at(&self, end: LogEnd, leader: ServerId) -> bool {
         let own_id = self.options.id;
         let Some((position, configuration)) = self.configurations.at(end.index) else { return false };
@@ -422,8 +529,8 @@ impl Raft {
         of_two || end.of_unaware_leader && is_committed && !configuration.is_voter(own_id)
     }
 
-    /// Returns the index that may be acknowledged instead of `index`. With amnesia it is at most the commit
-    /// index.
+    /// Returns the highest index up to `index` that this server may acknowledge. With amnesia the result is
+    /// at most the commit index, so that the acknowledgement commits nothing.
     pub(super) fn acknowledgeable(&self, index: Index) -> Index {
         if self.amnesia.is_none() || self.has(RaftDefect::AmnesiacCounts) {
             index
@@ -432,9 +539,11 @@ impl Raft {
         }
     }
 
-    // ---- founders ----
+    // ---- bootstrap nodes ----
 
-    /// Whether a message may be handled as usual. If not, it was answered or reported here.
+    /// Checks that an AppendEntries comes from the same history as the log of this server, which is in doubt
+    /// only for a bootstrap node with amnesia. Returns `true` if the message may be handled as usual.
+    /// Otherwise this function has rejected the message or has reported the differing histories.
     pub(super) fn is_of_our_history(
         &mut self,
         from: &Peer,
@@ -478,8 +587,9 @@ impl Raft {
         HistoryComparison::Same
     }
 
-    /// Whether a snapshot at `index` may be handled as usual. A founder's log that was not compared must be
-    /// shorter, so that the snapshot replaces all of it.
+    /// Whether a snapshot that ends at `index` may be handled as usual. If the log of a bootstrap node has
+    /// not been compared with the leader's log, the log must end before `index`, so that the snapshot
+    /// replaces all of it. Otherwise this function reports differing histories.
     pub(super) fn may_take_snapshot(&mut self, leader: &Peer, index: Index, out: &mut Outputs) -> bool {
         let proven = self.amnesia.as_ref().is_none_or(|amnesia| amnesia.proven.is_none());
         if !proven && index <= self.log.last_index() {
@@ -489,7 +599,8 @@ impl Raft {
         true
     }
 
-    /// Notes that a snapshot of the leader, which ends at `index`, has replaced the log.
+    /// Records that the leader's snapshot, which ends at `index`, has replaced the log. No comparison of
+    /// histories is needed afterwards, and the amnesia may end.
     pub(super) fn history_replaced(&mut self, index: Index, out: &mut Outputs) {
         if let Some(amnesia) = &mut self.amnesia {
             amnesia.proven = None;
@@ -499,8 +610,8 @@ impl Raft {
 
     // ---- leading ----
 
-    /// Answers the question of a server with amnesia where the log ends, and appends a barrier. The commit of
-    /// that barrier ends the amnesia.
+    /// Replies to a server with amnesia that asks where the leader's log ends, and appends a barrier. The
+    /// commit of that barrier ends the amnesia of that server.
     pub(super) fn send_log_end(&mut self, to: &Peer, request: &RequestVote, nonce: Nonce, out: &mut Outputs) {
         let now = self.now;
         let pause_ms = self.options.heartbeat_timeout_ms;
@@ -509,7 +620,8 @@ impl Raft {
         }
         let StateData::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(&to.id) else { return };
-        // Each answer appends an entry, so the answers are limited to one in a heartbeat interval.
+        // Each reply appends an entry. So that requests cannot fill the log, a server gets at most one reply
+        // in a heartbeat interval.
         if progress.log_end_sent_at.is_some_and(|before| now.0 < before.0 + pause_ms) {
             return;
         }
@@ -519,9 +631,9 @@ impl Raft {
         self.append_barrier(out);
     }
 
-    /// Tells a server that it has lost entries, until its answers show that it knows. A server that does not
-    /// understand the notice, as one of early 0.1.0, counts again after some attempts: without it
-    /// there may be no quorum.
+    /// Notifies a follower that it has lost acknowledged entries, and repeats the notice until the follower's
+    /// replies show amnesia. Early builds of 0.1.0 do not understand the notice. So after a limited number of
+    /// attempts the leader counts the follower again, because there may be no quorum without that follower.
     pub(super) fn notify_log_lost(&mut self, to: &Peer, out: &mut Outputs) {
         let now = self.now;
         let pause_ms = self.options.heartbeat_timeout_ms;
@@ -553,8 +665,8 @@ impl Raft {
     }
 }
 
-/// Whether the directory contained no log. Term and vote do not matter: they may be all that is left of a
-/// voter whose segments were deleted.
+/// Whether the data directory contained neither a snapshot nor log entries. A stored term or vote is ignored,
+/// because it may be all that is left of a voter whose segments were deleted.
 pub(super) fn has_no_log(start: &Start) -> bool {
     start.snapshot.is_none() && start.log.is_empty()
 }

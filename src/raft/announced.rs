@@ -1,31 +1,46 @@
-//! Commits of which a server learns outside of AppendEntries: from the answer of its leader to a reader, or
-//! from its own disk after a start. Part of the core.
+//! Advances a follower's commit index when the follower learns of a commit outside of AppendEntries.
 //!
-//! Followers otherwise learn of a commit with the next message, up to a heartbeat later. Two logs with an
-//! entry of the same index and term are equal up to that entry (dissertation 3.5), so the position of a
-//! committed entry commits this server's log as far as it has that entry.
+//! A follower normally learns of a commit from the leader's next message, which may take a whole heartbeat
+//! interval. A read on the follower would have to wait that long. But the follower often knows earlier: it
+//! asks the leader for the committed position on behalf of its readers, and after a restart it finds the last
+//! committed position on its own disk. The caller passes such a position, an index and a term, as
+//! `Input::Committed`.
+//!
+//! If the follower's log has an entry with that index and term, the follower commits up to that entry. This
+//! is safe because of Raft's Log Matching Property: two logs that have an entry with the same index and term
+//! are identical up to that entry.
+//!
+//! The position may also lie beyond the end of the follower's log. For example, the leader of term 7
+//! announces entry 105 of term 7, and the follower's log ends with entry 103 of term 7. Both entries come
+//! from the same leader, so the follower commits up to 103 at once. The follower also remembers 105, and
+//! commits entries 104 and 105 as soon as they arrive.
 
 use super::output::Outputs;
 use super::types::{Index, Term};
 use super::{Raft, StateData};
 
 impl Raft {
+    /// Handles `Input::Committed`: the entry with this index and term is known to be committed.
     pub(super) fn commit_announced(&mut self, index: Index, term: Term, out: &mut Outputs) {
         if matches!(self.state, StateData::Leader(_)) || self.installation.is_some() {
             return;
         }
         if term == self.term {
-            // The entry may be on its way, in a message with an older commit index.
+            // Remember the position, because the entry may still be on its way, in a message with an older
+            // commit index.
             self.announced = self.announced.max((term, index));
         }
         let known = index.min(self.log.last_index());
-        // The leader of this term has every entry of this term.
+        // If the log ends before `index` with an entry of the current term, that entry is committed too: the
+        // leader of this term has every entry of this term, so the entry precedes `index` in the leader's
+        // log.
         if self.log.term_at(known) == Some(term) && (known == index || term == self.term) {
             self.commit_as_follower(known, known, out);
         }
     }
 
-    /// Returns the highest index that the leader of this term has announced as committed.
+    /// Returns the highest index that the leader of the current term has announced as committed; 0 if there
+    /// is none.
     pub(super) fn announced_commit(&self) -> Index {
         let (term, index) = self.announced;
         if term == self.term { index } else { Index(0) }

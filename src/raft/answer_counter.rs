@@ -1,43 +1,57 @@
-//! Matches the answers of a C server with the messages that they answer. Owned by
-//! [`Progress`](super::progress).
+//! Works out which request a reply belongs to, for followers that run C dqlite (Canonical's original C
+//! implementation).
 //!
-//! Servers of this library return the [`Stamp`](super::types::Stamp) of the message that they answer; C
-//! servers do not. Messages and answers of a connection stay in order, so counting is enough as long as every
-//! message is answered. Some are not: C ignores a snapshot while it writes one of its own, for example. When
-//! too many answers are missing, the leader sends a *marker*: an AppendEntries at an index far beyond any
-//! log. The follower refuses it, and the refusal returns the index. Every later answer belongs to a message
-//! that was sent after the marker.
+//! A leader has many AppendEntries in flight, and must sometimes know which of them a reply refers to: for
+//! example, whether a rejection was sent before or after the follower received a snapshot. A follower of this
+//! library repeats a sequence number from the request. A C dqlite follower does not, so the leader keeps an
+//! [`AnswerCounter`] in its [record of each follower](super::progress).
+//!
+//! Requests and replies stay in order on a connection, so counting both is enough as long as every request
+//! gets a reply. But some requests get none. For example, C dqlite ignores a snapshot while it is writing a
+//! snapshot of its own. The count is then too high, and the leader would wait for replies that never come.
+//!
+//! When too many replies are missing, the leader therefore sends a *marker*: an empty AppendEntries whose
+//! previous index lies far beyond any real log, and is different for each marker. The follower must reject
+//! the marker, and a rejection repeats the index. So the leader recognises that reply, and knows that every
+//! later reply belongs to a request that was sent after the marker.
+//!
+//! For example, the leader counts six outstanding replies, sends a marker, and then sends one heartbeat. When
+//! the rejection of the marker arrives, the six replies can no longer come. The leader resets the count to 1,
+//! for the heartbeat.
 
 use super::log::INDEX_MAX;
 use super::types::Index;
 
-/// Missing answers up to and including a probe's own, above which a marker is sent.
+/// Largest number of outstanding replies, up to and including the reply to a probe, that the leader waits
+/// for. With more outstanding replies, the leader sends a marker.
 const UNANSWERED_MAX: usize = 4;
 
-/// Index of the first marker less 1. No log reaches it, and C servers accept indexes of this size.
+/// Base of the marker indexes: the n-th marker has the index `MARKERS_BEGIN + n`. No real log reaches this
+/// index, and C dqlite still accepts indexes of this size.
 const MARKERS_BEGIN: Index = Index(INDEX_MAX.0 / 4);
 
-/// Counts of the messages to one server that are not answered yet.
+/// Counts of the requests to one follower that have not been answered yet.
 #[derive(Debug, Clone)]
 pub struct AnswerCounter {
-    /// Messages without an answer, snapshots included.
+    /// Number of requests without a reply, snapshots included.
     unanswered: usize,
-    /// Answers until the first one to a message of the current probe; 0 once that has arrived.
+    /// Number of replies up to and including the first reply that belongs to the current probe; 0 once that
+    /// reply has arrived. A probe is the leader's search for the index at which the two logs match.
     until_probe: usize,
-    /// Answers until the first one to a message after the snapshot. `None` until all of the snapshot is
-    /// sent.
+    /// Number of replies up to and including the first reply to the snapshot or to a later request. `None`
+    /// until the snapshot has been sent completely.
     until_after_snapshot: Option<usize>,
-    /// Markers sent. The n-th one has the index `MARKERS_BEGIN + n`.
+    /// Number of markers sent so far. The n-th marker has the index `MARKERS_BEGIN + n`.
     markers: u64,
-    /// Messages sent since the newest marker.
+    /// Number of requests sent since the newest marker.
     sent_since_marker: usize,
-    /// A server that seems to have lost entries: the number of markers sent before this was noticed, and the
-    /// last entry that it had acknowledged.
+    /// Present if the follower seems to have lost entries. Holds the number of markers that were sent before
+    /// the suspicion arose, and the last index that the follower had acknowledged.
     suspected_loss: Option<(u64, Index)>,
 }
 
 impl AnswerCounter {
-    /// Creates a counter for a connection on which nothing was sent.
+    /// Creates a counter for a follower to which nothing has been sent yet.
     pub fn new() -> AnswerCounter {
         AnswerCounter {
             unanswered: 0,
@@ -49,13 +63,13 @@ impl AnswerCounter {
         }
     }
 
-    /// Counts a message that was sent.
+    /// Counts a request that was sent and that expects a reply.
     pub fn message_sent(&mut self) {
         self.unanswered += 1;
         self.sent_since_marker += 1;
     }
 
-    /// Counts an answer that arrived.
+    /// Counts a reply, which belongs to the oldest outstanding request.
     pub fn answer_received(&mut self) {
         self.unanswered = self.unanswered.saturating_sub(1);
         self.until_probe = self.until_probe.saturating_sub(1);
@@ -64,59 +78,60 @@ impl AnswerCounter {
         }
     }
 
-    /// Forgets the messages of a connection that has ended.
+    /// Forgets the outstanding requests, because their connection has closed and no replies will come.
     pub fn connection_lost(&mut self) {
         self.unanswered = 0;
     }
 
     // ---- probes ----
 
-    /// Starts a probe: only answers to messages that are sent from now on belong to it.
+    /// Starts a new probe. Only replies to requests that are sent from now on belong to this probe.
     pub fn probe_started(&mut self) {
         self.until_probe = self.unanswered + 1;
     }
 
-    /// Whether the latest answer belongs to the current probe.
+    /// Whether the latest reply belongs to the current probe, and not to an earlier request.
     pub fn is_probe_answered(&self) -> bool {
         self.until_probe == 0
     }
 
-    /// Whether so many answers are missing before the probe's own that some of them will never arrive.
+    /// Whether so many replies are outstanding before the reply to the probe that some of them have probably
+    /// been lost.
     pub fn has_lost_count(&self) -> bool {
         self.until_probe > UNANSWERED_MAX
     }
 
     // ---- snapshots ----
 
-    /// Notes that a snapshot is being sent.
+    /// Records that the leader has started to send a snapshot.
     pub fn snapshot_started(&mut self) {
         self.until_after_snapshot = None;
     }
 
-    /// Counts a snapshot, all of which was sent.
+    /// Counts a snapshot that has been sent completely as one request.
     pub fn snapshot_sent(&mut self) {
         self.message_sent();
         self.until_after_snapshot = Some(self.unanswered);
     }
 
-    /// Whether all of the snapshot was sent.
+    /// Whether the snapshot has been sent completely.
     pub fn is_snapshot_sent(&self) -> bool {
         self.until_after_snapshot.is_some()
     }
 
-    /// Whether the latest answer belongs to the snapshot or to a message after it.
+    /// Whether the latest reply belongs to the snapshot or to a request that was sent after the snapshot.
     pub fn has_reached_snapshot(&self) -> bool {
         self.until_after_snapshot == Some(0)
     }
 
-    /// Notes that the server ignored the snapshot and will not answer it.
+    /// Records that the follower has ignored the snapshot, so that one reply fewer is outstanding.
     pub fn snapshot_ignored(&mut self) {
         self.unanswered = self.unanswered.saturating_sub(1);
     }
 
     // ---- markers ----
 
-    /// Counts a marker that is about to be sent. Returns its index.
+    /// Counts a marker that is about to be sent, and returns the `prev_index` for that marker.
     pub fn marker_sent(&mut self) -> Index {
         self.message_sent();
         self.sent_since_marker = 0;
@@ -124,34 +139,37 @@ impl AnswerCounter {
         Index(MARKERS_BEGIN.0 + self.markers)
     }
 
-    /// Whether a refusal at this index answers a marker.
+    /// Whether a rejection at this index is the reply to a marker, and not to a real AppendEntries.
     pub fn is_marker(rejected: Index) -> bool {
         rejected > MARKERS_BEGIN
     }
 
-    /// Whether a refusal at this index answers the newest marker.
+    /// Whether a rejection at this index is the reply to the newest marker.
     pub fn is_newest_marker(&self, rejected: Index) -> bool {
         rejected.0.checked_sub(MARKERS_BEGIN.0) == Some(self.markers)
     }
 
-    /// Starts counting anew when the newest marker is answered: only messages after it are unanswered.
+    /// Resets the count after the reply to the newest marker: only the requests sent after that marker are
+    /// still outstanding.
     pub fn newest_marker_answered(&mut self) {
         self.unanswered = self.sent_since_marker;
     }
 
     // ---- lost entries ----
 
-    /// Whether a marker is needed to find out if the server has lost entries.
+    /// Whether the follower seems to have lost entries, so that a marker is needed to find out.
     pub fn suspects_loss(&self) -> bool {
         self.suspected_loss.is_some()
     }
 
-    /// Whether a refusal proves that the server lost entries that it had acknowledged, up to `match_index`.
-    /// It says that its log ends at `last_index`.
+    /// Whether a rejection at the index `rejected` proves that the follower has lost entries. The follower
+    /// had acknowledged entries up to `match_index`, and the rejection says that its log ends at
+    /// `last_index`.
     ///
-    /// A refusal below `match_index` may be an old one, so it only raises the suspicion. The proof is the
-    /// answer to a marker sent since then, if the log still ends below what was acknowledged. Markers that
-    /// were never counted here were sent before the server was removed and added again.
+    /// A rejection at or below `match_index` may be an old reply, so it only raises a suspicion. The proof is
+    /// the reply to a marker that was sent after the suspicion arose, if the follower's log then still ends
+    /// before the acknowledged index. Replies to markers that this counter never counted are ignored: those
+    /// markers were sent before the follower was removed from the cluster and added again.
     pub fn proves_loss(&mut self, rejected: Index, last_index: Index, match_index: Index) -> bool {
         if rejected <= match_index && last_index < match_index {
             self.suspected_loss.get_or_insert((self.markers, match_index));

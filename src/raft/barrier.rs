@@ -1,16 +1,23 @@
-//! Barriers: entries without effect, whose commit proves that all entries before them are committed
-//! (dissertation 6.4). Part of the core.
+//! Appends barriers, which is dqlite's name for Raft's no-op log entries.
+//!
+//! A leader sometimes needs to commit an entry although no client is writing. A new leader does not know
+//! which entries of earlier terms are committed until it has committed an entry of its own term, and cannot
+//! serve reads before that (section 6.4 of the Raft dissertation). Likewise, a server that has lost data may
+//! vote again only after a new entry has been committed without it; see [`amnesia`](super::amnesia). In both
+//! cases the leader appends a barrier. The barrier changes no database, but its commit proves that all
+//! entries before it are committed.
 
 use super::Raft;
 use super::output::Outputs;
 use super::types::{Entry, EntryKind};
 use bytes::Bytes;
 
-/// Payload of a barrier entry, as C writes it. Readers ignore it.
+/// Payload of a barrier entry: eight zero bytes, the same as C dqlite writes. No reader interprets the
+/// payload.
 static BARRIER_PAYLOAD: [u8; 8] = [0; 8];
 
 impl Raft {
-    /// Appends a barrier entry and replicates it.
+    /// Appends a barrier to the leader's log, requests the disk write, and sends the entry to the followers.
     pub(super) fn append_barrier(&mut self, out: &mut Outputs) {
         let payload = Bytes::from_static(&BARRIER_PAYLOAD);
         let appended =

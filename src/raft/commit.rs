@@ -1,4 +1,20 @@
-//! Steps from durable to committed to applied entries (dissertation 3.5, 3.6.2). Part of the core.
+//! Advances a server's log entries from durable to committed to applied (sections 3.5 and 3.6.2 of the Raft
+//! dissertation).
+//!
+//! The Raft state machine does no I/O, so its caller reports when a disk write has finished or failed, and
+//! when entries have been applied to the databases. This module handles these reports, and contains the
+//! leader's commit rule: an entry of the current term is committed once a quorum of the voters has stored it
+//! durably.
+//!
+//! The leader writes to its own disk in parallel with the followers, and counts its own copy only after that
+//! write is durable. Otherwise a crash of the leader could leave a committed entry on less than a quorum. For
+//! example, the leader S1 has entries up to 10 on its disk, S2 has acknowledged 12, and S3 has
+//! acknowledged 9. Two of the three voters store entry 10, so the commit index is 10. When the disk of S1
+//! reports entry 12, the commit index moves to 12.
+//!
+//! The caller can also make the leader delay commits from a given index on. The caller does this while a
+//! client still relies on the promise that a database will not change; see
+//! [`read_leases`](super::read_leases).
 
 use super::configuration::Server;
 use super::error::StepError;
@@ -8,10 +24,12 @@ use super::types::{Index, Role, Seq, ServerId};
 use super::{Raft, StateData};
 
 impl Raft {
+    /// Handles `Input::Persisted`: all disk requests up to `seq` are durable. Continues everything that
+    /// waited for the disk.
     pub(super) fn persisted(&mut self, seq: Seq, out: &mut Outputs) -> Result<(), StepError> {
         self.persistence.acknowledge(seq)?;
-        // The snapshot must be requested before further entries are committed, or the databases would be
-        // ahead of it.
+        // A snapshot must be requested before further entries are committed. The caller carries out outputs
+        // in order, so the databases would otherwise be ahead of the snapshot's index.
         if !self.has(RaftDefect::SnapshotAfterCommit) {
             self.take_snapshot_if_due(out);
         }
@@ -26,25 +44,26 @@ impl Raft {
         Ok(())
     }
 
-    /// Handles a disk failure: no request from `seq` on is or will be durable.
+    /// Handles a disk failure: no request from `seq` on is durable or ever will be.
     ///
     /// Entries that are neither durable nor committed are removed from the log in memory, because a restart
     /// would not find them. A leader steps down, and all requests that wait for a commit fail with
-    /// "leadership lost", even those whose entries may still be reported durable. The owner must fence the
-    /// node: after a failed sync the state of the disk is unknown.
+    /// "leadership lost", even if their entries may still be reported as durable. The caller must halt the
+    /// node, because the state of the disk is unknown after a failed sync.
     pub(super) fn disk_failed(&mut self, seq: Seq, out: &mut Outputs) -> Result<(), StepError> {
         let lost = self.persistence.fail(seq)?;
         self.step_down(out);
         self.abort_transfer(out);
         if let Some(lost) = lost {
-            // Committed entries stay: a quorum of other servers may store them although this disk does not
-            // (dissertation 10.2.1).
+            // Committed entries stay in the log: a quorum of other servers may store them although this disk
+            // does not (dissertation 10.2.1).
             self.truncate_from(lost.max(self.commit_index.next()), out);
         }
         Ok(())
     }
 
-    /// Removes the entries from `index` on from the log in memory, with their configurations.
+    /// Removes the entries from `index` on from the log in memory. If a removed entry is a configuration, the
+    /// previous configuration takes effect again.
     pub(super) fn truncate_from(&mut self, index: Index, out: &mut Outputs) {
         assert!(index > self.commit_index, "truncation at {index}, committed {}", self.commit_index);
         self.log.truncate_from(self.wrong_truncation_start(index));
@@ -57,8 +76,9 @@ impl Raft {
         }
     }
 
-    /// Commits entries by the leader's rule: an entry of the current term is committed when a quorum stores
-    /// it, and all entries before it are committed with it (dissertation 3.6.2, figure 3.7).
+    /// Applies the leader's commit rule: an entry of the current term is committed when a quorum stores it,
+    /// and all earlier entries are committed with it (dissertation 3.6.2, figure 3.7). Stops before the first
+    /// entry that `Input::HoldCommits` holds back.
     pub(super) fn commit_by_counting(&mut self, out: &mut Outputs) {
         let StateData::Leader(leader) = &self.state else { return };
         let Some(stored) = self.quorum_index(self.match_index(self.options.id)) else { return };
@@ -70,7 +90,8 @@ impl Raft {
         }
     }
 
-    /// Sets the first entry that this leader must not commit yet, and commits what is free now.
+    /// Handles `Input::HoldCommits`: sets the first entry that this leader must not commit yet, and commits
+    /// the entries that are no longer held back.
     pub(super) fn hold_commits(&mut self, from: Option<Index>, out: &mut Outputs) {
         let StateData::Leader(leader) = &mut self.state else { return };
         leader.held_from = from;
@@ -78,25 +99,27 @@ impl Raft {
         self.confirm_reads(out);
     }
 
-    /// Returns the first entry that is held by [`Input::HoldCommits`](super::Input::HoldCommits).
+    /// Returns the first entry whose commit [`Input::HoldCommits`](super::Input::HoldCommits) holds back, if
+    /// any.
     pub fn held_from(&self) -> Option<Index> {
         let StateData::Leader(leader) = &self.state else { return None };
         leader.held_from
     }
 
-    /// Returns the last entry that a quorum stores, if only the hold delays its commit.
+    /// Returns the last entry that a quorum stores, if that entry would be committed but for
+    /// [`Input::HoldCommits`](super::Input::HoldCommits).
     pub fn delayed_commit(&self) -> Option<Index> {
         let held = self.held_from()?;
         self.quorum_index(self.match_index(self.options.id)).filter(|stored| *stored >= held)
     }
 
-    /// Whether entries would be committed if this leader's disk had stored its whole log.
+    /// Whether the commit index would advance if the leader's own disk had stored the whole log.
     pub(super) fn commits_with_disk(&self) -> bool {
         self.quorum_index(self.log.last_index()).is_some_and(|index| index > self.commit_index)
     }
 
-    /// Returns the highest index stored by a quorum of the voters, assuming that this server stores its log
-    /// up to `own`. A leader that is no voter does not count itself (dissertation 4.2.2).
+    /// Returns the highest index that a quorum of the voters stores, assuming that this server stores its log
+    /// up to `own`. A leader that is not a voter does not count itself (dissertation 4.2.2).
     fn quorum_index(&self, own: Index) -> Option<Index> {
         let configuration = self.configurations.current();
         let counts = |server: &&Server| server.role == Role::Voter || self.wrongly_counts(server);
@@ -108,8 +131,9 @@ impl Raft {
         stored.get(quorum - 1).copied()
     }
 
-    /// Returns the index up to which a server is known to store the same log (dissertation figure 3.1,
-    /// matchIndex). For this server it is the last durable index. Only a leader knows the indexes of others.
+    /// Returns the index up to which the server `id` is known to store the same log as this server
+    /// (matchIndex in dissertation figure 3.1). For this server itself, that is the last durable index. Only
+    /// a leader knows the value for other servers; a follower returns 0.
     pub fn match_index(&self, id: ServerId) -> Index {
         match &self.state {
             _ if id == self.options.id && self.has(RaftDefect::LeaderCountsUnpersisted) => {
@@ -121,7 +145,7 @@ impl Raft {
         }
     }
 
-    /// Commits all entries up to `index` and completes the requests that wait for them.
+    /// Commits all entries up to `index`, and completes the requests that were waiting for these entries.
     pub(super) fn advance_commit(&mut self, index: Index, out: &mut Outputs) {
         assert!(index > self.commit_index, "commit index went from {} to {index}", self.commit_index);
         assert!(index <= self.log.last_index(), "committed {index}, which is not in the log");
@@ -130,7 +154,9 @@ impl Raft {
         self.wrongly_adopt_committed(before, out);
         if let StateData::Leader(leader) = &mut self.state {
             leader.complete_through(index, out);
-            // A follower that stops must know this to leave a directory that C can start.
+            // Report the commit of a staged transaction to the followers at once. A follower that stops must
+            // know of that commit, so that it can replace the entry by a snapshot and leave a directory that
+            // C dqlite can start from.
             if (before.next()..=index).contains(&self.log.last_staged_commit()) {
                 self.heartbeat(out);
             }
@@ -138,8 +164,9 @@ impl Raft {
         }
     }
 
-    /// Steps down once a configuration in which this leader is no voter is committed (dissertation 4.2.2). A
-    /// last heartbeat tells the others about the commit, because none of them can be elected before it knows.
+    /// Steps down once a configuration is committed in which this leader is not a voter (dissertation 4.2.2).
+    /// A last heartbeat reports the commit to the followers, because none of them can be elected before it
+    /// knows of that commit.
     fn leave_if_removed(&mut self, out: &mut Outputs) {
         let committed = self.configurations.current_index() <= self.commit_index;
         if self.has(RaftDefect::RemovedLeaderStays) {
@@ -151,6 +178,8 @@ impl Raft {
         }
     }
 
+    /// Handles `Input::Applied`: the caller has applied all entries up to `index`. This may complete reads,
+    /// and may make a snapshot due.
     pub(super) fn applied(&mut self, index: Index, out: &mut Outputs) -> Result<(), StepError> {
         let applied = self.applied_index;
         let committed = self.commit_index;

@@ -1,9 +1,23 @@
-//! Companions of a founder: all servers that its cluster has ever had. Part of the core.
+//! Records the ids of all past members of a young cluster, so that its first server can recognise servers of
+//! another cluster.
 //!
-//! A founder that has lost its directory may be joined by another server that has lost its own. It is then
-//! not alone, but can still recognise the servers of the first cluster. As long as its cluster never had more
-//! than two voters, no other server is elected without its vote. So while it leads, its log has every
-//! configuration, and a server that is in none of them belongs to another cluster.
+//! The *bootstrap node* is the server that creates a cluster. If its data directory is lost, it creates a
+//! second, empty cluster at its next start, while the original cluster may still be running. A bootstrap node
+//! that is still alone notices the mistake when a server of the original cluster connects. But another server
+//! that has also lost its directory may join the new cluster first. The bootstrap node is then no longer
+//! alone, and needs another way to tell that a connecting server is foreign.
+//!
+//! [`Raft::is_outsider`] provides that test. As long as a cluster has never had more than two voters, no
+//! other server can be elected without the vote of the bootstrap node. So while the bootstrap node leads, its
+//! log contains every configuration that the cluster has ever had. A server that appears in none of these
+//! configurations must belong to another cluster.
+//!
+//! For example, S1 bootstrapped a cluster with S2 and S3. S1 and S2 lose their disks, S1 bootstraps again,
+//! and S2 joins S1. When S3 connects, S1 finds that its new cluster only ever had S1 and S2. So S1 asks S3
+//! about its cluster before it reads any Raft message from S3.
+//!
+//! The record is dropped once the cluster has three voters, or if a snapshot hides earlier configurations. No
+//! server is reported as foreign after that.
 
 use super::configuration::Configuration;
 use super::input::Start;
@@ -11,16 +25,17 @@ use super::types::ServerId;
 use super::{Raft, StateData};
 use std::collections::BTreeSet;
 
-/// Number of companions beyond which they are not recorded.
+/// Largest number of past members that are recorded. With more members, the record is dropped.
 const COMPANIONS_MAX: usize = 64;
 
-/// Ids in all configurations. `None` if the argument of this module does not apply, or if a snapshot hides
-/// some configurations.
+/// Ids of all servers that any configuration of this cluster has listed. `None` if the set may be incomplete:
+/// this server did not bootstrap the cluster, the cluster has had more than two voters or too many members,
+/// or a snapshot hides some configurations.
 #[derive(Debug, Clone, Default)]
 pub struct Companions(Option<BTreeSet<ServerId>>);
 
 impl Companions {
-    /// Returns the companions of the server `id` in the log with which it starts.
+    /// Collects the past members from the log with which the server `id` starts.
     pub fn of(start: &Start, id: ServerId) -> Companions {
         let decoded = start.log.changes().map(|(_, payload)| Configuration::decode(payload.clone()));
         let mut configurations = decoded.flatten().peekable();
@@ -30,7 +45,8 @@ impl Companions {
         companions
     }
 
-    /// Records a configuration.
+    /// Adds the servers of a configuration, or drops the record if the configuration has more than two
+    /// voters.
     pub fn add(&mut self, configuration: &Configuration) {
         let Some(ids) = &mut self.0 else { return };
         ids.extend(configuration.servers.iter().map(|server| server.id));
@@ -41,7 +57,8 @@ impl Companions {
 }
 
 impl Raft {
-    /// Whether this server leads a cluster that certainly never had the server `id`.
+    /// Whether this server is the leader and is certain that the server `id` was never a member of its
+    /// cluster.
     pub fn is_outsider(&self, id: ServerId) -> bool {
         let is_unknown = self.companions.0.as_ref().is_some_and(|ids| !ids.contains(&id));
         is_unknown && matches!(self.state, StateData::Leader(_))

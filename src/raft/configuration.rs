@@ -1,5 +1,10 @@
-//! The configuration of the cluster: its servers, its quorum, and its encoding in log entries and snapshot
-//! metadata. Used by the Raft core, the store and the wire.
+//! Defines a cluster's configuration, which is the list of its servers with their roles, and encodes it as
+//! bytes.
+//!
+//! Each server is a voter (replicates the log and votes), a stand-by (replicates without voting) or a spare
+//! (does neither). Only voters count towards a quorum. A configuration is stored in log entries and in the
+//! metadata of snapshots, and is sent between servers. The encoding must match that of C dqlite, Canonical's
+//! original C implementation, so that both can read the same data directory and share a cluster:
 //!
 //! ```text
 //!  0        1                 9
@@ -10,8 +15,9 @@
 //! +--------+-----------------+---------------------------------------------+-----------+
 //! ```
 //!
-//! Fields are not aligned. Readers ignore everything after the last server. Other writers leave garbage in
-//! the padding, so encodings must not be compared as bytes.
+//! Integers are little-endian and not aligned. The whole encoding is padded to a multiple of 8 bytes, and a
+//! reader ignores everything after the last server. Other implementations leave garbage in the padding, so
+//! compare decoded configurations, never their bytes.
 
 use super::types::{Role, ServerId};
 use crate::codec::{Reader, Truncated, Writer, pad8};
@@ -22,42 +28,43 @@ use std::collections::BTreeSet;
 const FORMAT: u8 = 1;
 const HEADER_SIZE: usize = 1 + 8;
 
-/// Member of the configuration.
+/// One member of a cluster, as a [`Configuration`] lists it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Server {
-    /// Id of the server.
+    /// Id of the server, unique within the cluster.
     pub id: ServerId,
-    /// Address at which others reach the server. The core does not interpret it. It contains no NUL.
+    /// Address at which other servers reach this server. The Raft core does not interpret the address, which
+    /// must not contain a NUL byte.
     pub address: String,
-    /// Role of the server.
+    /// Whether the server is a voter, a stand-by or a spare.
     pub role: Role,
 }
 
-/// Members of the cluster, in the order in which they were added.
+/// The members of a cluster, with their addresses and roles.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Configuration {
-    /// Members. The order is part of the encoding.
+    /// Members in the order in which they were added. The encoding preserves this order.
     pub servers: Vec<Server>,
 }
 
-/// Reason why bytes are not a valid configuration.
+/// Reason why [`Configuration::decode`] failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigurationError {
     /// The format number is not 1.
     #[error("configuration format {0} is unknown")]
     UnknownFormat(u8),
-    /// The bytes end before the last server does.
+    /// The input ends before the last server is complete.
     #[error("configuration is {0}")]
     Truncated(#[from] Truncated),
-    /// The address is not UTF-8.
+    /// The address of this server is not valid UTF-8.
     #[error("address of server {0} is not UTF-8")]
     AddressNotText(ServerId),
-    /// The role does not exist.
+    /// The role of a server is not one of the numbers 0, 1 and 2.
     #[error("server {id} has the unknown role {role}")]
     UnknownRole {
-        /// Server with that role.
+        /// Server that has the unknown role.
         id: ServerId,
-        /// Number of the role.
+        /// Role number that was found.
         role: u8,
     },
     /// Two servers have the same id.
@@ -84,33 +91,35 @@ impl Configuration {
         self.servers.iter().find(|server| server.address == address)
     }
 
-    /// Whether this server is a member, in any role.
+    /// Whether the server `id` is a member, in any role.
     pub fn contains(&self, id: ServerId) -> bool {
         self.get(id).is_some()
     }
 
-    /// Returns the voters, in order.
+    /// Returns the members that are voters, in the order of `servers`.
     pub fn voters(&self) -> impl Iterator<Item = &Server> {
         self.servers.iter().filter(|server| server.role == Role::Voter)
     }
 
-    /// Whether this server is a voter.
+    /// Whether the server `id` is a member and a voter.
     pub fn is_voter(&self, id: ServerId) -> bool {
         self.get(id).is_some_and(|server| server.role == Role::Voter)
     }
 
-    /// Whether this server is the only voter, and so a quorum by itself.
+    /// Whether the server `id` is the only voter, and thus a quorum by itself.
     pub fn is_sole_voter(&self, id: ServerId) -> bool {
         self.is_voter(id) && self.voters().count() == 1
     }
 
-    /// Returns the size of a majority of the voters. Without voters it is 1, which cannot be reached.
+    /// Returns the number of voters that form a majority. Without voters the result is 1, a quorum that can
+    /// never be reached.
     pub fn quorum(&self) -> usize {
         self.voters().count() / 2 + 1
     }
 
-    /// Refuses a configuration that ends its cluster: without a voter nobody can change it again, and a
-    /// snapshot with a larger one cannot be read.
+    /// Fails if this configuration would make its cluster unusable. Without a voter, no later configuration
+    /// could be committed. If the encoding is larger than [`CONFIGURATION_SIZE_MAX`], a snapshot that
+    /// contains it could not be read.
     pub fn check(&self) -> Result<(), String> {
         let size = self.encoded_len() as u64;
         if self.voters().next().is_none() {
@@ -128,11 +137,11 @@ impl Configuration {
         pad8(HEADER_SIZE + servers)
     }
 
-    /// Encodes the configuration, padded with zeros.
+    /// Encodes the configuration in the format of the module documentation, padded with zeros.
     ///
     /// # Panics
-    /// Panics if an address contains a NUL. Decoding never returns such an address, and the core refuses to
-    /// add one.
+    /// Panics if an address contains a NUL byte. Decoding never returns such an address, and the Raft core
+    /// refuses to add one.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(self.encoded_len());
         out.put_u8(FORMAT);
@@ -149,7 +158,8 @@ impl Configuration {
         out.into()
     }
 
-    /// Decodes a configuration. Bytes after the last server are ignored.
+    /// Decodes a configuration, and checks that ids and addresses are unique. Bytes after the last server are
+    /// ignored.
     pub fn decode(bytes: Bytes) -> Result<Configuration, ConfigurationError> {
         let mut reader = Reader::new(bytes);
         let format = reader.u8()?;
@@ -160,7 +170,7 @@ impl Configuration {
         let mut servers = Vec::new();
         let mut ids = BTreeSet::new();
         let mut addresses = BTreeSet::new();
-        // The count may be wrong, so no memory is allocated for it in advance.
+        // `count` is untrusted input, so no memory is reserved for that many servers in advance.
         for _ in 0..count {
             let server = decode_server(&mut reader)?;
             if !ids.insert(server.id) {

@@ -1,17 +1,43 @@
-//! Choice of the way in which a follower catches up: by the log, by the difference between its databases and
-//! the leader's, or by the snapshot file. Part of the core.
+//! Decides how a follower that has fallen behind catches up: from the log, from the snapshot file, or by
+//! receiving only the database pages that it lacks.
 //!
-//! For Raft, a difference is a snapshot that the leader has captured in memory (`db::difference` has the
-//! argument for its content). It ends at the settled index, so it is committed, divides no staged
-//! transaction, and the log goes on from it.
+//! # The problem
 //!
-//! A follower says in each answer whether it takes differences. If an answer shows a [`Gap`], the core sends
-//! that follower nothing until the owner has chosen with [`Input::CloseGap`](super::Input::CloseGap), which
-//! it does at once. Only the owner knows what a difference would save.
+//! Standard Raft sends a lagging follower all missing log entries, or the whole snapshot if those entries
+//! were compacted. Both can be wasteful: the entries may rewrite the same pages many times, and the follower
+//! already has most pages of the snapshot. *Catch-up by difference* is a third way. The two servers compare
+//! page hashes, and the leader sends only the pages that differ. `db::replication::difference` implements
+//! that transfer, and this module decides when to use it.
 //!
-//! A follower stores no entries while it builds a snapshot. So if the log reaches back far enough, there is a
-//! choice only when a follower returns, and only while the others form a quorum. After
-//! [`ATTEMPTS_MAX`] differences that were not installed, a follower gets the log or the snapshot file.
+//! # The decision
+//!
+//! A follower announces in each reply whether it accepts differences. If a reply shows that the follower is
+//! far behind, the Raft state machine records a [`Gap`] and sends that follower nothing more. The caller of
+//! the state machine then chooses at once, with [`Input::CloseGap`](super::Input::CloseGap). The caller must
+//! choose because only the caller knows the databases, and thus how much a difference would save.
+//!
+//! * If the leader's log no longer has the missing entries, a difference replaces the snapshot file.
+//! * If the log still has the entries, a difference is an option only if they are large enough, the follower
+//!   has just returned from an absence, and the other voters form a quorum without the follower. The reason
+//!   is that a follower stores no entries while it receives a difference, so commits must not depend on that
+//!   follower.
+//! * After [`ATTEMPTS_MAX`] differences in a row that were not installed, the follower gets the log or the
+//!   snapshot file.
+//!
+//! # Example
+//!
+//! S1 leads S2 and S3, and has applied its log up to index 9000. S3 returns after an outage, and its first
+//! reply shows that its log ends at 5000. The log of S1 still has entries 5001 to 9000, which take 40 MiB,
+//! and S1 and S2 form a quorum. So S1 records `Gap::InLog`. The caller finds that these entries changed only
+//! 2 MiB of distinct pages, and chooses a difference. S3 receives these pages, installs the result as a
+//! snapshot at index 9000, and then receives ordinary entries from 9001 on.
+//!
+//! # Why this is safe
+//!
+//! To Raft, a difference is an ordinary snapshot, which the leader captures in memory instead of reading it
+//! from a file. The difference ends at an applied index, so its content is committed and the leader's log
+//! continues from there. That index is never in the middle of a transaction that spans several entries
+//! ([`Raft::settled_index`]).
 
 use super::message::AppendEntriesResult;
 use super::output::Outputs;
@@ -19,49 +45,55 @@ use super::progress::{Mode, Progress};
 use super::types::{Index, ServerId, Term, Time};
 use super::{Raft, StateData};
 
-/// Number of differences that a follower gets in a row without success.
+/// Number of unsuccessful differences in a row after which a follower gets the log or the snapshot file
+/// instead.
 const ATTEMPTS_MAX: u32 = 3;
-/// Number of heartbeat intervals without an answer after which a follower was away.
+/// Number of heartbeat intervals without a reply after which a follower counts as absent.
 const ABSENCE_HEARTBEATS: u64 = 2;
 
-/// Entries that a follower lacks.
+/// Range of entries that a follower lacks, for which the caller must choose a way of catching up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Gap {
-    /// The log does not have them any more.
+    /// The leader cannot send the entries from its log, so the follower needs a difference or the snapshot
+    /// file.
     BeyondLog,
-    /// The log has them.
+    /// The leader's log still has the entries, but a difference may be cheaper.
     InLog {
-        /// Last entry that the follower has, or that is on its way.
+        /// Last entry that the follower has, or that has already been sent to the follower.
         after: Index,
         /// Size of the entries that a difference would replace, in bytes.
         log_bytes: u64,
     },
 }
 
-/// A leader's record of the differences for one follower.
+/// A leader's state of catch-up by difference for one follower.
 #[derive(Debug, Clone, Default)]
 pub struct Differences {
     is_supported: bool,
-    /// Number of differences since the follower last had all that they contain.
+    /// Number of differences that were sent since the follower last installed one, or otherwise reached
+    /// `sent`.
     attempts: u32,
-    /// Last index of the newest of them.
+    /// Last index of the newest difference that was sent.
     sent: Index,
     answered_at: Time,
-    /// Gap for which the owner must choose.
+    /// Gap for which the caller has not chosen yet. The follower is sent nothing meanwhile.
     pub gap: Option<Gap>,
-    /// Last index of the difference that the owner has chosen, until it is put out.
+    /// Last index of the difference that the caller has chosen, until `Output::SendSnapshot` is emitted for
+    /// it.
     pub chosen: Option<Index>,
 }
 
 impl Differences {
-    /// Whether the follower gets a difference instead of the snapshot file.
+    /// Whether the follower gets a difference instead of the snapshot file: it accepts differences, and not
+    /// too many attempts have failed.
     pub fn replace_snapshots(&self) -> bool {
         self.is_supported && self.attempts < ATTEMPTS_MAX
     }
 }
 
 impl Progress {
-    /// Must be called before an answer is handled. Returns whether the server has returned with it.
+    /// Records a reply of the follower, and returns whether the follower has just returned: it was silent for
+    /// a while, or the leader is still probing its log. Must be called before the reply is handled.
     pub(super) fn returns_with(
         &mut self,
         result: &AppendEntriesResult,
@@ -71,34 +103,39 @@ impl Progress {
         self.differences.is_supported = result.features.takes_differences();
         let before = std::mem::replace(&mut self.differences.answered_at, now);
         let was_silent = now.0 > before.0 + ABSENCE_HEARTBEATS * heartbeat_ms;
-        // This is the answer of a server that installs a snapshot or has a full disk.
+        // A success at index 0 is the reply of a follower that is installing a snapshot or has a full disk.
         let is_busy = result.rejected == Index(0) && result.last_index == Index(0);
         (was_silent || matches!(self.mode, Mode::Probe { .. })) && !is_busy
     }
 }
 
 impl Raft {
-    /// Lets this server send and take differences. Less log than `log_bytes_min` is always sent as it is.
+    /// Enables sending and accepting differences. A follower that lacks less than `log_bytes_min` bytes of
+    /// available log always gets the log entries.
     pub fn with_differences(mut self, log_bytes_min: u64) -> Raft {
         self.difference_log_bytes_min = Some(log_bytes_min);
         self
     }
 
-    /// Returns the gap of a server for which the owner must choose. It may arise with each answer.
+    /// Returns the gap of the follower `id`, if the caller must choose how that follower catches up. Any
+    /// reply can reveal a gap, so the caller checks after each message.
     pub fn gap(&self, id: ServerId) -> Option<Gap> {
         let StateData::Leader(leader) = &self.state else { return None };
         leader.progress.get(&id)?.differences.gap
     }
 
-    /// Returns the entry up to which a follower should commit its log before it takes a difference that ends
-    /// at `last`. After a start its databases lack that log, all of which it would receive again.
+    /// Returns the index and term up to which this follower should commit and apply its own log before it
+    /// accepts a difference that ends at `last`. After a restart, the databases do not yet contain the
+    /// entries that the previous process knew to be committed, so the follower would receive all their pages
+    /// again.
     pub fn commit_before_difference(&self, last: Index) -> Option<(Index, Term)> {
         let known = self.known_commit();
         let term = self.log.term_at(known)?;
         (self.commit_index < known && known < last && !self.has_amnesia()).then_some((known, term))
     }
 
-    /// Looks for a gap after the answer of a server was handled.
+    /// Records a gap for the follower `id` if a difference is possible. Called after a reply of that follower
+    /// has been handled.
     pub(super) fn find_gap(&mut self, id: ServerId, has_returned: bool) {
         let Some(log_bytes_min) = self.difference_log_bytes_min else { return };
         let index = self.settled_index();
@@ -106,7 +143,8 @@ impl Raft {
         let StateData::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(&id) else { return };
         let after = Index(progress.next_index.0 - 1);
-        // What was written during a snapshot follows as log. Otherwise differences might never end.
+        // Entries that were written while a snapshot or a difference was being sent follow as ordinary log.
+        // Otherwise, under constant writes, one difference could follow another for ever.
         let has_new_snapshot = match progress.differences.attempts {
             0 => progress.log_needed_after(self.now).is_some(),
             _ => after >= progress.differences.sent,
@@ -127,7 +165,8 @@ impl Raft {
         }
     }
 
-    /// Whether the other voters that get entries form a quorum.
+    /// Whether the leader and the voters that are currently replicating form a quorum without the server
+    /// `absent`.
     fn has_quorum_without(&self, absent: ServerId) -> bool {
         let StateData::Leader(leader) = &self.state else { return false };
         let replicates = |other: &Progress| other.mode == Mode::Pipeline && other.checks_since_answer < 2;
@@ -137,6 +176,8 @@ impl Raft {
         others.count() >= configuration.quorum()
     }
 
+    /// Handles `Input::CloseGap`: resumes replication to the follower `id`, starting with a difference if the
+    /// caller chose one.
     pub(super) fn close_gap(&mut self, id: ServerId, by_difference: bool, out: &mut Outputs) {
         let index = self.settled_index();
         let Some(differences) = self.differences_of(id) else { return };
@@ -146,7 +187,8 @@ impl Raft {
         differences.chosen = by_difference.then_some(index);
         self.replicate_to(id, false, out);
         let Some(differences) = self.differences_of(id) else { return };
-        // A spare gets nothing, for example. The choice must not stay, because the owner's state moves on.
+        // `replicate_to` consumes `chosen` if it sends the difference. It may send nothing, for example to a
+        // spare. The choice must then be dropped, because the caller's databases will move past `index`.
         if by_difference && differences.chosen.take().is_none() {
             differences.attempts += 1;
             differences.sent = index;

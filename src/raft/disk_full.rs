@@ -1,21 +1,42 @@
-//! Behaviour on a full disk: entries that could not be written leave the log, and the server goes on. Part of
-//! the core.
+//! Keeps a server running when its disk has no space for new log entries.
 //!
-//! No promise is broken: an entry counts as stored on this server only once it is durable, and answers wait
-//! for that. So dropped entries can be removed from the log in memory, as in a truncation. Entries that other
-//! servers have committed stay in memory, may be applied already, and are written when there is space.
+//! A failed write normally halts the node, because the state of the disk is unknown afterwards. A full disk
+//! is different: the condition is common and temporary, and the storage layer knows exactly which entries
+//! were written. Halting would also stop reads, and the snapshots that could free space. So the server drops
+//! the entries that did not fit, and tries the disk again after [`DISK_FULL_RETRY_MS`].
 //!
-//! * A leader steps down, because its log must not become shorter within a term: other servers may hold the
-//!   removed entries. The servers with space elect a new leader. A sole voter cannot be replaced, so it is
-//!   elected again as soon as possible. A server without others has replicated nothing and goes on leading.
-//! * A follower appends no entries until the disk is tried again. It answers AppendEntries like heartbeats,
-//!   so that its leader regards it as active.
-//! * Votes are written like any other request. A server whose disk lacks a committed entry does not campaign.
-//! * A follower tells its leader when only the reserve of its disk is left. If no quorum has more, the
-//!   leader's owner refuses new transactions, so that the reserve stays for the entries that let a snapshot
-//!   free space.
-//! * A leader does not give up the leadership early: disks often fill up together, and it would move around.
-//! * A new leader cannot commit its first entry while a majority of the disks is full, so reads wait too.
+//! Dropping these entries breaks no promise. An entry counts as stored on this server only once it is
+//! durable, and acknowledgements wait for that moment. So the entries can be removed from the log in memory,
+//! as in an ordinary truncation. The exception is entries that a quorum of other servers has already
+//! committed. These entries stay in memory, may already be applied, and are written when there is space
+//! again.
+//!
+//! # On a leader
+//!
+//! A leader that drops entries steps down. Its log must not become shorter within a term, because followers
+//! may hold the dropped entries. For example, if S1 dropped entry 50 of term 3 and then appended a different
+//! entry 50 in the same term, a follower with the first entry could not tell the two apart. The servers with
+//! space then elect a new leader. A sole voter cannot be replaced, so it is elected again, in a new term, as
+//! soon as possible. A server without any peers has sent its entries to nobody, so it normally fails the
+//! affected writes and remains the leader.
+//!
+//! A leader does not step down in advance, when its space merely runs low. Disks often fill up together, and
+//! the leadership would keep moving from server to server.
+//!
+//! # On a follower
+//!
+//! A follower appends no entries until it tries the disk again. Meanwhile it replies to each AppendEntries as
+//! if to a heartbeat, so that the leader still regards the follower as alive.
+//!
+//! A server normally keeps a reserve of preallocated log space, and a follower reports to its leader when
+//! only that reserve is left. If no quorum has more space, the leader refuses new transactions. The reserve
+//! then remains available for the entries that are needed before a snapshot can free space.
+//!
+//! # Elections
+//!
+//! Votes are written as usual. A server does not campaign while its disk lacks a committed entry. While the
+//! disks of a majority are full, a new leader cannot commit the first entry of its term, so reads wait as
+//! well as writes.
 
 use super::error::StepError;
 use super::output::{Output, Outputs};
@@ -25,16 +46,20 @@ use super::{Raft, StateData};
 use crate::config::DISK_FULL_RETRY_MS;
 
 impl Raft {
+    /// Handles `Input::DiskFull`: the appends from request `seq` on were dropped, and the log on disk ends at
+    /// `stored`.
     pub(super) fn disk_full(&mut self, seq: Seq, stored: Index, out: &mut Outputs) -> Result<(), StepError> {
         let before = self.persistence.persisted_index();
         self.persistence.drop_appends(seq, stored)?;
         self.disk_retry_at = Some(Time(self.now.0 + DISK_FULL_RETRY_MS));
-        // A part of the dropped append may be stored, and counts.
+        // A part of the dropped append may have been stored, and that part counts towards a commit.
         self.commit_by_counting(out);
         let kept = self.persistence.persisted_index().max(self.commit_index);
-        // If a proposal is stored in part, its outcome is unknown, and it cannot be refused.
+        // If a proposal is stored in part, its outcome is unknown, so it cannot be refused with `DiskFull`.
+        // The leader must step down instead.
         let partly = self.persistence.persisted_index() > before;
-        // A refusal drops all speculative transactions of its database, so no held entry may precede it.
+        // The same applies if stored entries are still held back from their commit. Refusing a proposal
+        // discards all uncommitted transactions of its database, which may include such an entry.
         let is_held = kept > self.commit_index;
         if partly || is_held || !self.is_alone() {
             let led = matches!(self.state, StateData::Leader(_));
@@ -52,12 +77,14 @@ impl Raft {
         Ok(())
     }
 
-    /// Retries the dropped appends when it is time.
+    /// Ends the pause after a full disk when its time is over, and requests again the write of the entries
+    /// that are in memory but not on disk.
     pub(super) fn disk_full_tick(&mut self, out: &mut Outputs) {
         if self.disk_retry_at.is_none_or(|until| self.now < until) {
             return;
         }
-        // An installation may replace the log. If it fails, the appends are still missing.
+        // Keep waiting while a snapshot is being installed. The snapshot may replace the log, but if the
+        // installation fails, the entries must still be written.
         let wait = self.installation.is_some();
         self.disk_retry_at = wait.then_some(Time(self.now.0 + DISK_FULL_RETRY_MS));
         let first_index = self.persistence.last_index().next();
@@ -69,7 +96,8 @@ impl Raft {
         out.push(Output::Append { first_index, entries, seq });
     }
 
-    /// Whether this server leads, and full disks leave too few voters for a commit.
+    /// Whether this server is the leader, and so many voters are short of disk space or silent that the rest
+    /// is no quorum. At least one of them must be short of space. The caller then refuses new transactions.
     pub fn lacks_quorum_with_space(&self) -> bool {
         let StateData::Leader(leader) = &self.state else { return false };
         if !leader.progress.values().any(|progress| progress.is_space_low) {
@@ -83,7 +111,8 @@ impl Raft {
             && configuration.voters().count() - unable < configuration.quorum()
     }
 
-    /// Whether no other server can have received uncommitted entries.
+    /// Whether this server is the only member of its cluster, so that no other server can have received its
+    /// uncommitted entries.
     fn is_alone(&self) -> bool {
         let [current, previous] = [self.configurations.current(), self.configurations.previous()];
         let alone = current.servers.len() == 1 && current.is_voter(self.options.id);

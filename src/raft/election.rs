@@ -1,23 +1,41 @@
-//! Elections (dissertation 3.4), with pre-vote (9.6) and protection of an active leader (4.2.3). Part of the
-//! core.
+//! Elects a leader: runs the election timer, requests and grants votes, and switches a server between
+//! follower, candidate and leader.
 //!
-//! Differences from C and the dissertation:
+//! The algorithm is that of the Raft dissertation (section 3.4), with two of its extensions. Both keep a
+//! server that was disconnected from deposing a healthy leader when it returns. With *pre-vote* (9.6), a
+//! server first asks whether it would win, and raises its term only if a quorum says yes. With *leader
+//! stickiness* (4.2.3), a server refuses votes while it hears from a leader.
 //!
-//! * A server grants votes even if it is no voter in its own configuration (dissertation 4.2.2); C refuses.
-//!   The candidate decides whose votes count. With C's rule, a leader that restarts after storing a promotion
-//!   that nobody else received could not be elected: the promoted server would refuse for ever.
-//! * A voter that is being demoted or removed may campaign until that change is committed (dissertation
-//!   4.2.2). C allows this only to a leader. But this server may be the only one with that change in its log,
-//!   and would refuse its vote to all others.
-//! * A candidate without a majority goes back to pre-vote; C keeps increasing the term. So only the first
-//!   election after TimeoutNow disrupts a leader, and leases rely on that.
-//! * When two candidates ask each other for a pre-vote, one of them gives up its own. A server that grants a
-//!   pre-vote after losing the connection to its leader delays its own campaign. Both avoid split votes,
-//!   which short timeouts would make frequent.
-//! * TimeoutNow is remembered until the log is durable; C ignores it since 1.16 if the log is not.
-//! * The refusal of a pre-vote reports a higher term. In C, two servers can refuse each other for ever, one
-//!   because of its log and the other because of its term.
-//! * A server grants one vote in a term. C makes an exception for the target of a transfer.
+//! A follower does not always wait for the election timeout. If the connection from its leader closes, the
+//! follower campaigns as soon as it has kept its promise not to vote during the leader's
+//! [lease](super::lease), which takes about 170 ms. It then repeats a failed campaign a few times with
+//! similarly short timeouts.
+//!
+//! # Differences from C dqlite and from the dissertation
+//!
+//! C dqlite is Canonical's original C implementation, with which this one can share a cluster.
+//!
+//! * **A server grants votes even if it is not a voter in its own configuration** (dissertation 4.2.2), and
+//!   the candidate decides whose votes count. C dqlite refuses such votes, which can block a cluster. Suppose
+//!   that the leader S1 stores the promotion of S2 to voter, and restarts before any other server has
+//!   received that entry. S1 may now need the vote of S2, but S2 does not know that it is a voter and would
+//!   refuse for ever.
+//! * **A voter that is being demoted or removed may campaign until that change is committed** (dissertation
+//!   4.2.2). C dqlite allows this only to a leader. But the voter may be the only server with that change in
+//!   its log. It would then refuse its vote to every other candidate, and no server could be elected.
+//! * **A candidate that wins no majority goes back to pre-vote**, whereas C dqlite keeps raising the term. As
+//!   a result, only the first election after a TimeoutNow message (the leader's request to take over)
+//!   overrides leader stickiness. The proof of the lease relies on that.
+//! * **Candidates yield to each other.** When two candidates ask each other for a pre-vote, one of them
+//!   withdraws its own pre-vote. A server that grants a pre-vote after losing the connection to its leader
+//!   delays its own campaign. Both rules avoid split votes, which the short timeouts would make frequent.
+//! * **A TimeoutNow message is remembered until the log is durable.** Since release 1.16, C dqlite ignores
+//!   the message if its log is not durable yet.
+//! * **The refusal of a pre-vote reports the higher term of the refusing server.** In C dqlite, two servers
+//!   can refuse each other for ever: one because it has the more complete log, and the other because it has
+//!   the higher term.
+//! * **A server never grants two votes in one term.** C dqlite makes an exception for the target of a
+//!   leadership transfer.
 
 use super::Raft;
 use super::StateData;
@@ -31,85 +49,93 @@ use super::suspicion::LeaderSilence;
 use super::types::{Seq, ServerId, Term, Time};
 use std::collections::BTreeSet;
 
-/// Number of consecutive campaigns with a short timeout after the connection to the leader has ended.
+/// Number of consecutive campaigns that use a short timeout after the connection from the leader has closed.
 const FAST_CAMPAIGNS_MAX: u8 = 4;
 
-/// Highest term of a server. It is far above that of real clusters and keeps arithmetic on terms from
-/// overflowing.
+/// Highest term that a server can reach. The value is far above the terms of real clusters, and keeps
+/// arithmetic on terms from overflowing.
 pub const TERM_MAX: Term = Term(u64::MAX / 2);
 
-/// Timer of followers and candidates. A server campaigns when it fires.
+/// Election timer of a follower or candidate. The server campaigns when the timer fires.
 #[derive(Debug, Clone, Default)]
 pub struct ElectionTimer {
     timeout_ms: u64,
     pub fires_at: Time,
 }
 
-/// State of a follower.
+/// State that a server has only while it is a follower.
 #[derive(Debug, Clone, Default)]
 pub struct Follower {
     /// Leader of the current term, if known.
     pub leader: Option<Peer>,
-    /// Whether the connection from the leader has ended, or its silence has raised an alarm, and no message
-    /// has arrived since.
+    /// Whether the leader is suspected to have failed: its connection has closed or its silence deadline has
+    /// expired, and no message from the leader has arrived since.
     pub connection_lost: bool,
-    /// Wait for the next message, if the leader has promised to send one soon.
+    /// Deadline for the leader's next message, if the leader has promised to send one soon; see
+    /// [`suspicion`](super::suspicion).
     pub silence: Option<LeaderSilence>,
-    /// Request of the leader to take over, which waits until the log is durable.
+    /// The leader's request to take over the leadership, which waits until this server's log is durable.
     handover: Option<TimeoutNow>,
-    /// Heartbeats that this server refused since the leader sent anything else.
+    /// Heartbeats that this server has rejected in a row.
     pub refusals: Refusals,
 }
 
-/// Refusals of heartbeats, since the leader sent entries or a heartbeat that matched.
+/// A follower's count of consecutive rejected heartbeats, from which it detects a C dqlite leader that
+/// ignores the rejections. The count restarts when an AppendEntries matches the log.
 #[derive(Debug, Clone, Default)]
 pub struct Refusals {
     pub count: u32,
-    /// Whether the leader has answered a question as a C server does.
+    /// Whether a reply of the leader has shown that the leader runs C dqlite.
     pub by_c_leader: bool,
 }
 
 impl Follower {
-    /// Whether this server campaigns as soon as its log is durable.
+    /// Whether the leader has asked this server to take over, so that it campaigns as soon as its log is
+    /// durable.
     pub fn is_handed_over_to(&self) -> bool {
         self.handover.is_some()
     }
 }
 
-/// State of a candidate.
+/// State that a server has only while it is a candidate.
 #[derive(Debug, Clone)]
 pub struct Candidate {
     phase: Phase,
-    /// Servers that granted their vote in this phase.
+    /// Servers that have granted their vote or pre-vote in the current phase.
     votes: BTreeSet<ServerId>,
-    /// Disk request for the candidate's own vote, which counts once it is durable.
+    /// Disk request that stores the candidate's vote for itself. That vote counts only once it is durable.
     own_vote: Option<Seq>,
-    /// Number of further campaigns with a short timeout, after the connection to the leader has ended.
+    /// Number of further campaigns that use a short timeout, because the connection from the leader has
+    /// closed.
     fast_campaigns_left: u8,
 }
 
+/// Phase of a campaign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Asks whether it would win an election (dissertation 9.6).
+    /// The candidate asks whether it would win an election, without raising its term (dissertation 9.6).
     PreVote,
-    /// Requests votes.
+    /// The candidate has raised its term and requests real votes.
     Vote,
 }
 
 impl Raft {
     // ---- timers ----
 
-    /// Returns the time at which this server campaigns; `None` if it must not, because it is no voter
-    /// (dissertation 4.2.1) or its disk has failed.
+    /// Returns the time at which this server campaigns. Returns `None` if the server must not campaign,
+    /// because it is not a voter (dissertation 4.2.1), has amnesia, or its disk has failed.
     pub(super) fn election_deadline(&self) -> Option<Time> {
         let free = if self.keeps_promises() { self.vote_window_end() } else { self.abstains_until() };
         let earliest = self.timer.fires_at.max(free);
         (self.may_lead() && !self.persistence.has_failed()).then_some(earliest)
     }
 
-    /// Whether this server may become leader: it is a voter, or was one until a change that is not committed.
-    /// It may be the only server with that change in its log, so it could not vote for any other
-    /// (dissertation 4.2.2).
+    /// Whether this server may become leader: it is a voter, or was a voter before a configuration change
+    /// that is not committed yet. In the second case it may be the only server with that change in its log,
+    /// so that it could not vote for any other candidate (dissertation 4.2.2).
+    ///
+    /// A server with amnesia may not lead, unless a roll call has shown that no voter has a more complete
+    /// log.
     fn may_lead(&self) -> bool {
         if self.amnesia.is_some() && !self.has_reached_floor() && !self.has(RaftDefect::AmnesiacCampaigns) {
             return false;
@@ -120,14 +146,16 @@ impl Raft {
         self.configurations.current().is_voter(id) || (demoted && !self.has(RaftDefect::DemotedVoterGivesUp))
     }
 
-    /// Restarts the timer with a random timeout, so that candidates seldom compete (dissertation 3.4).
+    /// Restarts the election timer with a new random timeout, so that candidates seldom compete (dissertation
+    /// 3.4).
     fn draw_timer(&mut self) {
         let base = self.options.election_timeout_ms;
         self.timer.timeout_ms = base + self.rng.below(base);
         self.restart_timer();
     }
 
-    /// Restarts the timer with a short random timeout, after the connection to the leader has ended.
+    /// Restarts the election timer with a short random timeout, for use after the connection from the leader
+    /// has closed.
     fn draw_fast_timer(&mut self) {
         let base = self.options.vote_window_ms();
         self.timer.timeout_ms = base + self.rng.below(base);
@@ -138,25 +166,27 @@ impl Raft {
         self.timer.fires_at = Time(self.now.0 + self.timer.timeout_ms);
     }
 
-    /// Lets the timer fire as soon as this server may vote. Used when no other server can be elected.
+    /// Makes the election timer fire as soon as this server may vote. Used when no other server can be
+    /// elected.
     pub(super) fn campaign_as_soon_as_allowed(&mut self) {
         self.timer.fires_at = self.vote_window_end().max(self.now);
     }
 
-    /// Returns the end of the time in which this server grants no vote; see the modules `lease` and
-    /// `read_leases`.
+    /// Returns the time before which this server grants no vote, because of its promise to a leader (see
+    /// `lease`) or because clients hold its read leases (see `read_leases`).
     pub(super) fn vote_window_end(&self) -> Time {
         self.promised_until.max(self.abstains_until())
     }
 
-    /// Whether this server observes the rule for voters, as it does without a planted defect.
+    /// Whether this server observes the voting rule of `lease`. Always true unless a planted defect is
+    /// switched on.
     fn keeps_promises(&self) -> bool {
         let lost = matches!(&self.state, StateData::Follower(Follower { connection_lost: true, .. }));
         !(self.has(RaftDefect::NoLeaseSupport) || lost && self.has(RaftDefect::ConnectionLostIsDeath))
     }
 
-    /// Handles the end of the connection from the leader. The leader may be alive and hold a lease, so this
-    /// only brings the campaign forward, at most to the end of the vote window.
+    /// Handles the closing of the connection from the leader `id`. The leader may still be alive and hold a
+    /// lease, so this only brings the campaign forward, and never to before the end of the vote window.
     pub(super) fn connection_lost(&mut self, id: ServerId) {
         let StateData::Follower(follower) = &mut self.state else { return };
         if follower.leader.as_ref().is_none_or(|leader| leader.id != id) {
@@ -170,8 +200,9 @@ impl Raft {
         }
     }
 
-    /// Returns the number of consecutive campaigns with a short timeout. Those after an alarm last for an
-    /// election timeout, because the network may be down for as long, which must cost no further one.
+    /// Returns how many consecutive campaigns use a short timeout. After an expired silence deadline, the
+    /// short campaigns go on for a whole election timeout. The network may be down for that long, and its
+    /// return should not be followed by the wait for another election timeout.
     fn fast_campaigns(&self) -> u8 {
         if !self.is_alarmed() {
             return FAST_CAMPAIGNS_MAX;
@@ -180,13 +211,14 @@ impl Raft {
         u8::try_from(count).unwrap_or(u8::MAX).max(FAST_CAMPAIGNS_MAX)
     }
 
-    /// Campaigns as after the loss of the leader's connection, if there is no leader to wait for: servers
-    /// have just founded their cluster, or found each other after a move, or this one is needed as a leader.
+    /// Campaigns as early as after the loss of the leader's connection, if this server knows no leader. Used
+    /// when the servers have just bootstrapped their cluster, when they have found each other after an
+    /// address change, or when this server may be the only one that can be elected.
     pub(super) fn campaign_soon(&mut self) {
         let fast_campaigns = self.fast_campaigns();
         match &mut self.state {
             StateData::Follower(Follower { leader: None, connection_lost, .. }) => *connection_lost = true,
-            // Its requests have gone to the old addresses.
+            // The candidate's earlier requests may have gone to outdated addresses, so it asks again soon.
             StateData::Candidate(candidate) if candidate.phase == Phase::PreVote => {
                 candidate.fast_campaigns_left = fast_campaigns;
             }
@@ -196,12 +228,13 @@ impl Raft {
     }
 
     fn bring_campaign_forward(&mut self) {
-        // The random delay avoids split votes between servers that lost the leader at the same time.
+        // The random delay avoids split votes between servers that lost their leader at the same moment.
         let window_end = self.vote_window_end().max(self.now);
         let delay_ms = self.rng.below(self.options.lease_ms() / 2 + 1);
         self.timer.fires_at = self.timer.fires_at.min(Time(window_end.0 + delay_ms));
     }
 
+    /// Starts a campaign if the election timer of this follower or candidate has fired.
     pub(super) fn election_tick(&mut self, out: &mut Outputs) {
         if self.election_deadline().is_none_or(|deadline| self.now < deadline) {
             return;
@@ -212,8 +245,9 @@ impl Raft {
             StateData::Follower(_) => 0,
             StateData::Candidate(candidate) => candidate.fast_campaigns_left.saturating_sub(1),
         };
-        // A candidate claims only durable entries, so it waits until all entries are durable. During an
-        // installation the log is about to be replaced.
+        // A candidate advertises only durable entries, so it postpones the campaign until its whole log is
+        // durable. It also waits while a snapshot is being installed, because the log is about to be
+        // replaced.
         let writing = self.persistence.persisted_index() < self.log.last_index();
         if writing || self.installation.is_some() || self.term >= TERM_MAX {
             if fast_campaigns_left > 0 {
@@ -230,8 +264,9 @@ impl Raft {
             return;
         }
         if self.is_lone_founder() {
-            // Only this server can lead its own cluster, so it needs no new term. One would depose the leader
-            // of the cluster that an emptied founder belonged to.
+            // No other server can lead this server's own cluster, so no new term is needed. A new term would
+            // even do harm: if this bootstrap node was emptied, the term would depose the leader of the
+            // cluster that it belonged to.
             self.become_leader(out);
             return;
         }
@@ -243,10 +278,13 @@ impl Raft {
 
     // ---- states ----
 
-    /// Starts the election timer, or the leadership of a server that was always alone: no other server can
-    /// have led, so it leads in its current term and persists nothing, as C does. A sole voter that was not
-    /// always alone must be elected in a new term, because another server may have led in the current one,
-    /// with other entries at the same indexes. One that must wait for read leases leads only after them.
+    /// Starts the election timer when the server starts, or makes the server leader at once.
+    ///
+    /// A server that was always alone leads at once, in its current term and without writing anything,
+    /// because no other server can have led. C dqlite does the same. A sole voter that was not always alone
+    /// must be elected in a new term: another server may have led in the current term, with different entries
+    /// at the same indexes. If clients may still hold read leases of the previous process, the server leads
+    /// only after those have ended.
     pub(super) fn start_election_timer(&mut self, was_always_alone: bool, out: &mut Outputs) {
         let sole_voter = self.configurations.current().is_sole_voter(self.options.id);
         let keeps_term = was_always_alone || self.has(RaftDefect::SoleVoterKeepsTerm);
@@ -296,8 +334,8 @@ impl Raft {
         }
     }
 
-    /// Counts the votes. A quorum of them starts the election after a pre-vote, and the leadership after an
-    /// election.
+    /// Checks whether the candidate has a quorum. A quorum of pre-votes starts the real election, and a
+    /// quorum of votes makes the candidate the leader.
     pub(super) fn count_votes(&mut self, out: &mut Outputs) {
         let StateData::Candidate(candidate) = &mut self.state else { return };
         if candidate.own_vote.is_some_and(|seq| self.persistence.is_durable(seq)) {
@@ -323,7 +361,7 @@ impl Raft {
         if self.has_reached_floor() {
             self.end_amnesia(out);
         }
-        // A transfer of an earlier term has failed if this server leads again.
+        // If this server becomes leader again, a transfer that it started in an earlier term has failed.
         self.abort_transfer(out);
         let sole_voter = self.configurations.current().is_sole_voter(self.options.id);
         let term_start = if sole_voter { self.log.last_index() } else { self.log.last_index().next() };
@@ -333,23 +371,23 @@ impl Raft {
         self.report_role(out);
         let persisted = self.persistence.persisted_index();
         if sole_voter {
-            // Entries of earlier terms are not committed by counting, because another leader could replace
-            // them (dissertation 3.6.2). Here no other server can become leader, so all durable entries are
-            // committed.
+            // Entries of earlier terms are normally not committed by counting copies, because another leader
+            // could still replace them (dissertation 3.6.2). But with a sole voter no other server can become
+            // leader, so all durable entries are committed.
             if persisted > self.commit_index {
                 self.advance_commit(persisted, out);
             }
             self.replicate(out);
         } else {
-            // The commit of an entry of its own term tells a leader which earlier entries are committed
+            // A leader learns which earlier entries are committed by committing an entry of its own term
             // (dissertation 6.4).
             self.append_barrier(out);
         }
     }
 
-    /// Enters the follower state. Requests that wait for a commit fail, because their outcome is unknown
-    /// (dissertation 6.3). `RoleChanged` comes before their results, so that the driver first undoes
-    /// uncommitted transactions.
+    /// Enters the follower state. If the server was the leader, the requests that wait for a commit fail,
+    /// because their outcome is unknown (dissertation 6.3). `RoleChanged` is emitted before these failures,
+    /// so that the caller first undoes the uncommitted transactions.
     pub(super) fn become_follower(&mut self, leader: Option<Peer>, out: &mut Outputs) {
         let was_follower = matches!(self.state, StateData::Follower(_));
         let follower = StateData::Follower(Follower { leader, ..Follower::default() });
@@ -365,14 +403,16 @@ impl Raft {
         }
     }
 
-    /// Gives up the leadership. The next leader is unknown.
+    /// Gives up the leadership and becomes a follower without a known leader. Does nothing on a server that
+    /// is not the leader.
     pub(super) fn step_down(&mut self, out: &mut Outputs) {
         if matches!(self.state, StateData::Leader(_)) {
             self.become_follower(None, out);
         }
     }
 
-    /// Reports state, term and leader if they have changed since the last report.
+    /// Emits `Output::RoleChanged` if the state, the term or the leader has changed since the last such
+    /// output.
     pub(super) fn report_role(&mut self, out: &mut Outputs) {
         let state = self.role().0;
         let leader = self.leader();
@@ -383,8 +423,8 @@ impl Raft {
         }
     }
 
-    /// Changes the term and the vote, and requests that they are made durable. A term never decreases, and a
-    /// vote within a term is never changed (dissertation figure 3.1).
+    /// Sets the term and the vote, and returns the disk request that makes both durable. The term must not
+    /// decrease, and a vote must not change within a term (dissertation figure 3.1).
     pub(super) fn set_term_and_vote(&mut self, term: Term, vote: Option<ServerId>, out: &mut Outputs) -> Seq {
         assert!(
             term > self.term || (term == self.term && (self.voted_for.is_none() || self.voted_for == vote)),
@@ -412,7 +452,8 @@ impl Raft {
         self.become_follower(None, out);
     }
 
-    /// Follows the leader of the current or a later term after a message from it (dissertation 3.4).
+    /// Becomes a follower of `leader`, after a message from that leader in the current or a later term
+    /// (dissertation 3.4).
     pub(super) fn follow(&mut self, term: Term, leader: Peer, out: &mut Outputs) {
         if term > self.term {
             self.adopt_term(term, out);
@@ -428,7 +469,8 @@ impl Raft {
         self.complete_transfer(id, out);
     }
 
-    /// Delays the own campaign, and protects the leader from others.
+    /// Records a sign of life from the leader: restarts the election timer, and renews the promise not to
+    /// vote for another server.
     pub(super) fn heard_from_leader(&mut self) {
         self.last_contact = Some(self.now);
         self.promise(self.options.lease_ms());
@@ -438,10 +480,12 @@ impl Raft {
 
     // ---- messages ----
 
+    /// Handles a RequestVote message: a request for a vote or pre-vote, or one of the requests of a server
+    /// with amnesia that use the same message type.
     pub(super) fn receive_request_vote(&mut self, from: Peer, request: RequestVote, out: &mut Outputs) {
         let RequestVote { term, candidate, pre_vote, disrupt_leader, .. } = request;
         if candidate != from.id {
-            // No Raft server sends this: the vote would be recorded for one id and sent to another.
+            // No correct server sends this. The vote would be recorded for one id and sent to another.
             return;
         }
         self.note_lease_support(candidate, request.supports_lease);
@@ -455,14 +499,14 @@ impl Raft {
         }
         self.note_asker(&from);
         if !disrupt_leader && self.protects_leader() {
-            // The term is not adopted either: a server that was disconnected must not end a working
-            // leadership (dissertation 4.2.3).
+            // The higher term is not adopted either, because a server that was disconnected must not depose a
+            // working leader (dissertation 4.2.3).
             self.answer_vote(from, &request, false, out);
             return;
         }
         let has_voted = term == self.term && self.voted_for.is_some_and(|voted_for| voted_for != candidate);
         let has_vote = pre_vote || !has_voted || self.has(RaftDefect::VoteTwice);
-        // During an installation the log does not tell which entries this server has.
+        // While a snapshot is being installed, the log does not show which entries this server has.
         let may_vote =
             self.may_vote(&request) && self.installation.is_none() && !self.wrongly_refuses_votes();
         let granted = term >= self.term && self.log_is_up_to_date(&request) && has_vote && may_vote;
@@ -485,8 +529,9 @@ impl Raft {
         self.answer_vote(from, &request, granted, out);
     }
 
-    /// Delays the own campaign after granting a pre-vote, so that the votes are not split. When two
-    /// candidates ask each other, only one of them keeps its own pre-vote.
+    /// Delays this server's own campaign after it has granted a pre-vote, so that the votes are not split. If
+    /// two candidates ask each other, the candidate with the less complete log, or else with the higher id,
+    /// withdraws its pre-vote for itself.
     fn yield_to_candidate(&mut self, request: &RequestVote) {
         let behind = (request.last_term, request.last_index) > (self.log.last_term(), self.log.last_index());
         let own_id = self.options.id;
@@ -518,7 +563,8 @@ impl Raft {
         self.send(to.id, &to.address, Message::RequestVoteResult(result), None, out);
     }
 
-    /// Whether granting a vote could disrupt a leader or violate its lease (dissertation 4.2.3, 6.4.1).
+    /// Whether this server must refuse votes, because a vote could depose a working leader or violate a lease
+    /// (dissertation 4.2.3 and 6.4.1).
     pub(super) fn protects_leader(&self) -> bool {
         if self.keeps_promises() && self.now < self.vote_window_end() {
             return true;
@@ -543,7 +589,7 @@ impl Raft {
         }
         let StateData::Candidate(candidate) = &mut self.state else { return };
         let asks_pre_vote = candidate.phase == Phase::PreVote;
-        // The answer to a granted pre-vote has the term of the request, which is the one after ours.
+        // A granted pre-vote repeats the term of the request, which is one higher than this server's term.
         let asked = if asks_pre_vote { self.term.next() } else { self.term };
         if result.term > asked {
             self.adopt_term(result.term, out);
@@ -556,20 +602,21 @@ impl Raft {
         }
     }
 
-    /// Handles the leader's request to take over (dissertation 3.10).
+    /// Handles TimeoutNow, the leader's request that this server take over the leadership (dissertation
+    /// 3.10).
     pub(super) fn receive_timeout_now(&mut self, from: &Peer, message: TimeoutNow, out: &mut Outputs) {
         let StateData::Follower(follower) = &mut self.state else { return };
         let from_leader = follower.leader.as_ref().is_some_and(|leader| leader.id == from.id);
-        // The known leader is always that of the current term.
+        // `follower.leader` is always the leader of the current term.
         if from_leader && message.term == self.term {
             follower.handover = Some(message);
             self.campaign_on_handover(out);
         }
     }
 
-    /// Campaigns if the leader has asked for it and this server has the same log. C up to 1.11 asks before
-    /// the log is durable here, and accepts no writes until the election or its timeout. So the request is
-    /// kept until then.
+    /// Campaigns if the leader has sent TimeoutNow and this server has the same log as the leader. If that
+    /// log is not durable yet, the request is kept for later. C dqlite up to 1.11 sends TimeoutNow that
+    /// early, and then accepts no writes until the election or a timeout, so the request must not be dropped.
     pub(super) fn campaign_on_handover(&mut self, out: &mut Outputs) {
         let last_index = self.log.last_index();
         let durable = self.persistence.persisted_index() == last_index;
@@ -588,7 +635,8 @@ impl Raft {
 
     // ---- end of a transfer ----
 
-    /// Completes a transfer of the leadership when a new leader is known, successfully if it is the target.
+    /// Completes a leadership transfer once the new leader is known. The transfer has succeeded if the new
+    /// leader is its target.
     fn complete_transfer(&mut self, leader: ServerId, out: &mut Outputs) {
         if let Some(transfer) = self.transfer.take() {
             let result =
@@ -597,7 +645,8 @@ impl Raft {
         }
     }
 
-    /// Returns the state and the id of the leader, if known.
+    /// Returns whether this server is a follower, a candidate or the leader, and the id of the leader if
+    /// known.
     pub(super) fn role(&self) -> (ServerState, Option<ServerId>) {
         match &self.state {
             StateData::Follower(follower) => {
@@ -608,7 +657,7 @@ impl Raft {
         }
     }
 
-    /// Returns the leader with its address, if known.
+    /// Returns the id and the address of the leader, if known.
     fn leader(&self) -> Option<Peer> {
         match &self.state {
             StateData::Follower(follower) => follower.leader.clone(),
@@ -617,8 +666,9 @@ impl Raft {
         }
     }
 
-    /// Whether a candidate's log is at least as up-to-date as this one, so that it contains all committed
-    /// entries (dissertation 3.6.1). The last terms are compared first, then the last indexes.
+    /// Whether the candidate's log is at least as up-to-date as this server's log, which ensures that a
+    /// leader has all committed entries (dissertation 3.6.1). The last terms are compared first, then the
+    /// last indexes.
     pub(super) fn log_is_up_to_date(&self, request: &RequestVote) -> bool {
         let up_to_date =
             (request.last_term, request.last_index) >= (self.log.last_term(), self.log.last_index());

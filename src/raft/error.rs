@@ -1,16 +1,22 @@
-//! Errors of [`Raft::step`](super::Raft::step). Each is a mistake of the driver or an inconsistent data
-//! directory. Messages of other servers never cause one.
+//! Defines the errors with which [`Raft::step`](super::Raft::step), the entry point of the Raft state
+//! machine, rejects an invalid input.
+//!
+//! Each error means either a bug in the calling code, such as reporting a disk write that was never
+//! requested, or a data directory whose snapshot, log and term contradict each other. Acting on such an input
+//! could corrupt the replicated log, so `step` leaves its state unchanged and produces no output. A message
+//! from another server never causes one of these errors: invalid messages are ignored, so that a faulty peer
+//! cannot stop this server.
 
 use super::configuration::ConfigurationError;
 use super::types::{Index, Seq, ServerId, Term, Time};
 
-/// An input that the core refuses. The state is unchanged and there are no outputs.
+/// Reason why the Raft core has rejected an input. The state is unchanged, and there are no outputs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StepError {
-    /// An input arrived before `Start`.
+    /// Another input arrived before `Input::Start`.
     #[error("the server is not started")]
     NotStarted,
-    /// `Start` was passed twice.
+    /// `Input::Start` was passed a second time.
     #[error("the server is started already")]
     AlreadyStarted,
     /// The time is earlier than that of the previous input.
@@ -18,10 +24,10 @@ pub enum StepError {
     ClockWentBack {
         /// Time of the previous input.
         before: Time,
-        /// Time of this one.
+        /// Time of the rejected input.
         now: Time,
     },
-    /// A log without a snapshot does not begin with the bootstrap configuration.
+    /// The stored state has no snapshot, and yet its log does not begin with a configuration at index 1.
     #[error(
         "without a snapshot the log must begin with a configuration at index 1, not at index {first_index}"
     )]
@@ -29,7 +35,7 @@ pub enum StepError {
         /// Index of the first entry.
         first_index: Index,
     },
-    /// Entries between the snapshot and the log are missing.
+    /// Entries are missing between the end of the stored snapshot and the beginning of the stored log.
     #[error("the snapshot ends at index {snapshot_index}, but the log begins at index {first_index}")]
     GapAfterSnapshot {
         /// Last index of the snapshot.
@@ -37,7 +43,7 @@ pub enum StepError {
         /// First index of the log.
         first_index: Index,
     },
-    /// The log ends before the snapshot does.
+    /// The stored log ends before the last entry of the stored snapshot.
     #[error("the log ends at index {last_index}, before the end of its snapshot at index {snapshot_index}")]
     BehindSnapshot {
         /// Last index of the snapshot.
@@ -45,7 +51,8 @@ pub enum StepError {
         /// Last index of the log.
         last_index: Index,
     },
-    /// The log and the snapshot have different terms at the same index, so they are of different histories.
+    /// The stored log and the stored snapshot have different terms at the same index, so they belong to
+    /// different histories.
     #[error("entry {index} has term {entry_term}, but the snapshot that ends there has term {snapshot_term}")]
     SnapshotTermDiffers {
         /// Last index of the snapshot.
@@ -55,7 +62,8 @@ pub enum StepError {
         /// Term of the log entry at that index.
         entry_term: Term,
     },
-    /// The log or the snapshot has a higher term than the metadata: the metadata was lost.
+    /// The stored log or snapshot has a higher term than the stored metadata, which means that the metadata
+    /// was lost.
     #[error("index {index} is of term {term}, later than the persisted term {persisted_term}")]
     TermFromFuture {
         /// Index of the entry or snapshot.
@@ -65,7 +73,7 @@ pub enum StepError {
         /// Term in the metadata.
         persisted_term: Term,
     },
-    /// The index is too high for any log.
+    /// The stored log or snapshot has an index that no real log can have: 0, or an absurdly high number.
     #[error("index {0} is out of range")]
     IndexOutOfRange(Index),
     /// The payload of a configuration entry cannot be decoded.
@@ -73,18 +81,19 @@ pub enum StepError {
     Configuration {
         /// Index of the entry.
         index: Index,
-        /// Reason.
+        /// Error of the decoder.
         source: ConfigurationError,
     },
-    /// The driver reported a disk request that was never made.
+    /// The caller has reported the result of a disk request that was never made.
     #[error("disk request {seq} was never made: the last one was {last}")]
     UnknownRequest {
         /// Reported request.
         seq: Seq,
-        /// Last request made.
+        /// Last request that was made.
         last: Seq,
     },
-    /// A request was reported durable although it, or one before it, had failed; or the reverse.
+    /// The caller's reports contradict each other: a disk request was reported durable although that request
+    /// or an earlier one had failed, or was reported failed after it was durable.
     #[error("disk request {seq} was reported both durable and failed")]
     ContradictoryRequest {
         /// Reported request.
@@ -93,13 +102,13 @@ pub enum StepError {
     /// The proposal contains no commands.
     #[error("a proposal needs at least one command")]
     EmptyProposal,
-    /// The length of a command is not a multiple of 8, as the log format requires.
+    /// The length of a command is not a multiple of 8 bytes, as the log format requires.
     #[error("a command of {len} bytes is not a multiple of 8")]
     UnalignedCommand {
-        /// Length in bytes.
+        /// Length of the command in bytes.
         len: usize,
     },
-    /// The reported index is not committed, or is lower than before.
+    /// The index that the caller reports as applied is not committed, or is lower than in an earlier report.
     #[error("index {index} cannot be applied: {applied} is applied, {committed} is committed")]
     AppliedOutOfOrder {
         /// Reported index.
@@ -109,25 +118,25 @@ pub enum StepError {
         /// Highest committed index.
         committed: Index,
     },
-    /// The driver reported a snapshot that was not requested.
+    /// The caller has reported the result of a snapshot that was not requested.
     #[error("no snapshot at index {index} was requested")]
     UnknownSnapshot {
         /// Index of the snapshot.
         index: Index,
     },
-    /// The driver reported entries that were not requested.
+    /// The caller has delivered entries from the disk that were not requested.
     #[error("no entries were requested for server {to}")]
     UnknownRead {
-        /// Server for which they were read.
+        /// Follower for which the entries were read.
         to: ServerId,
     },
-    /// The driver reported an installation that was not requested.
+    /// The caller has reported the installation of a snapshot that was not requested.
     #[error("no snapshot at index {index} is being installed")]
     UnknownInstallation {
         /// Index of the snapshot.
         index: Index,
     },
-    /// The address contains a NUL, which ends a text in the log format.
+    /// An address contains a NUL byte, which the encoding of a configuration uses to terminate addresses.
     #[error("the address {address:?} contains a NUL")]
     AddressWithNul {
         /// Refused address.

@@ -1,7 +1,19 @@
-//! Handling of AppendEntries and InstallSnapshot by a follower (dissertation 3.5, 3.6 and 5). Part of the
-//! core.
+//! Implements the follower's side of Raft replication: handles the leader's AppendEntries and InstallSnapshot
+//! messages (sections 3.5, 3.6 and 5 of the Raft dissertation).
 //!
-//! Messages that no correct leader sends are ignored.
+//! For an AppendEntries, the follower checks that its log matches the leader's at the preceding index,
+//! removes conflicting entries, appends the new entries and advances its commit index. The acknowledgement
+//! leaves only when the new entries are durable, because the leader counts it towards a commit. A heartbeat
+//! is answered at once with the index that is already durable, so that a slow disk does not make the follower
+//! look dead. An acknowledgement never covers entries beyond the end of the message, because these may be
+//! left over from an earlier leader.
+//!
+//! For an InstallSnapshot, the follower asks its caller to write the snapshot and restore the databases, and
+//! replaces its log only after that has succeeded. Until then it accepts no entries, but still answers
+//! heartbeats. A snapshot that contains nothing new is acknowledged without being installed.
+//!
+//! Messages that no correct leader would send, such as entries from a later term than the message's own, are
+//! ignored, so that a faulty peer cannot crash the server or corrupt its log.
 
 use super::Raft;
 use super::arrears::is_partial;
@@ -18,7 +30,8 @@ use super::types::{Entry, EntryKind, Index, Seq, Stamp};
 use super::{StateData, StepError};
 use crate::config::{PEER_INDEX_MAX, PEER_STEP_MAX};
 
-/// Installation of a snapshot that is in progress. Log and databases are unchanged until it is durable.
+/// Snapshot from a leader that the caller is currently installing. The log and the databases stay unchanged
+/// until the snapshot is durable.
 #[derive(Debug, Clone)]
 pub struct Installation {
     point: SnapshotPoint,
@@ -27,13 +40,14 @@ pub struct Installation {
     size_bytes: u64,
 }
 
-/// Result of comparing the entries of a message with the log.
+/// Result of comparing the entries of an AppendEntries with the follower's log.
 enum TailComparison {
-    /// The log contains all entries of the message.
+    /// The log already contains all entries of the message.
     Present,
-    /// The log ends before this entry of the message, given by its position in it.
+    /// The log ends before the entry at this position in the message.
     Missing(usize),
-    /// The log has a different entry at this index. The position of the entry in the message follows.
+    /// The log has a conflicting entry at this index. The second field is the position of that entry in the
+    /// message.
     Differs(Index, usize),
 }
 
@@ -41,9 +55,10 @@ impl Raft {
     pub(super) fn receive_append_entries(&mut self, from: Peer, message: AppendEntries, out: &mut Outputs) {
         let AppendEntries { prev_index, stamp, .. } = message;
         if message.term < self.term {
-            // The sender may have become leader of the current term meanwhile, so the answer must not count
-            // for messages of this term. A stamp could have been given out again. A refusal with index 0
-            // would be read as a success up to the hint.
+            // The sender may have become the leader of the current term meanwhile, and must not take this
+            // reply for the reply to one of its new messages. So the stamp is not returned, because the
+            // sender may have issued the same stamp again. And if `prev_index` is 0, the hint must be 0 too,
+            // because a rejection at index 0 reads as a success up to the hint.
             let hint = if prev_index > Index(0) { self.log.last_index() } else { Index(0) };
             self.answer(&from, self.result(prev_index, hint, Stamp(0)), None, out);
             return;
@@ -59,8 +74,8 @@ impl Raft {
         let end = Index(prev_index.0 + message.entries.len() as u64);
         self.ask_for_log_end(&from, Some(end.max(message.leader_commit)), out);
         if self.installation.is_some() && !self.has(RaftDefect::AppendDuringInstallation) {
-            // The log cannot be compared while it is being replaced. Heartbeats are answered with a success
-            // at index 0, where all logs match.
+            // The log cannot be compared while a snapshot is replacing it. A heartbeat is answered with a
+            // success at index 0, where all logs match.
             if message.entries.is_empty() {
                 self.answer(&from, self.result(Index(0), Index(0), stamp), None, out);
             }
@@ -77,7 +92,8 @@ impl Raft {
         self.accept_entries(&from, message, changes, out);
     }
 
-    /// Handles a message that matches the log before its first entry.
+    /// Handles an AppendEntries that has passed the consistency check: truncates conflicting entries, appends
+    /// the new entries, acknowledges them, and advances the commit index.
     fn accept_entries(
         &mut self,
         from: &Peer,
@@ -95,7 +111,7 @@ impl Raft {
             TailComparison::Missing(first) | TailComparison::Differs(_, first)
                 if self.disk_retry_at.is_some() =>
             {
-                // On a full disk only the entries before the first new one are considered.
+                // While the disk is full, only the entries that the log already has are accepted.
                 last_new = Index(prev_index.0 + first as u64);
                 None
             }
@@ -117,7 +133,8 @@ impl Raft {
             self.append_as_follower(message.entries, first, changes, out);
         }
         if self.has_amnesia() {
-            // A server with amnesia acknowledges only committed entries, so it commits first.
+            // A server with amnesia acknowledges only committed entries, so it advances its commit index
+            // before it replies.
             self.commit_as_follower(leader_commit, last_new, out);
             self.end_amnesia_if_safe(last_new, out);
         }
@@ -125,10 +142,13 @@ impl Raft {
         self.commit_as_follower(leader_commit, last_new, out);
     }
 
-    /// Advances the commit index, at most to `last_new`. Entries after it may not be in the leader's log
-    /// (dissertation figure 3.1, "index of last new entry"). While the disk lacks space, the commit index
-    /// also stays behind the log on disk. A snapshot must not be ahead of that log, so it would otherwise be
-    /// impossible once the disk is full, and nothing else makes room.
+    /// Advances a follower's commit index to `leader_commit`, but at most to `last_new`, the last index that
+    /// is known to match the leader's log. Later entries may not be in the leader's log (dissertation figure
+    /// 3.1, "index of last new entry").
+    ///
+    /// While the disk is short of space, the commit index also does not pass the end of the log on disk. A
+    /// snapshot contains the applied entries, and must not be ahead of the log on disk. If the commit index
+    /// ran ahead, no snapshot could be taken once the disk is full, and only a snapshot can free space.
     pub(super) fn commit_as_follower(&mut self, leader_commit: Index, last_new: Index, out: &mut Outputs) {
         let matched = if self.has(RaftDefect::CommitUnmatched) { self.log.last_index() } else { last_new };
         let mut commit = leader_commit.max(self.announced_commit()).min(matched);
@@ -140,7 +160,7 @@ impl Raft {
         }
     }
 
-    /// Refuses a message with this `prev_index`. The logs may match at `hint`.
+    /// Rejects the AppendEntries with this `prev_index`. `hint` is an index at which the two logs may match.
     pub(super) fn refuse_append(
         &self,
         to: &Peer,
@@ -152,9 +172,9 @@ impl Raft {
         self.answer(to, self.result(prev_index, hint, stamp), None, out);
     }
 
-    /// Acknowledges entries up to `last_new` and none after it, which may not be in the leader's log. If
-    /// entries were appended, the answer is sent when they are durable; otherwise it reports the durable ones
-    /// at once.
+    /// Acknowledges the entries up to `last_new`, and no later entries, because those may not be in the
+    /// leader's log. If the message has `appended` entries, the reply is sent when they are durable.
+    /// Otherwise the reply is sent at once, and covers only entries that are durable already.
     fn acknowledge(&self, to: &Peer, last_new: Index, appended: bool, stamp: Stamp, out: &mut Outputs) {
         let last_new = self.acknowledgeable(last_new);
         let in_flight = self.persistence.append_in_flight(last_new);
@@ -171,8 +191,8 @@ impl Raft {
 
     fn answer_mismatch(&self, to: &Peer, prev_index: Index, stamp: Stamp, out: &mut Outputs) {
         if self.disk_retry_at.is_some() {
-            // Missing entries could not be stored, so the leader should not search for the matching index
-            // yet.
+            // This server could not store the missing entries anyway. So it replies with a success at index
+            // 0, which keeps the leader from searching for the matching index.
             self.answer(to, self.result(Index(0), Index(0), stamp), None, out);
         } else if prev_index > self.commit_index {
             let hint = self.where_logs_may_meet(prev_index);
@@ -196,15 +216,16 @@ impl Raft {
         self.send(to.id, &to.address, Message::AppendEntriesResult(result), after, out);
     }
 
-    /// Whether this server leads in `term`. A message from another leader of that term is not valid, unless
-    /// this server is a founder that is alone: then the other one leads another cluster.
+    /// Whether this server is the leader of `term`, which makes a message from another leader of that term
+    /// invalid. The exception is a bootstrap node that is still alone: there, the sender is the leader of
+    /// another cluster.
     fn leads_in(&self, term: super::Term) -> bool {
         term == self.term && matches!(self.state, StateData::Leader(_)) && !self.is_lone_founder()
     }
 
-    /// Performs the consistency check of AppendEntries (dissertation 3.5). Entries in a snapshot are
-    /// committed, so every leader has them (dissertation 3.6.3), even if their terms are not known here any
-    /// more.
+    /// Performs the consistency check of AppendEntries (dissertation 3.5). An entry that is only in the
+    /// snapshot passes the check even if its term is no longer known: the entry is committed, so every leader
+    /// has it (dissertation 3.6.3).
     fn matches_at(&self, message: &AppendEntries) -> bool {
         let matches = match self.log.term_at(message.prev_index) {
             Some(term) => term == message.prev_term,
@@ -213,8 +234,9 @@ impl Raft {
         matches || self.has(RaftDefect::NoConsistencyCheck) && message.prev_index <= self.log.last_index()
     }
 
-    /// Returns the end of the log, or of the entries before the conflicting term, so that the leader can skip
-    /// a whole term at once (dissertation 3.5, last paragraphs).
+    /// Returns the hint for a rejection: the end of the log if the log is too short, and otherwise the last
+    /// index before the conflicting term. The leader can then skip a whole term at once (dissertation 3.5,
+    /// last paragraphs).
     fn where_logs_may_meet(&self, prev_index: Index) -> Index {
         let Some(conflicting) = self.log.term_at(prev_index) else { return self.log.last_index() };
         let mut index = prev_index;
@@ -238,7 +260,8 @@ impl Raft {
         TailComparison::Present
     }
 
-    /// Appends the entries of a message from position `first` on.
+    /// Appends the entries of a message from position `first` on, requests their write, and puts the
+    /// configurations among them into effect.
     fn append_as_follower(
         &mut self,
         mut entries: Vec<Entry>,
@@ -271,7 +294,8 @@ impl Raft {
             self.answer(&from, result, None, out);
             return;
         }
-        // Beyond the highest index that a log may have, this server could not start again.
+        // Ignore a snapshot with an absurdly high index. With an index beyond the limit for logs, this server
+        // could not start again.
         let most = self.log.last_index().0.max(PEER_INDEX_MAX).saturating_add(PEER_STEP_MAX);
         let is_credible = Index(0) < last_index && last_index <= Index(most.min(INDEX_MAX.0 / 2));
         if !is_credible || last_term > message.term || self.leads_in(message.term) {
@@ -283,7 +307,8 @@ impl Raft {
         self.follow(message.term, from.clone(), out);
         self.ask_for_log_end(&from, None, out);
         if self.installation.is_some() {
-            // The log is about to be replaced, so it cannot be compared with the snapshot.
+            // The log is about to be replaced by another snapshot, so it cannot be compared with this
+            // snapshot yet.
             self.next_installation = Some((from, message));
             return;
         }
@@ -297,7 +322,8 @@ impl Raft {
         if present && !self.has(RaftDefect::InstallOlderSnapshot) {
             // The snapshot contains nothing new (dissertation 5.3).
             let in_flight = self.persistence.append_in_flight(last_index);
-            // After a shortage of space, committed entries may still be missing on disk.
+            // After the disk was full, committed entries may be in memory only. Those must not be
+            // acknowledged.
             let stored = last_index.min(self.persistence.last_index());
             self.answer(&from, self.result(Index(0), stored, Stamp(0)), in_flight, out);
             return;
@@ -318,6 +344,8 @@ impl Raft {
         out.push(Output::InstallSnapshot { snapshot: point, data: message.data });
     }
 
+    /// Handles `Input::SnapshotInstalled`: replaces the log if the installation succeeded, and replies to the
+    /// leader.
     pub(super) fn snapshot_installed(
         &mut self,
         index: Index,
@@ -333,7 +361,7 @@ impl Raft {
             self.replace_log(point, size_bytes, out);
             self.history_replaced(if term == self.term { index } else { Index(0) }, out);
         }
-        // The leader of a later term does not wait for this answer.
+        // Reply only within the same term. The leader of a later term is not waiting for this reply.
         if term == self.term {
             let rejected = if ok { Index(0) } else { index };
             let last_index = if ok { index } else { self.persistence.persisted_index() };
@@ -343,15 +371,15 @@ impl Raft {
         Ok(())
     }
 
-    /// Handles the snapshot that arrived while another one was being installed or written. Its leader would
-    /// send it again only after a long time.
+    /// Handles a snapshot that arrived while another snapshot was being installed or written. The snapshot is
+    /// kept rather than dropped, because its leader would send it again only after a long timeout.
     pub(super) fn receive_next_installation(&mut self, out: &mut Outputs) {
         if let Some((from, message)) = self.next_installation.take() {
             self.receive_install_snapshot(from, message, out);
         }
     }
 
-    /// Replaces the whole log by a snapshot (dissertation 5.3).
+    /// Discards the whole log, and continues from an installed snapshot (dissertation 5.3).
     fn replace_log(&mut self, point: SnapshotPoint, size_bytes: u64, out: &mut Outputs) {
         let SnapshotPoint { index, term, configuration, configuration_index } = point;
         assert!(index > self.commit_index, "a snapshot at {index} replaces what is committed");
@@ -367,8 +395,9 @@ impl Raft {
     }
 }
 
-/// Decodes the configurations among the entries of a message. Returns `None` if no correct leader sends the
-/// message: it contains entries that no log can hold, or of a later term than its own.
+/// Validates the entries of an AppendEntries, and returns the decoded configurations among them. Returns
+/// `None` if no correct leader could have sent the message: an entry is malformed, has an impossible index,
+/// or has a later term than the message itself.
 fn decode_changes(message: &AppendEntries) -> Option<Vec<(Index, Configuration)>> {
     let AppendEntries { prev_index, entries, .. } = message;
     if prev_index.0.checked_add(entries.len() as u64).is_none_or(|last| last > INDEX_MAX.0 / 2) {

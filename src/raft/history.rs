@@ -1,9 +1,15 @@
-//! The configurations that the log still needs: the one in effect, and earlier ones that a truncation
-//! restores or a snapshot contains. Owned by the core.
+//! Keeps the recent configurations (membership lists) of a Raft log in decoded form, each with the index of
+//! its entry.
 //!
-//! A configuration takes effect when its entry is appended, before it is committed (dissertation 4.1). If the
-//! entry is truncated, the previous configuration takes effect again. The history holds the decoded
-//! configuration entries of the log, from the newest applied one on, and that of the snapshot.
+//! The newest configuration alone is not enough. A configuration takes effect as soon as its entry is
+//! appended, before the entry is committed (section 4.1 of the Raft dissertation). If a new leader truncates
+//! that entry, the previous configuration must take effect again. Also, a snapshot must record the
+//! configuration at the snapshot's own index, which may be an older one.
+//!
+//! For example, the log has configurations at indexes 10 and 25, and is applied up to 20. Elections and
+//! commits use the configuration at 25, while a snapshot at 20 records the configuration at 10. Once a
+//! snapshot can no longer end before 25, the configuration at 10 is forgotten. If the log has no
+//! configuration entry, the history starts with the configuration of the last snapshot.
 
 use super::configuration::Configuration;
 use super::types::Index;
@@ -11,35 +17,38 @@ use std::collections::VecDeque;
 
 static NO_SERVERS: Configuration = Configuration { servers: Vec::new() };
 
-/// Configurations with the indexes of their entries, in ascending order.
+/// The configurations that may still be needed, each with the index of its entry, in ascending order of
+/// index.
 #[derive(Debug, Clone, Default)]
 pub struct ConfigurationHistory {
     entries: VecDeque<(Index, Configuration)>,
 }
 
 impl ConfigurationHistory {
-    /// Returns the configuration in effect, which is the newest. It has no servers if there is none.
+    /// Returns the configuration in effect, which is the newest one, committed or not. Returns an empty
+    /// configuration if there is none.
     pub fn current(&self) -> &Configuration {
         self.entries.back().map_or(&NO_SERVERS, |(_, configuration)| configuration)
     }
 
-    /// Returns the configuration before the one in effect.
+    /// Returns the configuration before the one in effect, or an empty configuration if that is unknown.
     pub fn previous(&self) -> &Configuration {
         self.entries.iter().rev().nth(1).map_or(&NO_SERVERS, |(_, configuration)| configuration)
     }
 
-    /// Returns the index of the entry with the configuration in effect; 0 if there is none.
+    /// Returns the index of the entry that holds the configuration in effect; 0 if there is none.
     pub fn current_index(&self) -> Index {
         self.entries.back().map_or(Index(0), |(position, _)| *position)
     }
 
-    /// Returns the configuration in effect at `index`, and the index of its entry.
+    /// Returns the configuration that was in effect at `index`, together with the index of its entry.
     pub fn at(&self, index: Index) -> Option<(Index, &Configuration)> {
         let older = self.entries.iter().rev().find(|(position, _)| *position <= index);
         older.map(|(position, configuration)| (*position, configuration))
     }
 
-    /// Puts a newer configuration into effect.
+    /// Puts a configuration into effect. Panics unless `index` is higher than that of the current
+    /// configuration.
     pub fn push(&mut self, index: Index, configuration: Configuration) {
         if let Some((newest, _)) = self.entries.back() {
             assert!(*newest < index, "configuration at {index} is not newer than the one at {newest}");
@@ -47,7 +56,8 @@ impl ConfigurationHistory {
         self.entries.push_back((index, configuration));
     }
 
-    /// Removes the configurations from `index` on. Returns whether there were any.
+    /// Removes the configurations from `index` on, because the log was truncated. Returns whether any
+    /// configuration was removed.
     pub fn truncate_from(&mut self, index: Index) -> bool {
         let before = self.entries.len();
         while self.entries.back().is_some_and(|(position, _)| *position >= index) {
@@ -56,7 +66,8 @@ impl ConfigurationHistory {
         self.entries.len() < before
     }
 
-    /// Removes configurations that are older than the one in effect at `index`, which is applied.
+    /// Removes the configurations that are older than the one in effect at `index`. That index must be
+    /// applied, so that no truncation can bring them back.
     pub fn forget_before(&mut self, index: Index) {
         while self.entries.get(1).is_some_and(|(position, _)| *position <= index) {
             self.entries.pop_front();

@@ -1,4 +1,14 @@
-//! State of a leader, and how it appends entries to its log (dissertation 3.5). Part of the core.
+//! Holds the state that a server has only while it is the Raft leader, and appends proposed commands to the
+//! leader's log (section 3.5 of the Raft dissertation).
+//!
+//! A client's write arrives as a proposal: one or more commands, and a token that identifies the request. The
+//! leader appends the commands to its log in memory, requests the disk write, and sends the entries to the
+//! followers without waiting for its own disk. The token then waits in a queue, in log order, and is
+//! completed when the last entry of the proposal is committed.
+//!
+//! [`Leader`] also holds the replication progress of each follower and the reads that are waiting. All of
+//! this state is dropped when the server steps down. Every waiting request then fails with "leadership lost",
+//! so that no client waits for ever; the next leader may or may not commit its entries.
 
 use super::configuration::Configuration;
 use super::error::StepError;
@@ -13,34 +23,36 @@ use super::{Raft, StateData};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Proposal, barrier or change that completes when `index` is committed.
+/// Proposal or configuration change that completes when the entry at `index` is committed.
 #[derive(Debug, Clone)]
 struct Pending {
     token: Token,
     index: Index,
 }
 
-/// State of a leader, lost when it steps down.
+/// State that a server has only while it is the leader.
 #[derive(Debug, Clone)]
 pub struct Leader {
     /// Requests that wait for a commit, in log order.
     pending: VecDeque<Pending>,
     /// Replication state of every other server in the configuration.
     pub progress: BTreeMap<ServerId, Progress>,
-    /// Lease, and reads that wait.
+    /// The leader's lease, and the reads that are waiting.
     pub leases: Leases,
-    /// Heartbeats for quick failover.
+    /// State of the fast heartbeats for quick failover; see [`suspicion`](super::suspicion).
     pub pulse: Pulse,
-    /// Promotion in progress.
+    /// Server that is catching up in order to become a voter, if any.
     pub promotion: Option<Promotion>,
-    /// Time of the last check that a quorum is active.
+    /// Time at which the leader last checked that a quorum is still replying.
     pub quorum_checked: Time,
-    /// Whether this check was postponed after a pause of the process.
+    /// Whether the next quorum check has already been postponed once, because the process was paused.
     pub is_check_postponed: bool,
-    /// Index from which on a commit proves that all entries of earlier terms that can be committed are
-    /// (dissertation 6.4).
+    /// Index that must be committed before this leader knows which entries of earlier terms are committed
+    /// (dissertation 6.4). This is the first entry of the leader's term or, for a sole voter, the last entry
+    /// before its term.
     pub term_start: Index,
-    /// First entry that must not be committed yet, because of [read leases](super::read_leases).
+    /// First entry that must not be committed yet, because a client still holds a [read
+    /// lease](super::read_leases).
     pub held_from: Option<Index>,
 }
 
@@ -60,7 +72,8 @@ impl Leader {
         }
     }
 
-    /// Adds and removes replication states, so that there is one for every other server in the configuration.
+    /// Updates `progress` after a configuration change, so that it has one record for each other server.
+    /// `last_index` is the end of the leader's log.
     pub fn follow_configuration(
         &mut self,
         configuration: &Configuration,
@@ -73,7 +86,8 @@ impl Leader {
         }
     }
 
-    /// Registers a request that completes when `index` is committed.
+    /// Registers a request that completes when `index` is committed. Requests must be registered in log
+    /// order.
     pub fn wait(&mut self, token: Token, index: Index) {
         if let Some(last) = self.pending.back() {
             assert!(last.index <= index, "waiting for {index} after waiting for {}", last.index);
@@ -81,7 +95,7 @@ impl Leader {
         self.pending.push_back(Pending { token, index });
     }
 
-    /// Completes the requests that wait for an index up to `commit_index`.
+    /// Completes, with success, the requests that wait for an index up to `commit_index`.
     pub fn complete_through(&mut self, commit_index: Index, out: &mut Outputs) {
         while self.pending.front().is_some_and(|pending| pending.index <= commit_index) {
             let Pending { token, index } = self.pending.pop_front().expect("front() has just returned it");
@@ -89,7 +103,8 @@ impl Leader {
         }
     }
 
-    /// Fails the requests that wait for an index after `last_index`, for lack of space.
+    /// Fails the requests that wait for an index after `last_index`, because the disk had no space for their
+    /// entries.
     pub fn fail_pending_after(&mut self, last_index: Index, out: &mut Outputs) {
         let split = self.pending.partition_point(|pending| pending.index <= last_index);
         for Pending { token, .. } in self.pending.drain(split..) {
@@ -97,7 +112,7 @@ impl Leader {
         }
     }
 
-    /// Fails all requests: the leadership is lost.
+    /// Fails all waiting proposals, changes and reads with [`Refusal::LeadershipLost`].
     pub fn fail_pending(self, out: &mut Outputs) {
         let promoted = self.promotion.iter().map(|promotion| promotion.token);
         for token in self.pending.iter().map(|pending| pending.token).chain(promoted) {
@@ -106,7 +121,7 @@ impl Leader {
         self.leases.fail_reads(out);
     }
 
-    /// Asserts that all requests wait for an uncommitted entry of the log.
+    /// Asserts that every waiting request refers to an entry that is in the log and is not committed yet.
     pub fn check_pending(&self, commit_index: Index, last_index: Index) {
         let lowest = self.pending.front().map_or(last_index, |pending| pending.index);
         let highest = self.pending.back().map_or(commit_index, |pending| pending.index);
@@ -118,6 +133,8 @@ impl Leader {
 }
 
 impl Raft {
+    /// Handles `Input::Propose`: appends the commands and replicates them, or refuses them if this server
+    /// does not accept requests as a leader.
     pub(super) fn propose(
         &mut self,
         token: Token,
@@ -138,19 +155,22 @@ impl Raft {
         let entry = |payload| Entry { term: self.term, kind: EntryKind::Command, payload };
         let entries: Vec<Entry> = commands.into_iter().map(entry).collect();
         if entries.iter().any(Entry::is_staged_commit) {
-            // It may take as long to apply as a large entry.
+            // A staged commit is small, but applies a whole large transaction. So it suspends quick failover,
+            // as a large entry does.
             self.note_backlog(u64::MAX);
         }
         let appended = self.append_as_leader(entries);
         out.push(Output::Accepted { token, first_index: appended.first_index, term: self.term });
         self.wait(token, self.log.last_index());
         out.push(appended.into_output());
-        // Followers need not wait for the leader's own disk (dissertation 10.2.1).
+        // The entries go to the followers while the leader's own disk is still writing them (dissertation
+        // 10.2.1).
         self.replicate(out);
         Ok(())
     }
 
-    /// Appends entries of the current term to the log in memory, and numbers the disk request for them.
+    /// Appends entries of the current term to the log in memory, and allocates the disk request for them. The
+    /// caller must emit that request with [`Appended::into_output`].
     pub(super) fn append_as_leader(&mut self, entries: Vec<Entry>) -> Appended {
         assert!(matches!(self.state, StateData::Leader(_)), "only a leader appends on its own account");
         assert!(entries.iter().all(|entry| entry.term == self.term), "a leader appends entries of its term");
@@ -170,7 +190,7 @@ impl Raft {
     }
 }
 
-/// Entries that a leader has appended in memory. The disk request for them must still be put out.
+/// Entries that the leader has appended in memory, and whose disk request has not been emitted yet.
 #[must_use]
 #[derive(Debug)]
 pub struct Appended {
@@ -181,7 +201,7 @@ pub struct Appended {
 }
 
 impl Appended {
-    /// Returns the disk request.
+    /// Converts the entries into the [`Output::Append`] that writes them to disk.
     pub fn into_output(self) -> Output {
         Output::Append { first_index: self.first_index, entries: self.entries, seq: self.seq }
     }

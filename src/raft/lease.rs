@@ -1,66 +1,113 @@
-//! Linearizable reads without a log entry (dissertation 6.4); with a lease (6.4.1), most of them need no
-//! message either. Part of the core.
+//! Lets the leader answer linearizable reads without writing a log entry, and usually without any message.
 //!
-//! **Without a lease**, a read notes the commit index and waits for a *round*: heartbeats that are sent after
-//! the read arrived and acknowledged by a quorum. One round confirms all reads that arrived before it. Any
-//! later leader needs the vote of one of these voters, which can only grant it after its acknowledgement. So
-//! no later leader had been elected when the read arrived. The commit of an entry that was appended after the
-//! read proves the same.
+//! # The problem
 //!
-//! **With a lease**, a read is confirmed at once. Servers may have different settings, so the lease rests on
-//! promises. Let M be [`LEASE_MS_MAX`], which is the same in all releases, and W(p) the
-//! [window](vote_window_ms) for a lease p, which is a little longer than p.
+//! A leader may have been replaced without knowing it, for example during a network partition. If that leader
+//! answered reads from its own databases, clients would see stale data. So each read needs a proof that no
+//! later leader had been elected when the read arrived. This module has two such proofs: a round of
+//! heartbeats, which always works (section 6.4 of the Raft dissertation), and a lease, which saves the round
+//! trip (section 6.4.1).
 //!
-//! * *A promise* p <= M is part of each acknowledgement ([`Features`](super::message::Features)). It is the
-//!   [`Options::lease_ms`](super::Options::lease_ms) of the server that acknowledges.
-//! * *The rule for voters*, observed by servers of every role: a server grants no vote, not even to itself,
-//!   until W(p) has passed since it processed a message from a leader, **and W(M) since its own start**,
-//!   because it may have promised that much before, with another setting. Elections requested by a leader are
-//!   the only exception.
-//! * *The lease* lasts until the latest time e such that each voter of a quorum has acknowledged a message
-//!   sent at some s with a promise p, and s + p >= e. An acknowledgement returns the [`Stamp`] of the
-//!   message, from which the leader knows s. The time at which the answer arrives does not matter. The
-//!   leader's own setting only shortens the lease. It counts itself, since it gives no vote while it leads.
+//! Both proofs must know which message an acknowledgement refers to. The leader therefore puts a sequence
+//! number, the [`Stamp`], into each AppendEntries, and the follower repeats the stamp in its reply.
 //!
-//! *Claim*: while a leader X of term T has a lease, no leader of a later term has been elected.
+//! # Reads without a lease
 //!
-//! *Proof*: let U be the first leader of a later term. Two quorums of one configuration intersect, and so do
-//! quorums of successive configurations. The configurations of X and of U's voters are the same or
-//! successive, because a further change would need a leader between T and U. So there is a voter that
-//! acknowledged X's message with a promise p, having processed it at time c >= s, and that voted for U at
-//! time u. It did not vote first: it would have been in a later term and refused X's message. So u > c, and
-//! there are three cases. Either u >= c + W(p), which is later than s + p even if the two clocks drift apart
-//! by an eighth and both are rounded. Or the voter restarted in between, so that u >= c + W(M) >= c + W(p).
-//! Or a leader requested the election.
+//! A read records the commit index and waits for a *round*: heartbeats that are sent after the read arrived,
+//! and that a quorum acknowledges. Any later leader needs the vote of a member of that quorum. The member can
+//! have granted that vote only after its acknowledgement, because otherwise it would have rejected the
+//! heartbeat. So no later leader had been elected when the read arrived.
 //!
-//! *Elections requested by a leader*, with TimeoutNow, are not delayed. If X requested the election, X has no
-//! lease: it ends before the message is sent and **does not return in that term**, since the message may
-//! arrive arbitrarily late. If a leader of an earlier term requested it, the candidate campaigned in the term
-//! after that one, which is at most T, because our candidates mark only their first election as requested. If
-//! a leader of a later term requested it, that leader was elected before U, which contradicts the choice of
-//! U.
+//! One round confirms all reads that arrived before the round started. The commit of an entry that was
+//! appended after the read arrived proves the same as a round.
 //!
-//! *C servers* do not observe the rule: they vote immediately after a restart, and the target of a transfer
-//! marks all its elections as requested until it wins one. So their acknowledgements do not count, and X has
-//! no lease unless all voters of its configuration are known to observe the rule, and until that
-//! configuration is committed also all voters of the previous one, any of which could be U. Servers tell this
-//! in their messages ([`RequestVote::supports_lease`](super::message::RequestVote::supports_lease),
-//! [`Features`](super::message::Features)). Rounds do not depend on the rule, so C servers count in them
-//! ([`round_marker`](super::round_marker)).
+//! # Reads with a lease
 //!
-//! *Servers of 0.1.0* observe the rule with the window of their own setting, which they do not tell. So their
-//! promise is 0, and a leader that needs them for its quorum confirms reads by rounds. As leaders they read
-//! no promise and take up to M. Their stamps lack the [mark](Stamp::marked), and a voter keeps W(M) after a
-//! message with such a stamp.
+//! With each acknowledgement, a follower promises not to vote for a short time. While the promises of a
+//! quorum last, no other leader can be elected, so the leader holds a *lease* and confirms reads at once. The
+//! duration travels in the acknowledgement, because servers may have different timeout settings.
 //!
-//! **Fast failover.** The end of the connection from the leader is a hint that the leader failed
-//! ([`Input::ConnectionLost`](super::Input)). The follower then campaigns at the end of its window, instead
-//! of an election timeout, and grants votes by the same rule. This is safe because of the rule for voters
-//! alone, whatever the reason for the end of the connection. Followers that still receive messages from the
-//! leader refuse their votes. A silence is [another such hint](super::suspicion).
+//! Let M be [`LEASE_MS_MAX`] (150 ms), which is the same in all releases. Let W(p) be the [*vote
+//! window*](vote_window_ms) for a promise of p milliseconds: p + p/8 + 2, which allows for clock drift and
+//! rounding.
 //!
-//! *A sole voter* always has the lease, because every other server would need its vote. It need not wait
-//! after a restart either, unless other servers may have led before; then the rule applies to it as well.
+//! * **The promise.** Each acknowledgement carries a promise p <= M in its
+//!   [`Features`](super::message::Features). The promise is the
+//!   [`Options::lease_ms`](super::Options::lease_ms) of the acknowledging server.
+//! * **The voting rule.** A server grants no vote, not even to itself, until W(p) has passed since it
+//!   processed a message from a leader. The server also grants no vote **until W(M) has passed since its own
+//!   start**, because before a restart it may have promised that much under another setting. Servers of every
+//!   role observe this rule. The only exception is an election that a leader has requested in order to
+//!   transfer its leadership.
+//! * **The lease.** If a voter has acknowledged, with promise p, a message that was sent at time s, that
+//!   voter supports the lease until s + p. The lease lasts until the latest time that a quorum supports. The
+//!   leader finds s from the stamp; the time at which the acknowledgement arrives does not matter. The
+//!   leader's own setting can only shorten the lease. The leader counts itself in the quorum, because it
+//!   grants no vote while it leads.
+//!
+//! # Example
+//!
+//! S1 leads S2 and S3 with the default settings, so p = 150 ms and W(p) = 170 ms. At time 1000, S1 sends a
+//! heartbeat with stamp 7. S2 processes the heartbeat at 1002, so S2 will not vote before 1172. When the
+//! reply with stamp 7 arrives, S1 and S2 are a quorum, and the lease lasts until 1000 + 150 = 1150.
+//!
+//! At 1010 the network cuts S1 off. A read at 1100 is still answered at once, and correctly so: S3 needs the
+//! vote of S2, and cannot get that vote before 1172. A read at 1160 finds no lease and waits for a round. The
+//! round never completes, and the read fails when S1 steps down.
+//!
+//! # Proof
+//!
+//! *Claim:* while a leader X of term T has a lease, no leader of a later term has been elected.
+//!
+//! 1. Let U be the first leader of a term after T.
+//! 2. The configuration of X and the configuration in which U was elected are either the same or successive,
+//!    because a further change would need another leader between X and U.
+//! 3. Two quorums of the same configuration intersect, and so do two quorums of successive configurations. So
+//!    some voter V both supports the lease of X and voted for U. Say that V processed at time c a message
+//!    that X sent at time s <= c, that V promised p, and that V voted at time u.
+//! 4. V did not vote first, because V would then have been in a later term and would have rejected the
+//!    message. So u > c, and by the voting rule one of the cases 5 to 7 applies.
+//! 5. V waited for its vote window: u >= c + W(p). That time is later than s + p, even if the two clocks
+//!    drift apart by an eighth and both are rounded to milliseconds. So the lease had ended.
+//! 6. V restarted between c and u. Then u >= c + W(M) >= c + W(p), and the lease had ended as in case 5.
+//! 7. A leader requested the election with TimeoutNow, so V did not wait. There are three possibilities:
+//!    * X requested the election. Then X has no lease. The lease ends before TimeoutNow is sent, and **does
+//!      not return in that term**, because the message may arrive arbitrarily late.
+//!    * A leader of a term before T requested the election. A candidate of this library marks only its first
+//!      election after TimeoutNow as requested. That election is in the term after the requesting leader's
+//!      term, which is at most T. So that election did not elect U.
+//!    * A leader of a term after T requested the election. That leader was elected before U, which
+//!      contradicts step 1.
+//!
+//! # Failover
+//!
+//! If the connection from the leader closes ([`Input::ConnectionLost`](super::Input)), the leader has
+//! probably failed. A follower then campaigns at the end of its vote window instead of waiting for an
+//! election timeout, and also grants votes from that time on. The proof relies on the voting rule alone, so
+//! this is safe whatever closed the connection. Followers that still receive messages from the leader refuse
+//! their votes. [`suspicion`](super::suspicion) treats a leader that falls silent in the same way.
+//!
+//! # Special cases
+//!
+//! **A sole voter** always has the lease, because every other server would need its vote. A sole voter need
+//! not wait after a restart either, unless other servers may have led before; then the voting rule applies to
+//! the sole voter as well.
+//!
+//! **Servers that run C dqlite**, Canonical's original C implementation, do not observe the voting rule. They
+//! vote immediately after a restart, and the target of a leadership transfer marks all its elections as
+//! requested until it wins one. So their acknowledgements support no lease. Moreover, X has no lease at all
+//! unless every voter of its configuration is known to observe the rule. Until that configuration is
+//! committed, the same must hold for every voter of the previous configuration, because any of those voters
+//! could be U. Servers announce that they observe the rule in
+//! [`RequestVote::supports_lease`](super::message::RequestVote::supports_lease) and in
+//! [`Features`](super::message::Features). Rounds do not depend on the rule, so C dqlite servers do count in
+//! rounds; see [`round_marker`](super::round_marker).
+//!
+//! **Servers of release 0.1.0** observe the voting rule with the window of their own setting, but do not send
+//! a promise. Their promise therefore counts as 0, and a leader that needs them for its quorum confirms reads
+//! by rounds. A leader of 0.1.0 reads no promises and takes a lease of up to M. A follower recognises such a
+//! leader because its stamps lack a [fixed bit pattern](Stamp::marked), and then refuses votes for W(M) after
+//! each message.
 
 use super::configuration::Configuration;
 use super::leader::Leader;
@@ -73,39 +120,41 @@ use super::{Raft, StateData};
 use crate::config::LEASE_MS_MAX;
 use std::collections::VecDeque;
 
-/// Read that waits for its confirmation or for the applied index.
+/// Read that waits until the leadership is confirmed and its index is applied.
 #[derive(Debug, Clone)]
 struct PendingRead {
     token: Token,
-    /// Index that must be applied first.
+    /// Index that must be applied before the read completes.
     index: Index,
-    /// Stamp that confirms the read when a quorum has returned it.
+    /// First stamp that was issued after the read arrived. The read is confirmed when a quorum has returned
+    /// this stamp or a later one.
     stamp: Stamp,
     /// Last index of the log when the read arrived. The commit of a later entry confirms the read, too.
     last_index: Index,
-    /// Whether a read lease is requested with it.
+    /// Whether the caller has also asked for a read lease ([`Input::ReadLease`](super::Input::ReadLease)).
     wants_lease: bool,
 }
 
-/// State of the leader's lease, and the reads that wait.
+/// A leader's state for linearizable reads: the stamps that it has issued, and the reads that are waiting.
 #[derive(Debug, Clone)]
 pub struct Leases {
     lease_ms: u64,
-    /// Newest stamp given out.
+    /// Newest stamp that the leader has issued.
     current: Stamp,
-    /// Times at which stamps were first given out, at most one for each millisecond, as far back as a lease
-    /// may depend on them.
+    /// Recent stamps, each with the time at which it was issued. Holds at most one stamp for each millisecond
+    /// (the first), and reaches back only as far as a lease can last.
     given: VecDeque<(Stamp, Time)>,
-    /// Whether the lease has ended for this term, because a transfer lets voters elect another leader.
+    /// Whether the lease has ended for the rest of this term, because a leadership transfer lets the voters
+    /// elect another leader at once.
     ended: bool,
-    /// Stamp of the newest round for waiting reads.
+    /// Stamp with which the newest round of heartbeats for reads started.
     round: Stamp,
     /// Waiting reads, in order of arrival.
     reads: VecDeque<PendingRead>,
 }
 
 impl Leases {
-    /// Creates the state of a new leader.
+    /// Creates the state of a new leader, whose lease lasts at most `lease_ms`.
     pub fn new(lease_ms: u64) -> Leases {
         Leases {
             lease_ms,
@@ -117,12 +166,12 @@ impl Leases {
         }
     }
 
-    /// Whether reads are waiting.
+    /// Whether any read is waiting to be completed.
     pub fn has_reads(&self) -> bool {
         !self.reads.is_empty()
     }
 
-    /// Returns the stamp for a message that is sent now.
+    /// Returns the stamp for a message that is sent at `now`. A new stamp is issued once in each millisecond.
     pub fn stamp(&mut self, now: Time) -> Stamp {
         if self.given.back().is_none_or(|(_, given)| *given < now) {
             self.next_stamp(now);
@@ -130,7 +179,7 @@ impl Leases {
         self.current
     }
 
-    /// Gives out a new stamp, which no message has yet.
+    /// Issues a new stamp, which no earlier message carries, even within the same millisecond.
     pub fn next_stamp(&mut self, now: Time) {
         self.current = self.current.next();
         while self.given.front().is_some_and(|(_, given)| given.0 + self.lease_ms < now.0) {
@@ -141,34 +190,35 @@ impl Leases {
         }
     }
 
-    /// Returns a stamp that a server sent back, or 0 if it was never given out.
+    /// Validates a stamp that a follower has returned: returns the stamp, or 0 if this leader never issued
+    /// it.
     pub fn known(&self, stamp: Stamp) -> Stamp {
         if stamp <= self.current { stamp } else { Stamp(0) }
     }
 
-    /// Returns the earliest time at which a message with this stamp or a later one can have been sent; `None`
-    /// if that is too long ago for a lease.
+    /// Returns the earliest time at which a message with this stamp, or with a later stamp, can have been
+    /// sent. Returns `None` if that time is too long ago to support a lease.
     fn given_at(&self, stamp: Stamp) -> Option<Time> {
         let count = self.given.partition_point(|(given, _)| *given <= stamp);
         self.given.get(count.checked_sub(1)?).map(|(_, time)| *time)
     }
 
-    /// Returns the newest stamp given out.
+    /// Returns the newest stamp that the leader has issued.
     pub fn newest(&self) -> Stamp {
         self.current
     }
 
-    /// Returns the stamp of the newest round for reads; 0 before the first.
+    /// Returns the stamp with which the newest round for reads started; 0 before the first round.
     pub fn round(&self) -> Stamp {
         self.round
     }
 
-    /// Ends the lease for this term.
+    /// Gives up the lease for the rest of this term. Reads then need a round of heartbeats.
     pub fn end(&mut self) {
         self.ended = true;
     }
 
-    /// Fails all waiting reads: the leadership is lost.
+    /// Fails all waiting reads with [`Refusal::LeadershipLost`].
     pub fn fail_reads(self, out: &mut Outputs) {
         for PendingRead { token, .. } in self.reads {
             out.push(Output::Complete { token, result: Err(Refusal::LeadershipLost) });
@@ -177,20 +227,22 @@ impl Leases {
 }
 
 impl Raft {
-    /// Whether this server may execute transactions: it leads, accepts requests, and has applied all entries
-    /// that earlier leaders committed (dissertation 6.4, step 1).
+    /// Whether this server may execute transactions: it is the leader, is not transferring its leadership,
+    /// and has applied all entries that earlier leaders committed (dissertation 6.4, step 1).
     pub fn is_ready_to_execute(&self) -> bool {
         self.accepting_leader().is_some_and(|leader| self.applied_index >= leader.term_start)
     }
 
-    /// Returns the end of the lease: until then, this server may answer reads without asking others, provided
-    /// that all committed entries are applied. `None` means that there is no lease.
+    /// Returns the time at which the leader's lease ends, or `None` if this server has no lease. Until that
+    /// time the server may answer reads without contacting other servers, provided that it has applied all
+    /// committed entries.
     ///
-    /// The owner may let other threads read until then, by the clock that it passes to `step`.
+    /// The caller may let other threads read until that time, measured by the same clock that it passes to
+    /// `step`.
     pub fn lease_until(&self) -> Option<Time> {
         let leader = self.accepting_leader()?;
         if self.commit_index < leader.term_start && !self.has(RaftDefect::ReadBeforeTermCommit) {
-            // The leader does not yet know all committed entries of earlier terms (dissertation 6.4).
+            // The leader does not know yet which entries of earlier terms are committed (dissertation 6.4).
             return None;
         }
         let configuration = self.configurations.current();
@@ -199,8 +251,8 @@ impl Raft {
         }
         let observes_rule = |id| id == self.options.id || self.lease_supporters.contains(&id);
         let observes_rule = |id| observes_rule(id) || self.has(RaftDefect::LeaseCountsCServers);
-        // A voter whose removal is not committed can still be elected by the other voters of the previous
-        // configuration.
+        // The previous configuration matters too: a voter whose removal is not committed can still be elected
+        // by the other voters of that configuration.
         let is_committed = self.configurations.current_index() <= self.commit_index;
         let all_observe =
             |configuration: &Configuration| configuration.voters().all(|voter| observes_rule(voter.id));
@@ -218,13 +270,13 @@ impl Raft {
         self.reached_by_quorum(leader, end(leader.leases.current, own_ms), promised_end)
     }
 
-    /// Returns the newest stamp up to which a quorum confirms reads.
+    /// Returns the newest stamp that a quorum has returned. All reads up to that stamp are confirmed.
     fn quorum_stamp(&self, leader: &Leader) -> Stamp {
         self.reached_by_quorum(leader, leader.leases.current, Progress::confirmed_stamp)
     }
 
-    /// Returns the highest value that a quorum reaches, if this server has `own` and each other voter
-    /// `other`.
+    /// Returns the highest value that a quorum of the voters reaches or exceeds. `own` is the value of this
+    /// server, and `other` computes the value of each other voter.
     fn reached_by_quorum<T>(&self, leader: &Leader, own: T, other: impl Fn(&Progress) -> T) -> T
     where
         T: Ord + Copy + Default,
@@ -240,14 +292,16 @@ impl Raft {
         values.get(quorum - 1).copied().unwrap_or_default()
     }
 
-    /// Gives no vote for as long as a lease of this length that begins now needs it.
+    /// Refuses votes from now on for the vote window of a lease of `lease_ms`. Never shortens an earlier
+    /// promise.
     pub(super) fn promise(&mut self, lease_ms: u64) {
         let has_margin = !self.has(RaftDefect::LeaseWithoutMargin);
         let window_ms = if has_margin { vote_window_ms(lease_ms) } else { lease_ms };
         self.promised_until = self.promised_until.max(Time(self.now.0 + window_ms));
     }
 
-    /// Keeps whatever an earlier process of this server may have promised.
+    /// Refuses votes after a start for the longest possible vote window, because the previous process of this
+    /// server may have promised that much.
     pub(super) fn inherit_promises(&mut self) {
         if self.has(RaftDefect::RestartShortensPromise) {
             self.promise(self.options.lease_ms());
@@ -256,20 +310,22 @@ impl Raft {
         }
     }
 
-    /// Allows for the longest lease after a message with this stamp, if its leader reads no promises.
+    /// Extends the promise to the longest possible lease if `stamp` comes from a leader that reads no
+    /// promises, such as a leader of 0.1.0.
     pub(super) fn protect_earlier_release(&mut self, stamp: Stamp) {
         if !stamp.is_marked() && !self.has(RaftDefect::EarlierReleaseUnprotected) {
             self.promise(LEASE_MS_MAX);
         }
     }
 
-    /// Notes whether a server observes the rule for voters. This may change when the server is replaced by C.
+    /// Records whether the server `id` observes the voting rule. The answer can change, for example if that
+    /// server is downgraded to C dqlite.
     pub(super) fn note_lease_support(&mut self, id: ServerId, keeps: bool) {
         if keeps == self.lease_supporters.contains(&id) {
             return;
         }
         if keeps {
-            // Only members are stored, which bounds the size of the set.
+            // Only members of the configuration are stored, which bounds the size of the set.
             if self.configurations.current().contains(id) {
                 self.lease_supporters.insert(id);
             }
@@ -278,11 +334,13 @@ impl Raft {
         }
     }
 
-    /// Whether a server is known to observe the rule for voters, which no C server does.
+    /// Whether the server `id` is known to observe the voting rule. C dqlite servers never do.
     pub(super) fn supports_lease(&self, id: ServerId) -> bool {
         self.lease_supporters.contains(&id)
     }
 
+    /// Handles `Input::Read` and, with `wants_lease`, `Input::ReadLease`. Queues the read, completes it at
+    /// once if the lease allows that, and starts a round if the lease is missing or will end soon.
     pub(super) fn read(&mut self, token: Token, wants_lease: bool, out: &mut Outputs) {
         let last_index = self.log.last_index();
         let now = self.now;
@@ -302,15 +360,17 @@ impl Raft {
         let stamp = if unconfirmed { Stamp(0) } else { leader.leases.current.next() };
         leader.leases.reads.push_back(PendingRead { token, index, stamp, last_index, wants_lease });
         self.confirm_reads(out);
-        // In the second half of the lease, a read already renews it, so that later reads need not wait.
-        // A read lease is what is left of the lease, and its holder returns when half of it has passed.
+        // A read in the second half of the lease already renews the lease, so that later reads need not wait.
+        // A request for a read lease renews the lease earlier: the client gets only what is left of the
+        // leader's lease, and asks again when half of that time has passed.
         let wanted_ms = self.options.lease_ms() * if wants_lease { 3 } else { 2 } / 4;
         if until.is_none_or(|until| until.0 < now.0.saturating_add(wanted_ms)) {
             self.ask_for_reads(out);
         }
     }
 
-    /// Starts a round for the waiting reads. If one is in progress, the next starts when it ends.
+    /// Starts a round of heartbeats for the waiting reads. Does nothing while a round is in progress;
+    /// `confirm_reads` starts the next round when that round has ended.
     fn ask_for_reads(&mut self, out: &mut Outputs) {
         let StateData::Leader(leader) = &self.state else { return };
         if self.quorum_stamp(leader) < leader.leases.round {
@@ -325,7 +385,8 @@ impl Raft {
         }
     }
 
-    /// Whether a server is a voter that returns no stamps.
+    /// Whether the server `id` is a voter that returns no stamps, and so needs [round
+    /// markers](super::round_marker) to take part in rounds.
     pub(super) fn needs_round_markers(&self, id: ServerId) -> bool {
         let StateData::Leader(leader) = &self.state else { return false };
         leader.progress.get(&id).is_some_and(|progress| progress.lacks_stamps)
@@ -333,7 +394,8 @@ impl Raft {
             && !self.has(RaftDefect::ReadWaitsForStamps)
     }
 
-    /// Completes the reads that are confirmed and whose index is applied.
+    /// Completes the waiting reads that are confirmed and whose index is applied. Starts another round if the
+    /// remaining reads need one.
     pub(super) fn confirm_reads(&mut self, out: &mut Outputs) {
         let StateData::Leader(leader) = &self.state else { return };
         if leader.leases.reads.is_empty() {
@@ -343,7 +405,8 @@ impl Raft {
         let stamp = self.quorum_stamp(leader);
         let committed = self.commit_index;
         let applied = self.applied_index;
-        // Every message asks for its stamp, but C servers are asked only by rounds.
+        // Any message carries a stamp and so can confirm reads. But C dqlite servers return no stamps, so for
+        // them only an explicit round counts.
         let has_c_voters = leader.progress.keys().any(|id| self.needs_round_markers(*id));
         let asked = if has_c_voters { leader.leases.round } else { leader.leases.current };
         let StateData::Leader(leader) = &mut self.state else { return };
@@ -356,7 +419,8 @@ impl Raft {
                 PendingRead { token, .. } => out.push(Output::Complete { token, result: Ok(applied) }),
             }
         }
-        // The confirmation of a read confirms all earlier ones, so only the last read can need another round.
+        // Whatever confirms a read also confirms all earlier reads, so it is enough to check whether the last
+        // read needs another round.
         if reads.back().is_some_and(|read| !confirmed(read) && read.stamp > asked) {
             self.ask_for_reads(out);
         }

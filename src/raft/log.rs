@@ -1,5 +1,8 @@
-//! The log in memory, and the position of the snapshot before it. Owned by the core. `persistence` keeps
-//! track of what is durable.
+//! Holds a server's Raft log in memory, within a fixed budget for the payloads of entries.
+//!
+//! The log can be far larger than the memory that a node should spend on it (16 MiB), but Raft constantly
+//! needs the terms of old entries for its consistency checks. So old entries are *evicted*: the payload is
+//! dropped from memory and stays on disk, and only a small header with the term, kind and size remains.
 //!
 //! ```text
 //!            first_index     snapshot_index           last_index
@@ -8,39 +11,42 @@
 //!                 [  headers  ][         entries           ]
 //! ```
 //!
-//! Trailing entries are also in the snapshot. They are kept so that a slow follower does not need the whole
-//! snapshot. Without a snapshot its index and term are 0.
+//! The upper row shows how the log relates to the newest snapshot. *Trailing* entries are already contained
+//! in the snapshot. They are kept so that a slightly slow follower does not need the whole snapshot. Without
+//! a snapshot, the snapshot's index and term are 0. The lower row shows what is in memory: headers for the
+//! older entries, and complete entries for the newer ones. The two boundaries move independently.
 //!
-//! Old entries are evicted: their payloads are dropped from memory and remain on disk. Usually only a slow
-//! follower may need them; see [`super::read_back`]. Evicted configurations are still available, decoded, in
-//! [`super::history`]. After a start, and on a follower that cannot apply entries at the moment, entries that
-//! are not applied yet may also be on the disk only.
+//! An evicted payload is usually needed only for a slow follower, and is then read from disk; see
+//! [`super::read_back`]. Entries that are not applied yet can be evicted too, after a start or on a follower
+//! whose databases are busy. Configurations stay available in decoded form in [`super::history`]. This module
+//! does not know which entries are durable; `persistence` tracks that.
 
 use super::stored_log::StoredLog;
 use super::types::{Entry, EntryKind, Index, Term};
 use crate::config::IDLE_PROPOSALS_CAPACITY;
 use std::collections::VecDeque;
 
-/// Highest index of a log. It is far above that of real logs and keeps arithmetic on indexes from
-/// overflowing.
+/// Highest index that a log can reach. The value is far above the indexes of real logs, and keeps arithmetic
+/// on indexes from overflowing.
 pub const INDEX_MAX: Index = Index(u64::MAX / 2);
 
-/// Size of an entry without its payload, in bytes, in a message and on the disk.
+/// Size in bytes that an entry takes in addition to its payload, both in a message and on disk.
 pub const ENTRY_HEADER_SIZE: usize = 16;
 
-/// Number of terms whose beginning is remembered after their entries were dropped.
+/// Number of terms whose first index is remembered after their entries have been dropped; see
+/// [`lost_commits`](super::lost_commits).
 const TERM_STARTS_MAX: usize = 32;
 
-/// Part of an evicted entry that stays in memory.
+/// The part of an entry that stays in memory after its payload has been evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryHeader {
-    /// Term of the leader that has created the entry.
+    /// Term of the leader that created the entry.
     pub term: Term,
-    /// Size of the payload in bytes. No format allows more than 32 bits.
+    /// Size of the payload in bytes. Neither the disk format nor the wire format allows more than 32 bits.
     pub size: u32,
-    /// Kind of the entry.
+    /// Whether the entry is a command, a barrier or a configuration.
     pub kind: EntryKind,
-    /// See [`Entry::is_staged_commit`].
+    /// Whether the entry completes a staged transaction; see [`Entry::is_staged_commit`].
     pub is_staged_commit: bool,
 }
 
@@ -52,24 +58,25 @@ impl EntryHeader {
     }
 }
 
-/// Contiguous log entries.
+/// Contiguous range of log entries, together with the position of the snapshot that precedes or overlaps
+/// them.
 #[derive(Debug, Clone)]
 pub struct Log {
     snapshot_index: Index,
     snapshot_term: Term,
-    /// Term of the entry before `first_index`, if known. With it, a follower whose log ends there gets the
-    /// rest.
+    /// Term of the entry just before `first_index`, if known. A follower whose log ends at that entry can
+    /// then be sent the rest of the log instead of a snapshot.
     term_before: Option<Term>,
-    /// First known entry of each of the newest terms before `first_index`, oldest first.
+    /// First known index of each of the newest terms among the dropped entries, oldest first.
     dropped_term_starts: Vec<(Index, Term)>,
     first_index: Index,
     /// Headers of the evicted entries, which begin at `first_index`.
     headers: VecDeque<EntryHeader>,
-    /// Entries after the evicted ones.
+    /// Complete entries, which follow the evicted entries.
     entries: VecDeque<Entry>,
     /// Memory used by `entries`, in bytes.
     entries_size: usize,
-    /// Index of the newest staged commit, also if it was dropped; 0 if there is none.
+    /// Index of the newest staged commit, even if that entry has been dropped since; 0 if there is none.
     last_staged_commit: Index,
 }
 
@@ -80,7 +87,8 @@ impl Default for Log {
 }
 
 impl Log {
-    /// Creates a log from its stored entries, with a snapshot at `snapshot_index`.
+    /// Creates a log from the entries that were loaded from disk, and from the position of the newest
+    /// snapshot.
     pub fn new(snapshot_index: Index, snapshot_term: Term, stored: StoredLog) -> Log {
         let StoredLog { first_index, evicted: headers, entries, .. } = stored;
         let entries_size = entries.iter().map(Entry::size_in_memory).sum();
@@ -104,7 +112,8 @@ impl Log {
         log
     }
 
-    /// Returns the index of the newest staged commit, also if it was dropped; 0 if there is none.
+    /// Returns the index of the newest staged commit, even if that entry has been dropped since; 0 if there
+    /// is none.
     pub fn last_staged_commit(&self) -> Index {
         self.last_staged_commit
     }
@@ -114,17 +123,19 @@ impl Log {
         (self.first_index.0..=self.last_index().0).map(Index).rfind(is_staged).unwrap_or(Index(0))
     }
 
-    /// Returns the index of the oldest entry, or of the next one if the log is empty.
+    /// Returns the index of the oldest entry. For an empty log, returns the index that the next entry will
+    /// get.
     pub fn first_index(&self) -> Index {
         self.first_index
     }
 
-    /// Returns the index of the oldest entry that is not evicted, or of the next one if there is none.
+    /// Returns the index of the oldest entry whose payload is in memory. If there is none, returns the index
+    /// that the next entry will get.
     pub fn first_in_memory(&self) -> Index {
         Index(self.first_index.0 + self.headers.len() as u64)
     }
 
-    /// Whether the entry at `index` is evicted.
+    /// Whether the entry at `index` is in the log, but its payload is only on disk.
     pub fn is_evicted(&self, index: Index) -> bool {
         self.first_index <= index && index < self.first_in_memory()
     }
@@ -139,14 +150,14 @@ impl Log {
         self.term_at(self.last_index()).expect("the last entry is in memory or is the snapshot's")
     }
 
-    /// Returns the last index of the snapshot; 0 without one.
+    /// Returns the index of the last entry in the snapshot; 0 without a snapshot.
     pub fn snapshot_index(&self) -> Index {
         self.snapshot_index
     }
 
-    /// Returns the term of the entry at `index`; `None` if it was dropped or does not exist yet. Index 0 has
-    /// term 0, so that the position before the first entry always matches (dissertation figure 3.1,
-    /// prevLogTerm).
+    /// Returns the term of the entry at `index`, or `None` if that entry was dropped or does not exist yet.
+    /// Index 0 has term 0, so that the position before the first entry always passes the consistency check
+    /// (dissertation figure 3.1, prevLogTerm).
     pub fn term_at(&self, index: Index) -> Option<Term> {
         if index == Index(0) {
             Some(Term(0))
@@ -164,50 +175,53 @@ impl Log {
         self.headers.get(offset).copied().or_else(|| self.get(index).map(EntryHeader::of))
     }
 
-    /// Returns the entry at `index`, unless it is evicted.
+    /// Returns the entry at `index`, if the log has that entry and its payload is in memory.
     pub fn get(&self, index: Index) -> Option<&Entry> {
         self.entries.get(self.offset(index)?)
     }
 
-    /// Returns the entries from `index` on, oldest first, without evicted ones.
+    /// Returns the entries from `index` on, oldest first. Evicted entries are skipped.
     pub fn entries_from(&self, index: Index) -> impl DoubleEndedIterator<Item = &Entry> {
         let start = self.offset(index.max(self.first_in_memory())).unwrap_or(0).min(self.entries.len());
         self.entries.range(start..)
     }
 
-    /// Returns the sizes of all payloads in bytes, newest first, including evicted ones.
+    /// Returns the payload size of every entry in bytes, newest first, including evicted entries.
     pub fn payload_sizes(&self) -> impl Iterator<Item = u64> {
         let whole = self.entries.iter().rev().map(|entry| entry.payload.len() as u64);
         whole.chain(self.headers.iter().rev().map(|header| u64::from(header.size)))
     }
 
-    /// Returns the size of the entries after `from` up to `to` in bytes, as in a message.
+    /// Returns the size that the entries after `from`, up to and including `to`, would take in a message, in
+    /// bytes.
     pub fn size_between(&self, from: Index, to: Index) -> u64 {
         let headers = (from.0 + 1..=to.0).filter_map(|index| self.header(Index(index)));
         headers.map(|header| u64::from(header.size) + ENTRY_HEADER_SIZE as u64).sum()
     }
 
-    /// Whether the log contains `entries` from `first` on. Terms, kinds and sizes are compared.
+    /// Whether the log contains `entries` starting at index `first`. Compares terms, kinds and sizes, but not
+    /// payloads.
     pub fn has(&self, first: Index, entries: &[Entry]) -> bool {
         let indexes = (first.0..).map(Index);
         indexes.zip(entries).all(|(index, entry)| self.header(index) == Some(EntryHeader::of(entry)))
     }
 
-    /// Evicts the oldest entries, none after `through`, until the others use at most `size_max` bytes.
+    /// Evicts the oldest entries until the remaining entries use at most `size_max` bytes. Never evicts an
+    /// entry after `through`.
     pub fn evict(&mut self, through: Index, size_max: usize) {
         while self.entries_size > size_max && self.first_in_memory() <= through {
             let Some(entry) = self.entries.pop_front() else { break };
             self.entries_size -= entry.size_in_memory();
             self.headers.push_back(EntryHeader::of(&entry));
         }
-        // A burst of writes leaves much unused room.
+        // Release the spare capacity that a burst of writes has left in the queue.
         let needed = self.entries.len().max(IDLE_PROPOSALS_CAPACITY);
         if self.entries.capacity() > 8 * needed {
             self.entries.shrink_to(needed);
         }
     }
 
-    /// Appends entries. Returns the index of the first one.
+    /// Appends entries, and returns the index of the first new entry.
     pub fn append(&mut self, entries: impl IntoIterator<Item = Entry>) -> Index {
         let first = self.last_index().next();
         for entry in entries {
@@ -221,7 +235,7 @@ impl Log {
         first
     }
 
-    /// Removes all entries from `index` on.
+    /// Removes all entries from `index` on. Panics if the snapshot contains the entry at `index`.
     pub fn truncate_from(&mut self, index: Index) {
         assert!(
             index > self.snapshot_index,
@@ -239,7 +253,8 @@ impl Log {
         assert!(self.last_index() >= self.snapshot_index, "log ends at {}", self.last_index());
     }
 
-    /// Notes a new snapshot that ends at `index`, an entry whose term is still known.
+    /// Records a new snapshot that ends at `index`. The log must still know the term of that entry. No
+    /// entries are dropped yet.
     pub fn set_snapshot(&mut self, index: Index, term: Term) {
         assert!(index >= self.snapshot_index, "snapshot moved back from {} to {index}", self.snapshot_index);
         assert_eq!(self.term_at(index), Some(term), "term of the entry at {index}, the snapshot's last");
@@ -247,7 +262,8 @@ impl Log {
         self.snapshot_term = term;
     }
 
-    /// Drops all entries up to `index`. The snapshot must contain them.
+    /// Drops all entries up to and including `index`, headers as well as payloads. The snapshot must contain
+    /// these entries.
     pub fn drop_through(&mut self, index: Index) {
         assert!(
             index <= self.snapshot_index,
@@ -262,14 +278,16 @@ impl Log {
         let count = saturated(index.next().0 - self.first_index.0);
         let evicted = count.min(self.headers.len());
         self.headers.drain(..evicted);
-        // Beside much data, the log has millions of entries.
+        // With large databases snapshots are rare, so the log can have had millions of headers. Release their
+        // memory.
         self.headers.shrink_to(4 * self.headers.len());
         let dropped = self.entries.drain(..count - evicted);
         self.entries_size -= dropped.map(|entry| entry.size_in_memory()).sum::<usize>();
         self.first_index = index.next();
     }
 
-    /// Returns the first known entry of each of the newest terms up to the index `last`, oldest first.
+    /// Returns the first known index of each of the newest terms that start at or before `last`, oldest
+    /// first.
     pub fn term_starts(&self, last: Index) -> Vec<(Index, Term)> {
         let mut starts = self.dropped_term_starts.clone();
         let evicted = self.headers.iter().map(|header| header.term);
@@ -280,7 +298,8 @@ impl Log {
         starts
     }
 
-    /// Takes over an earlier result of [`Log::term_starts`], as far as it is about dropped entries.
+    /// Restores the result of [`Log::term_starts`] that an earlier process has stored. Only the positions of
+    /// dropped entries are used.
     pub fn recall_term_starts(&mut self, starts: Vec<(Index, Term)>) {
         for (index, term) in starts {
             if index < self.first_index && term <= self.snapshot_term {
@@ -295,7 +314,8 @@ impl Log {
     }
 }
 
-/// Adds the position of an entry if it begins a term. Every log begins with term 1.
+/// Adds the position of an entry to `starts` if the entry starts a new term. Term 1 is never recorded,
+/// because every log starts with that term.
 fn note_term_start(starts: &mut Vec<(Index, Term)>, index: Index, term: Term) {
     if term > starts.last().map_or(Term(1), |(_, last)| *last) {
         if starts.len() == TERM_STARTS_MAX {
@@ -305,7 +325,8 @@ fn note_term_start(starts: &mut Vec<(Index, Term)>, index: Index, term: Term) {
     }
 }
 
-/// Returns a position that is after all entries if `offset` has more bits than addresses.
+/// Converts an offset to `usize`. If the offset does not fit, as can happen on a 32-bit machine, returns a
+/// position after all entries.
 fn saturated(offset: u64) -> usize {
     usize::try_from(offset).unwrap_or(usize::MAX)
 }

@@ -1,11 +1,31 @@
-//! Changes of the configuration by one server at a time (dissertation 4.1), catching up of new voters
-//! (4.2.1), and transfer of the leadership (3.10). Part of the core.
+//! Carries out requests to add, remove or reassign servers, and to transfer the leadership to another voter.
 //!
-//! In a transfer, the old leader first commits its whole log, and then the successor starts an election. The
-//! owner of the core lets requests wait meanwhile. At the first message of the new leader, it refuses them
-//! with `NOT_LEADER` and answers LEADER with the new address, so a client needs one more attempt and its user
-//! sees no error. Open transactions end with the leadership. If the transfer fails, the old leader continues,
-//! and clients notice only a delay.
+//! # Configuration changes
+//!
+//! If a configuration changed arbitrarily, the old and the new voters could form two disjoint majorities and
+//! elect two leaders. So each change adds or removes at most one voter, and at most one change may be
+//! uncommitted at a time (section 4.1 of the Raft dissertation). A new configuration takes effect as soon as
+//! its entry is appended.
+//!
+//! A new server joins as a *spare*, which neither replicates the log nor votes. Making it a voter at once
+//! could stall commits, because the quorum would then include a server that lacks the log. So a promotion to
+//! voter first lets the server catch up, and appends the new configuration only when the server has nearly
+//! all entries (section 4.2.1).
+//!
+//! # Leadership transfer
+//!
+//! A transfer (section 3.10) moves the leadership without leaving any write with an unknown outcome. The old
+//! leader stops accepting requests, commits its whole log, and waits until the target has all entries. It
+//! then sends TimeoutNow, which makes the target start an election at once.
+//!
+//! The node holds back client requests during the transfer. At the first message from the new leader, the
+//! node refuses those requests with `NOT_LEADER`, and gives the new address to clients that ask who leads. A
+//! client therefore needs one more attempt, and its user sees no error. Open transactions end together with
+//! the leadership. If the target is not elected within an election timeout, the old leader continues, and
+//! clients notice only a delay.
+//!
+//! Both configuration changes and transfers first wait for any [read leases](super::read_leases) to end.
+//! These are promises to clients that no other server will commit anything for a short time.
 
 use super::configuration::{Configuration, Server};
 use super::input::{MembershipChange, Peer};
@@ -19,45 +39,49 @@ use super::{Raft, StateData, StepError};
 use crate::config::CONFIGURATION_SIZE_MAX;
 use std::collections::BTreeSet;
 
-/// Largest number of rounds in which a new voter may catch up before its promotion fails.
+/// Largest number of rounds in which a server may catch up before its promotion to voter fails.
 const CATCH_UP_ROUNDS_MAX: u32 = 100;
-/// Longest such round in milliseconds.
+/// Longest time that one round of catching up may take before the promotion fails, in milliseconds.
 const CATCH_UP_ROUND_MS_MAX: u64 = 50_000;
 
-/// Promotion of a server to voter, which must catch up first. This takes several rounds. Each replicates the
-/// entries that the log had at its start; the last one is shorter than an election timeout (dissertation
-/// 4.2.1).
+/// Promotion of a server to voter, while that server is catching up. Catching up takes one or more rounds,
+/// each of which replicates the entries that the log had when the round started. The server is promoted after
+/// a round that took less than an election timeout, or as soon as it has the whole log (dissertation 4.2.1).
 #[derive(Debug, Clone)]
 pub struct Promotion {
     /// Server to be promoted.
     pub id: ServerId,
-    /// Identifies the requested change.
+    /// Token of the request, which is completed when the promotion is committed or has failed.
     pub token: Token,
-    /// Whether the server has caught up, and the promotion waits for [read leases](super::read_leases).
+    /// Whether the server has caught up, and the promotion waits only for [read leases](super::read_leases)
+    /// to end.
     pub awaits_read_leases: bool,
     round: u32,
     round_index: Index,
     round_start: Time,
 }
 
-/// Transfer of the leadership. It is kept after this server has stepped down, until the result is known.
+/// Leadership transfer in progress. The record outlives the leadership of this server, because the result is
+/// known only when a new leader appears.
 #[derive(Debug, Clone)]
 pub struct Transfer {
-    /// Target of the transfer.
+    /// Voter that is to become leader.
     pub to: ServerId,
-    /// Identifies the transfer.
+    /// Token of the request, which is completed when the result is known.
     pub token: Token,
     started: Time,
     sent: bool,
 }
 
-/// Way to carry out a change.
+/// How a valid configuration change is carried out: by appending the new configuration at once, or by first
+/// letting a server catch up.
 enum Plan {
     Append(Configuration),
     Promote(ServerId),
 }
 
-/// Replaces the addresses of servers. Each address must occur only once afterwards.
+/// Replaces the addresses of servers. Fails if a server is unknown, or if two servers would have the same
+/// address afterwards.
 fn move_servers(configuration: &mut Configuration, moved: Vec<Peer>) -> Result<(), Refusal> {
     for Peer { id, address } in moved {
         let server = configuration.servers.iter_mut().find(|server| server.id == id);
@@ -87,6 +111,8 @@ impl Raft {
         Ok(())
     }
 
+    /// Validates a configuration change, and then refuses it, defers it until the read leases have ended,
+    /// appends it, or starts a promotion.
     pub(super) fn start_change(&mut self, token: Token, change: MembershipChange, out: &mut Outputs) {
         let removed = match &change {
             MembershipChange::Remove { id } => Some(*id),
@@ -108,12 +134,13 @@ impl Raft {
     fn plan(&self, change: MembershipChange) -> Result<Plan, Refusal> {
         let leader = self.accepting_leader().ok_or(Refusal::NotLeader)?;
         // Only one change at a time is allowed, and none before an entry of this term is committed. Otherwise
-        // a new leader could start from a configuration that shares no majority with the one in effect on
-        // other servers (dissertation 4.1, corrected on the raft-dev list, 10 July 2015).
+        // a new leader could start from a configuration that shares no majority with the configuration in
+        // effect on other servers (dissertation 4.1, as corrected on the raft-dev list on 10 July 2015).
         let uncommitted = self.configurations.current_index() > self.commit_index;
         let uncommitted = uncommitted && !self.has(RaftDefect::TwoChangesAtOnce);
         let unknown = self.commit_index < leader.term_start && !self.has(RaftDefect::ChangeBeforeTermCommit);
-        // A server that never catches up can still be removed, which cancels its promotion.
+        // A promotion in progress blocks other changes. But a server that never catches up can still be
+        // removed, which cancels its promotion.
         let removes = |id| matches!(&change, MembershipChange::Remove { id: removed } if *removed == id);
         let is_promoting = leader.promotion.as_ref().is_some_and(|promotion| !removes(promotion.id));
         if uncommitted || unknown || is_promoting || self.read_leases.has_order() {
@@ -154,7 +181,8 @@ impl Raft {
         }
         let loses_voters = configuration.voters().count() < current.voters().count();
         if loses_voters && configuration.voters().any(|voter| has_amnesia(voter.id)) {
-            // The remaining voters may need the server that lost its disk for a quorum.
+            // With fewer voters, a quorum may need the voter with amnesia, which cannot acknowledge new
+            // entries.
             return Err(Refusal::CantChange);
         }
         if configuration.voters().next().is_none() {
@@ -178,7 +206,8 @@ impl Raft {
         self.replicate(out);
     }
 
-    /// Puts a configuration into effect, which happens when its entry is appended (dissertation 4.1).
+    /// Puts a configuration into effect. Called when the entry is appended, not when it is committed
+    /// (dissertation 4.1).
     pub(super) fn adopt_configuration(
         &mut self,
         index: Index,
@@ -208,7 +237,7 @@ impl Raft {
         self.replicate(out);
     }
 
-    /// Cancels the promotion of a server that is about to be removed.
+    /// Fails the promotion in progress if its server is the one that is about to be removed.
     fn cancel_promotion(&mut self, removed: Option<ServerId>, out: &mut Outputs) {
         let StateData::Leader(leader) = &mut self.state else { return };
         if let Some(Promotion { id, token, .. }) = leader.promotion.take_if(|own| Some(own.id) == removed) {
@@ -216,9 +245,10 @@ impl Raft {
         }
     }
 
-    /// Ends a round of catching up if server `id` has reached its end. The last round ends with the
-    /// promotion. It waits for the end of a transfer: with a new entry, this server would refuse its vote to
-    /// the target.
+    /// Advances the promotion of the server `id`, if that server has reached the end of the current round:
+    /// starts another round, or appends the configuration that makes the server a voter. Does nothing during
+    /// a leadership transfer, because with an additional entry this server would refuse its vote to the
+    /// target of the transfer.
     pub(super) fn promote_if_caught_up(&mut self, id: ServerId, out: &mut Outputs) {
         let must_wait = self.must_await_read_leases(RaftDefect::ChangeIgnoresReadLeases);
         let last_index = self.log.last_index();
@@ -228,8 +258,8 @@ impl Raft {
         if self.transfer.is_some() {
             return;
         }
-        // The server would count towards the quorum as soon as it is a voter, but could not acknowledge
-        // anything.
+        // A server with amnesia would enlarge the quorum as soon as it is a voter, but could not acknowledge
+        // any new entry.
         if progress.get(&id).is_some_and(|progress| progress.has_amnesia) {
             return;
         }
@@ -268,7 +298,8 @@ impl Raft {
         }
     }
 
-    /// Returns the time at which the promotion fails.
+    /// Returns the time at which the promotion in progress fails, unless the server finishes its current
+    /// round before.
     pub(super) fn promotion_deadline(&self, leader: &Leader) -> Option<Time> {
         let promotion = leader.promotion.as_ref()?;
         let last_round = promotion.round >= CATCH_UP_ROUNDS_MAX;
@@ -278,6 +309,8 @@ impl Raft {
 
     // ---- transfer ----
 
+    /// Validates a leadership transfer, and then refuses it, defers it until the read leases have ended, or
+    /// starts it.
     pub(super) fn start_transfer(&mut self, token: Token, to: Option<ServerId>, out: &mut Outputs) {
         match self.transfer_target(to) {
             Ok(_) if self.must_await_read_leases(RaftDefect::TransferIgnoresReadLeases) => {
@@ -291,7 +324,8 @@ impl Raft {
         }
     }
 
-    /// Returns the requested target, or the voter with the most complete log.
+    /// Validates the requested target of a transfer. Without a requested target, chooses the voter with the
+    /// most complete log, preferring voters that are replicating normally and have no amnesia.
     fn transfer_target(&self, to: Option<ServerId>) -> Result<ServerId, Refusal> {
         let leader = if self.read_leases.has_transfer() { None } else { self.accepting_leader() };
         let leader = leader.ok_or(Refusal::NotLeader)?;
@@ -300,7 +334,8 @@ impl Raft {
             Some(to) if others().any(|voter| voter.id == to) => Ok(to),
             Some(_) => Err(Refusal::BadId),
             None => {
-                // The stamp prefers servers that answered recently.
+                // Among equally complete logs, the highest stamp selects the voter that has replied most
+                // recently.
                 let rank = |id| {
                     let progress = leader.progress.get(&id)?;
                     let is_fit = progress.mode == Mode::Pipeline && !progress.has_amnesia;
@@ -312,8 +347,9 @@ impl Raft {
         }
     }
 
-    /// Sends TimeoutNow to the target of a transfer, once it has the whole log and all entries are committed.
-    /// So no client request is left with an unknown outcome (dissertation 3.10).
+    /// Sends TimeoutNow to the target of a transfer, once the target has the whole log and all entries are
+    /// committed. Waiting for the commit ensures that no client request is left with an unknown outcome
+    /// (dissertation 3.10).
     pub(super) fn send_timeout_now(&mut self, out: &mut Outputs) {
         let keeps_lease =
             self.has(RaftDefect::LeaseAfterTransfer) || self.has(RaftDefect::LeaseBackAfterTransfer);
@@ -326,7 +362,8 @@ impl Raft {
         }
         let Some(target) = self.configurations.current().get(transfer.to) else { return };
         transfer.sent = true;
-        // From now on voters do not protect this leader any more: see `lease`.
+        // The voters will elect the target regardless of their promises, so the lease must end first; see
+        // `lease`.
         if !keeps_lease {
             leader.leases.end();
         }
@@ -340,28 +377,28 @@ impl Raft {
         }
     }
 
-    /// Ends a transfer that failed. If this server still leads, it accepts requests again (dissertation
-    /// 3.10).
+    /// Fails the transfer in progress, if any. If this server is still the leader, it accepts requests again
+    /// (dissertation 3.10).
     pub(super) fn abort_transfer(&mut self, out: &mut Outputs) {
         if let Some(Transfer { token, .. }) = self.transfer.take() {
             out.push(Output::Complete { token, result: Err(Refusal::NotTransferred) });
         }
     }
 
-    /// Whether a transfer of the leadership is in progress. It may continue after this server has stepped
-    /// down: until a leader is known, or for at most an election timeout.
+    /// Whether a leadership transfer is in progress. A transfer may continue after this server has stepped
+    /// down: until the new leader is known, or for at most an election timeout.
     pub fn is_transferring(&self) -> bool {
         self.transfer.is_some()
     }
 
-    /// Returns the time at which a transfer fails.
+    /// Returns the time at which the transfer in progress fails: one election timeout after its start.
     pub(super) fn transfer_deadline(&self) -> Option<Time> {
         let started = self.transfer.as_ref()?.started;
         Some(Time(started.0 + self.options.election_timeout_ms))
     }
 
-    /// Returns the leader state if this server leads and accepts requests. During a transfer it does not
-    /// (dissertation 3.10).
+    /// Returns the leader state if this server is the leader and accepts requests. A leader accepts no
+    /// requests during a transfer (dissertation 3.10).
     pub(super) fn accepting_leader(&self) -> Option<&Leader> {
         match &self.state {
             StateData::Leader(leader)

@@ -1,19 +1,26 @@
-//! The messages between servers as plain values (dissertation figure 3.1 and sections 3.10, 5 and 9.6). The
-//! module `wire::raft` encodes them.
+//! Defines the messages that Raft servers exchange, as plain Rust values. The module `wire::raft` encodes
+//! them as bytes.
 //!
-//! A field that older servers do not send has a value that means "absent", and no message depends on its
-//! presence. Answers do not name their sender, which is known from the connection and passed in
-//! `Input::Receive`.
+//! The six message types are those of the Raft dissertation (figure 3.1, and sections 3.10, 5 and 9.6). A
+//! reply does not name its sender, because the receiver knows the sender from the connection.
 //!
-//! Two extensions use fields that C fills with garbage or zeros and never reads. [`lease`](super::lease) and
-//! [`amnesia`](super::amnesia) explain their use:
+//! A cluster may mix this library with its older releases, with C dqlite (Canonical's original C
+//! implementation), and with cowsql (a fork of C dqlite). So a field that some servers do not send has a
+//! value that means "absent", and every message is usable without such fields. Our extensions must also not
+//! disturb those servers, and therefore use only space that C dqlite fills with garbage or zeros and never
+//! reads:
 //!
-//! * [`AppendEntries::stamp`] is the last word of the header, after the entry headers. C leaders send
-//!   uninitialised memory there. The arbitrary number is returned to them in the features word, which they
-//!   ignore. cowsql leaders send 0 and must get 0 back, see [`Features`]. Only the low 48 bits are returned;
-//!   the others are those of [`Stamp::marked`].
-//! * [`Features`] is the features word of AppendEntriesResult, where C sends 0. RequestVote and its answer
-//!   have further flag bits, which are 0 from C.
+//! * [`AppendEntries::stamp`] is a sequence number that the follower repeats in its reply, so that the leader
+//!   knows which message was acknowledged. The stamp is the last word of the message header, after the entry
+//!   headers. Only its low 48 bits are the number; the high bits carry flags (see [`Stamp::marked`]). A C
+//!   dqlite leader sends uninitialised memory in this word, gets the arbitrary number back, and ignores it. A
+//!   cowsql leader sends 0 and must get 0 back; see [`Features`].
+//! * [`Features`] is a word in AppendEntriesResult, where C dqlite sends 0. It carries the repeated stamp and
+//!   the capabilities of the follower.
+//! * RequestVote and its reply have additional flag bits, which C dqlite sends as 0.
+//!
+//! [`lease`](super::lease) explains how these fields make reads linearizable. [`amnesia`](super::amnesia)
+//! explains how they keep a server that has lost data from voting.
 
 use super::configuration::Configuration;
 use super::input::SnapshotPoint;
@@ -24,16 +31,16 @@ use std::fmt;
 use std::io::{self, Read};
 use std::sync::Arc;
 
-/// Message between two servers.
+/// Message from one Raft server to another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
-    /// Requests a vote.
+    /// Requests a vote or a pre-vote.
     RequestVote(RequestVote),
-    /// Answers RequestVote.
+    /// Replies to RequestVote.
     RequestVoteResult(RequestVoteResult),
-    /// Replicates entries, or serves as a heartbeat.
+    /// Replicates entries, or serves as a heartbeat if it has none.
     AppendEntries(AppendEntries),
-    /// Answers AppendEntries and InstallSnapshot.
+    /// Replies to AppendEntries or InstallSnapshot.
     AppendEntriesResult(AppendEntriesResult),
     /// Replaces the state of a follower that is far behind.
     InstallSnapshot(InstallSnapshot),
@@ -41,156 +48,183 @@ pub enum Message {
     TimeoutNow(TimeoutNow),
 }
 
-/// Requests a vote (dissertation figure 3.1), or asks whether it would be granted (pre-vote, 9.6).
+/// Requests a vote (dissertation figure 3.1), or asks whether a vote would be granted (pre-vote, dissertation
+/// 9.6). Servers with amnesia also use this message type for their requests, so that C dqlite can parse them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestVote {
-    /// Term of the election. In a pre-vote it is the term after the candidate's current one.
+    /// Term of the election. In a pre-vote, this is the term after the candidate's current term.
     pub term: Term,
     /// Id of the candidate.
     pub candidate: ServerId,
     /// Index of the candidate's last durable entry.
     pub last_index: Index,
-    /// Term of that entry.
+    /// Term of the entry at `last_index`.
     pub last_term: Term,
-    /// The leader itself asked for this election, so voters do not protect it (dissertation 4.2.3). Flag bit
-    /// 0.
+    /// Whether the leader itself has asked for this election, so that voters grant their vote although they
+    /// have a leader (dissertation 4.2.3). Flag bit 0.
     pub disrupt_leader: bool,
-    /// The message is a pre-vote, which changes no persistent state. Flag bit 1.
+    /// Whether the message is a pre-vote, which changes no persistent state. Flag bit 1.
     pub pre_vote: bool,
-    /// The sender observes the rule for voters on which leases rest. Flag bit 2; 0 from C.
+    /// Whether the sender observes the voting rule on which a leader's [lease](super::lease) depends. Flag
+    /// bit 2; C dqlite sends 0.
     pub supports_lease: bool,
-    /// Question of a server with amnesia: where does the leader's log end? The message then requests no vote.
-    /// C refuses it like any other pre-vote. Flag bit 3, with the nonce in the 12 bits from bit 4 on; 0 from
-    /// C.
+    /// Present if the message requests no vote, but is the request of a server with amnesia for the end of
+    /// the leader's log. C dqlite refuses the request like any other pre-vote. Flag bit 3, with the nonce in
+    /// bits 4 to 15; C dqlite sends 0.
     pub asks_log_end: Option<Nonce>,
-    /// Turns that question into a part of a [roll call](super::roll_call). Flag bits 16 and 17; 0 from C.
+    /// Present if the message is a request or a reply of a [roll call](super::roll_call). `asks_log_end` then
+    /// holds the nonce of the round. Flag bits 16 and 17; C dqlite sends 0.
     pub roll_call: Option<RollCall>,
 }
 
-/// Part of a roll call.
+/// Role of a [`RequestVote`] message in a [roll call](super::roll_call), the poll of all voters by a server
+/// with amnesia.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RollCall {
-    /// Question to the voters.
+    /// Asks a voter for the state of its log.
     Question,
-    /// Answer, with the term of the sender and the end of its log.
+    /// Reply of a voter. The other fields of the message hold the sender's term and the end of its log.
     Answer {
-        /// Whether the sender has amnesia.
+        /// Whether the sender may have forgotten votes or acknowledged entries.
         has_amnesia: bool,
         /// Newest configuration that the sender knows.
         configuration: Configuration,
-        /// Whether the sender knows that this configuration is committed.
+        /// Whether the sender knows that `configuration` is committed.
         is_committed: bool,
     },
 }
 
-/// Random number that distinguishes questions of this process from those of an earlier one. It has 12 bits.
+/// Random 12-bit number that a reply must repeat. The nonce distinguishes replies to this process from late
+/// replies to an earlier process of the same server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Nonce(pub u16);
 
 impl Nonce {
-    /// Number of possible values.
+    /// Number of distinct nonces.
     pub const COUNT: u64 = 1 << 12;
 }
 
-/// Answers [`RequestVote`].
+/// Reply to [`RequestVote`]. A leader also uses this message type for its notices to a server that has lost
+/// data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestVoteResult {
-    /// Term of the responder. The answer to a pre-vote has the term of the request, unless the responder's is
-    /// higher.
+    /// Term of the responder. The reply to a pre-vote has the term of the request instead, unless the
+    /// responder's term is higher.
     pub term: Term,
-    /// Whether the vote is granted, or would be.
+    /// Whether the vote is granted or, for a pre-vote, would be granted.
     pub granted: bool,
-    /// Whether a pre-vote is answered; `None` from servers that do not tell. Flag bit 0.
+    /// Whether this is the reply to a pre-vote; `None` from old servers, which send no flags. Flag bit 0.
     pub pre_vote: Option<bool>,
-    /// The sender observes the rule for voters on which leases rest. Flag bit 1; 0 from C.
+    /// Whether the sender observes the voting rule on which a leader's [lease](super::lease) depends. Flag
+    /// bit 1; C dqlite sends 0.
     pub supports_lease: bool,
-    /// Notice of a leader to a server that has lost entries and does not know it. It answers no request. C
-    /// takes it for a late answer to an old one. Flag bit 2; 0 from C.
+    /// Whether the message is a leader's notice that the receiver has lost acknowledged entries. The notice
+    /// answers no request; C dqlite takes it for a late reply to an old request. Flag bit 2; C dqlite
+    /// sends 0.
     pub log_lost: bool,
-    /// Answer to [`RequestVote::asks_log_end`]: the nonce and the last index of the leader's log. Flag bit 3,
-    /// the nonce in the 12 bits from bit 4 on, and the index in the 48 bits from bit 16 on; 0 from C.
+    /// Reply to [`RequestVote::asks_log_end`]: the nonce of the request, and the last index of the leader's
+    /// log. Flag bit 3, with the nonce in bits 4 to 15 and the index in bits 16 to 63; C dqlite sends 0.
     pub log_end: Option<(Nonce, Index)>,
 }
 
-/// Replicates entries (dissertation figure 3.1).
+/// Replicates log entries from the leader to a follower, or serves as a heartbeat (dissertation figure 3.1).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppendEntries {
     /// Term of the leader.
     pub term: Term,
-    /// Index of the entry before the first one in the message (prevLogIndex).
+    /// Index of the entry just before the first entry of the message (prevLogIndex).
     pub prev_index: Index,
-    /// Term of that entry; 0 at index 0 (prevLogTerm).
+    /// Term of the entry at `prev_index`; 0 at index 0 (prevLogTerm).
     pub prev_term: Term,
-    /// Commit index of the leader.
+    /// Commit index of the leader. A leader of this library lowers the value to the last index of the
+    /// message.
     pub leader_commit: Index,
     /// Entries to append; empty in a heartbeat.
     pub entries: Vec<Entry>,
-    /// Stamp that the answer returns, with the bits of [`Stamp::marked`]; 0 or arbitrary from C.
+    /// Sequence number that the reply repeats, with the flag bits of [`Stamp::marked`]. C dqlite sends 0 or
+    /// an arbitrary value.
     pub stamp: Stamp,
 }
 
 impl Stamp {
     const NUMBER: u64 = (1 << 48) - 1;
-    /// Bits 49 to 63. A single bit would often be set in the uninitialised memory of a C leader.
+    /// Fixed pattern in bits 49 to 63 that identifies a leader that reads the promises of its voters. A
+    /// single bit would not do, because it would often be set in the uninitialised memory that a C dqlite
+    /// leader sends.
     const MARK: u64 = 0xd91e << 48;
     const IS_PARTIAL: u64 = 1 << 48;
-    /// Bit that is 0 in the mark.
+    /// Flag for quick failover. This bit is 0 in `MARK`.
     const IS_QUICK: u64 = 1 << 53;
 
-    /// Adds the mark of a leader whose lease rests on the promises of its voters, which 0.1.0 does
-    /// not send. `is_partial` says that it has committed entries after those of the message.
+    /// Adds the fixed bit pattern (the *mark*) with which a leader shows that it limits its lease to the
+    /// promises of its voters. Release 0.1.0 sends no mark. `is_partial` adds a flag which says that the
+    /// leader has committed entries beyond the end of this message.
     pub fn marked(self, is_partial: bool) -> Stamp {
         Stamp(self.0 | Stamp::MARK | if is_partial { Stamp::IS_PARTIAL } else { 0 })
     }
 
-    /// Whether the stamp has that mark.
+    /// Whether the stamp has the bit pattern that [`Stamp::marked`] adds.
     pub fn is_marked(self) -> bool {
         self.0 & !(Stamp::NUMBER | Stamp::IS_PARTIAL | Stamp::IS_QUICK) == Stamp::MARK
     }
 
-    /// Adds to a marked stamp that the next message follows soon: see [`suspicion`](super::suspicion). Only
-    /// servers that have [asked for it](Features::with_quick_failover) still recognise the mark.
+    /// Adds to a marked stamp the flag which promises that the next message follows soon; see
+    /// [`suspicion`](super::suspicion). The flag alters the bit pattern of the mark, so it may be sent only
+    /// to servers that have [announced quick failover](Features::with_quick_failover).
     pub fn quick(self) -> Stamp {
         Stamp(self.0 | Stamp::IS_QUICK)
     }
 
-    /// Whether the stamp says that the next message follows soon.
+    /// Whether the stamp promises that the leader's next message follows soon.
     pub fn is_quick(self) -> bool {
         self.is_marked() && self.0 & Stamp::IS_QUICK != 0
     }
 
-    /// Whether a marked stamp says that entries after its message are committed.
+    /// Whether a marked stamp says that the leader has committed entries beyond the end of this message.
     pub fn is_partial(self) -> bool {
         self.0 & Stamp::IS_PARTIAL != 0
     }
 
-    /// Returns the stamp without the mark.
+    /// Returns the sequence number alone, without the mark and the flags.
     pub fn unmarked(self) -> Stamp {
         Stamp(self.0 & Stamp::NUMBER)
     }
 }
 
-/// Answers [`AppendEntries`] and [`InstallSnapshot`].
+/// Reply to [`AppendEntries`] or [`InstallSnapshot`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppendEntriesResult {
     /// Term of the responder.
     pub term: Term,
-    /// `prev_index` of a refused AppendEntries, or index of a snapshot that could not be installed; 0 means
-    /// success.
+    /// 0 for a success. Otherwise the `prev_index` of the rejected AppendEntries, or the index of a snapshot
+    /// that could not be installed.
     pub rejected: Index,
-    /// In a success, the index up to which the responder stores the same log as the leader. In a refusal, a
-    /// hint at which index the logs may match.
+    /// In a success, the index up to which the responder durably stores the leader's log. In a rejection, a
+    /// hint: an index at which the two logs may match.
     pub last_index: Index,
-    /// Capabilities of the responder and the stamp; 0 from C, absent before raft 0.18.
+    /// Capabilities of the responder, and the repeated stamp. C dqlite sends 0, and its Raft library omits
+    /// the field before release 0.18.
     pub features: Features,
 }
 
-/// Features word of AppendEntriesResult: bit 63 for lease support, bit 62 for amnesia, bit 61 for quick
-/// failover, bit 60 for staging, bit 59 for differences, bit 58 if staging is avoided, bit 57 for a full
-/// disk, the promise in bits 48 to 55, and the stamp in the low 48 bits.
+/// The features word of [`AppendEntriesResult`], in which a follower repeats the leader's stamp and describes
+/// itself.
 ///
-/// A cowsql leader reads bits 0 to 15 as features and bits 16 to 31 as free disk space, and refuses writes if
-/// that is too little. So these bits may only return a stamp that the leader of the answer's term has sent.
+/// | bits | meaning |
+/// |---|---|
+/// | 63 | observes the voting rule for leases; the other bits count only if this bit is set |
+/// | 62 | has amnesia |
+/// | 61 | takes part in quick failover |
+/// | 60 | can apply staged transactions |
+/// | 59 | accepts catch-up by difference |
+/// | 58 | wants leaders to avoid staging |
+/// | 57 | is short of disk space |
+/// | 48 to 55 | promised lease in milliseconds |
+/// | 0 to 47 | stamp of the message that is answered |
+///
+/// A cowsql leader reads bits 0 to 15 as its own feature flags and bits 16 to 31 as free disk space, and
+/// refuses writes if that space is too small. So the low bits may only repeat a stamp that the leader of the
+/// reply's term has sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Features(pub u64);
 
@@ -204,72 +238,79 @@ impl Features {
     const IS_SPACE_LOW: u64 = 1 << 57;
     const PROMISE_SHIFT: u32 = 48;
 
-    /// Creates the word of a server that supports leases, with the stamp of the message that it answers.
+    /// Creates the features word of a server that observes the voting rule for leases. `stamp` is the stamp
+    /// of the message that is being answered.
     pub fn lease(stamp: Stamp) -> Features {
         Features(Features::SUPPORTS_LEASE | stamp.unmarked().0)
     }
 
-    /// Adds the longest [lease](super::lease) that may rest on this answer, in milliseconds.
+    /// Adds the sender's promise: the longest [lease](super::lease), in milliseconds, that the leader may
+    /// base on this reply.
     pub fn with_promise(self, lease_ms: u64) -> Features {
         Features(self.0 | lease_ms.min(u8::MAX.into()) << Features::PROMISE_SHIFT)
     }
 
-    /// Returns that lease in milliseconds; 0 from C and 0.1.0, which do not tell it.
+    /// Returns the promised lease in milliseconds. The result is 0 for C dqlite and for release 0.1.0, which
+    /// send no promise.
     pub fn promise_ms(self) -> u64 {
         self.stamp().map_or(0, |_| ((self.0 >> Features::PROMISE_SHIFT) as u8).into())
     }
 
-    /// Adds that the sender may have forgotten votes and acknowledgements. See [`amnesia`](super::amnesia).
+    /// Sets the flag which says that the sender may have forgotten votes or acknowledged entries; see
+    /// [`amnesia`](super::amnesia).
     pub fn with_amnesia(self) -> Features {
         Features(self.0 | Features::HAS_AMNESIA)
     }
 
-    /// Whether the sender may have forgotten votes and acknowledgements.
+    /// Whether the sender may have forgotten votes or acknowledged entries.
     pub fn has_amnesia(self) -> bool {
         self.stamp().is_some() && self.0 & Features::HAS_AMNESIA != 0
     }
 
-    /// Adds that the sender applies staged transactions. See [`staging`](super::staging).
+    /// Sets the flag which says that the sender can apply transactions that span several entries; see
+    /// [`staging`](super::staging).
     pub fn with_staging(self) -> Features {
         Features(self.0 | Features::HAS_STAGING)
     }
 
-    /// Whether the sender applies staged transactions.
+    /// Whether the sender can apply staged transactions.
     pub fn has_staging(self) -> bool {
         self.stamp().is_some() && self.0 & Features::HAS_STAGING != 0
     }
 
-    /// Adds that the sender wants no staged transactions that a single entry could hold.
+    /// Sets the flag which asks the leader not to stage any transaction that would fit into a single entry.
     pub fn with_staging_avoided(self) -> Features {
         Features(self.0 | Features::AVOIDS_STAGING)
     }
 
-    /// Whether the sender wants no staged transactions that a single entry could hold.
+    /// Whether the sender asks the leader not to stage any transaction that would fit into a single entry.
     pub fn avoids_staging(self) -> bool {
         self.stamp().is_some() && self.0 & Features::AVOIDS_STAGING != 0
     }
 
-    /// Adds that only the reserve of the sender's disk is left.
+    /// Sets the flag which says that the sender's disk is full except for its reserve of log space.
     pub fn with_space_low(self) -> Features {
         Features(self.0 | Features::IS_SPACE_LOW)
     }
 
-    /// Whether only the reserve of the sender's disk is left.
+    /// Whether the sender's disk is full except for its reserve of log space.
     pub fn is_space_low(self) -> bool {
         self.stamp().is_some() && self.0 & Features::IS_SPACE_LOW != 0
     }
 
-    /// Adds that the sender takes a snapshot as a difference.
+    /// Sets the flag which says that the sender accepts a snapshot as a difference: only the pages that the
+    /// sender lacks.
     pub fn with_differences(self) -> Features {
         Features(self.0 | Features::TAKES_DIFFERENCES)
     }
 
-    /// Whether the sender takes a snapshot as a difference.
+    /// Whether the sender accepts a snapshot as a difference.
     pub fn takes_differences(self) -> bool {
         self.stamp().is_some() && self.0 & Features::TAKES_DIFFERENCES != 0
     }
 
-    /// Adds that the sender takes part in quick failover. See [`suspicion`](super::suspicion).
+    /// Sets the flag which says that the sender takes part in quick failover; see
+    /// [`suspicion`](super::suspicion).
     pub fn with_quick_failover(self) -> Features {
         Features(self.0 | Features::HAS_QUICK_FAILOVER)
     }
@@ -279,54 +320,56 @@ impl Features {
         self.stamp().is_some() && self.0 & Features::HAS_QUICK_FAILOVER != 0
     }
 
-    /// Returns the stamp; `None` from servers that do not support leases.
+    /// Returns the repeated stamp, or `None` if the sender does not support leases and so repeats no stamps.
     pub fn stamp(self) -> Option<Stamp> {
         (self.0 & Features::SUPPORTS_LEASE != 0).then_some(Stamp(self.0).unmarked())
     }
 }
 
-/// Replaces the state of a follower by a snapshot (dissertation 5). The snapshot is not divided into chunks,
-/// as in C.
+/// Replaces the state of a follower by a snapshot (dissertation 5). The whole snapshot travels in one
+/// message. This matches C dqlite, whereas the dissertation divides a snapshot into chunks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstallSnapshot {
     /// Term of the leader.
     pub term: Term,
     /// Last index that the snapshot contains.
     pub last_index: Index,
-    /// Term of that entry.
+    /// Term of the entry at `last_index`.
     pub last_term: Term,
-    /// Index of the entry with the configuration.
+    /// Index of the entry that holds `configuration`.
     pub configuration_index: Index,
-    /// Latest configuration committed at `last_index`.
+    /// Newest configuration at or before `last_index`.
     pub configuration: Configuration,
     /// Content of all databases.
     pub data: SnapshotData,
 }
 
 impl InstallSnapshot {
-    /// Creates the message of a leader in `term` for the snapshot at `point`.
+    /// Creates the message with which the leader of `term` sends the snapshot that `point` describes.
     pub fn new(term: Term, point: SnapshotPoint, data: SnapshotData) -> InstallSnapshot {
         let SnapshotPoint { index: last_index, term: last_term, configuration, configuration_index } = point;
         InstallSnapshot { term, last_index, last_term, configuration_index, configuration, data }
     }
 }
 
-/// Reference to the databases in a snapshot, which usually are in a file. The core never reads them.
+/// Shared handle to the content of a snapshot, which is usually in a file. The Raft core passes the handle
+/// along and never reads the content.
 #[derive(Clone)]
 pub struct SnapshotData(Arc<dyn SnapshotSource>);
 
-/// Content to which [`SnapshotData`] refers.
+/// Storage behind a [`SnapshotData`], such as a file or a buffer in memory.
 pub trait SnapshotSource: IntoAny {
     /// Returns the uncompressed size in bytes.
     fn size(&self) -> u64;
-    /// Opens the content for reading from its beginning. The reader returns [`size`](SnapshotSource::size)
-    /// bytes, or an error if the content is damaged.
+    /// Opens the content for reading from the start. The reader yields exactly [`size`](SnapshotSource::size)
+    /// bytes, or fails if the content is damaged.
     fn open(&self) -> io::Result<Box<dyn Read + Send>>;
 }
 
-/// Turns a trait object into `Any`, which the language itself does only from Rust 1.86 on.
+/// Upcasts a trait object to `Any`. The language supports that only from Rust 1.86 on, and this library must
+/// build with 1.85.
 pub trait IntoAny: Any + Send + Sync {
-    /// Returns the same object.
+    /// Returns `self` as `dyn Any`, so that it can be downcast.
     fn into_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync>;
 }
 
@@ -337,22 +380,22 @@ impl<T: Any + Send + Sync> IntoAny for T {
 }
 
 impl SnapshotData {
-    /// Creates a reference to this content.
+    /// Wraps `source` in a shared handle.
     pub fn new(source: impl SnapshotSource) -> SnapshotData {
         SnapshotData(Arc::new(source))
     }
 
-    /// See [`SnapshotSource::size`].
+    /// Returns the uncompressed size of the content in bytes.
     pub fn size(&self) -> u64 {
         self.0.size()
     }
 
-    /// See [`SnapshotSource::open`].
+    /// Opens the content for reading; see [`SnapshotSource::open`].
     pub fn open(&self) -> io::Result<Box<dyn Read + Send>> {
         self.0.open()
     }
 
-    /// Returns the content if it has this type.
+    /// Returns the underlying source if its concrete type is `T`.
     pub fn downcast<T: SnapshotSource>(self) -> Option<Arc<T>> {
         self.0.into_any().downcast().ok()
     }
@@ -368,7 +411,8 @@ impl SnapshotSource for Bytes {
     }
 }
 
-/// Compares references, not content, so that nothing is read. Empty contents are equal.
+/// Compares the handles and not the content, so that nothing is read from disk. Two empty snapshots are
+/// always equal.
 impl PartialEq for SnapshotData {
     fn eq(&self, other: &SnapshotData) -> bool {
         Arc::ptr_eq(&self.0, &other.0) || (self.size(), other.size()) == (0, 0)
@@ -383,19 +427,20 @@ impl fmt::Debug for SnapshotData {
     }
 }
 
-/// Asks a follower to start an election at once, as part of a transfer of leadership (dissertation 3.10).
+/// Asks a follower to start an election at once. The leader sends this message to the target of a leadership
+/// transfer (dissertation 3.10).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TimeoutNow {
     /// Term of the leader.
     pub term: Term,
     /// Last index of the leader's log.
     pub last_index: Index,
-    /// Term of that entry.
+    /// Term of the entry at `last_index`.
     pub last_term: Term,
 }
 
 impl Message {
-    /// Returns the term of the message.
+    /// Returns the term that the message carries, whatever its type.
     pub fn term(&self) -> Term {
         match self {
             Message::RequestVote(message) => message.term,

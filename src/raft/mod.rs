@@ -1,22 +1,61 @@
-//! The Raft core: a pure state machine for one server, after Ongaro's dissertation "Consensus: Bridging
-//! Theory and Practice". Comments cite its sections as "dissertation 3.6.2".
+//! Implements the Raft consensus algorithm for one server, as a state machine without clock, I/O or threads.
 //!
-//! The owner (the node's Raft thread, or a test) passes one [`Input`] at a time to [`Raft::step`] and carries
-//! out the [`Output`]s in order. The core has no clock, no I/O, no threads and no external randomness:
+//! This state machine, [`Raft`], is called the *Raft core*. Consensus bugs depend on rare orders of messages,
+//! timeouts and crashes, which a test with real sockets and disks cannot reproduce. The Raft core therefore
+//! performs no action itself. Its caller passes one [`Input`] at a time to [`Raft::step`], for example a
+//! message from another server. The Raft core returns [`Output`]s, such as a message to send or entries to
+//! write, and the caller carries them out in order before the next step. In a running node the caller is
+//! `node::replica` (the *replica*). In tests it is a simulator, which can replay any failure from a seed.
 //!
-//! * **Deterministic.** The options, the seed and the inputs determine the outputs.
-//! * **Time is an input.** `now` counts milliseconds and never decreases. A node takes it from
-//!   `CLOCK_BOOTTIME`, so that a leader does not rely on an old lease after the machine was suspended.
-//! * **Durability is explicit.** Disk requests are numbered; [`output`] describes what waits for them.
-//! * **`step` accepts every input.** It returns a [`StepError`] and leaves the state unchanged if an input is
-//!   not valid. Assertions check only the core itself, also in release builds.
-//! * **A configuration takes effect when it is appended**, and is given up when it is truncated (dissertation
-//!   4.1).
+//! The algorithm follows Diego Ongaro's dissertation "Consensus: Bridging Theory and Practice". Comments cite
+//! its sections in the form "dissertation 3.6.2". Messages and membership rules are compatible with C dqlite,
+//! Canonical's original C implementation, so that one cluster can mix both implementations.
 //!
-//! The modules: `election`, and `suspicion` for leaders that vanish; `follower` for the follower's side of
-//! replication; `replication`, `progress`, `answer_counter` and `read_back` for the leader's; `membership`
-//! for changes of the configuration; [`lease`] and [`read_leases`] for reads; [`amnesia`] for servers that
-//! lost their disk, and [`lost_commits`] for leaders that were elected with the help of such servers.
+//! # Rules
+//!
+//! * **The Raft core is deterministic.** The options, the random seed and the inputs determine the outputs.
+//!   The simulator checks this by running every seed twice. For that reason the code here uses no
+//!   floating-point numbers and does not iterate over hash maps.
+//! * **Time is an input.** `now` counts milliseconds and never decreases. A node takes the time from
+//!   `CLOCK_BOOTTIME`, which keeps running while the machine is suspended. Otherwise a leader could wake up
+//!   and rely on a lease that expired long ago.
+//! * **Durability is explicit.** Every disk request has a sequence number, and the caller reports up to which
+//!   number the requests are durable. [`output`] describes which actions wait for that report.
+//! * **Every input is allowed in every state.** If an input is invalid, `step` returns a [`StepError`] and
+//!   leaves the state unchanged. Assertions check only the logic of the Raft core itself, and stay enabled in
+//!   release builds.
+//! * **A configuration (the list of servers and their roles) takes effect when its entry is appended**, not
+//!   when the entry is committed. If the entry is truncated, the previous configuration applies again
+//!   (dissertation 4.1).
+//!
+//! # Submodules
+//!
+//! | subject | module | job |
+//! |---|---|---|
+//! | interface | `input`, `output`, `error` | the arguments and results of `step` |
+//! | | `options`, `types`, `message` | settings, basic types, and the messages between servers |
+//! | | `report`, `arrears` | diagnostics for operators and for readiness checks |
+//! | startup | `start`, `stored_log` | restoring the state that was loaded from disk |
+//! | elections | `election`, `rng` | votes, pre-votes and randomised timers |
+//! | | `suspicion` | replacing a silent leader before the election timeout |
+//! | replication | `leader`, `barrier` | appending commands and no-op entries on the leader |
+//! | | `replication`, `progress` | sending entries, and tracking the log of each follower |
+//! | | `answer_counter` | matching the replies of C dqlite with their requests |
+//! | | `follower` | receiving entries and snapshots |
+//! | | `commit`, `announced` | advancing the commit index |
+//! | | `staging` | large transactions that span several entries |
+//! | storage | `log`, `read_back` | the log in memory, and entries that are only on disk |
+//! | | `persistence`, `disk_full` | disk requests in flight, and running out of space |
+//! | snapshots | `snapshot`, `proportion` | when to take a snapshot, and how much log to keep |
+//! | | `difference` | when to send a follower only the pages that it lacks |
+//! | membership | `configuration`, `history` | the current and the earlier configurations |
+//! | | `membership` | changing the configuration, and transferring leadership |
+//! | reads | `lease`, `round_marker` | linearizable reads on the leader |
+//! | | `read_leases` | linearizable reads from the cache of a client |
+//! | lost data | `amnesia`, `roll_call` | keeping a server that lost data from voting until that is safe |
+//! | | `lost_commits` | detecting a leader that lacks committed entries |
+//! | | `companions` | recognising servers that belong to another cluster |
+//! | tests | `planted` | deliberate bugs that the simulator must find |
 
 pub mod amnesia;
 mod announced;
@@ -97,35 +136,35 @@ use snapshot::SnapshotSchedule;
 use std::collections::{BTreeMap, BTreeSet};
 use suspicion::Suspicion;
 
-/// State machine of one server.
+/// The Raft state machine of one server, called the Raft core. Drive it with [`Raft::step`].
 #[derive(Debug, Clone)]
 pub struct Raft {
     options: Options,
     rng: Rng,
     started: bool,
     now: Time,
-    /// Time of the first input after the last pause of the process.
+    /// Time of the first input after the process was last paused, as shown by a long gap between inputs.
     resumed_at: Time,
-    /// Time before which this server gives no vote, because a [`lease`] may rest on that.
+    /// Time before which this server grants no vote, because a leader's [`lease`] may depend on that promise.
     promised_until: Time,
     term: Term,
     voted_for: Option<ServerId>,
     state: StateData,
-    /// State, term and leader that were last reported to the owner.
+    /// State, term and leader that [`Output::RoleChanged`] last reported to the caller.
     reported_role: Option<(ServerState, Term, Option<Peer>)>,
     timer: ElectionTimer,
     suspicion: Suspicion,
-    /// Time of the last message from a leader, or of a part of one.
+    /// Time at which a message from a leader, or a part of a long message, last arrived.
     last_contact: Option<Time>,
-    /// Present if this server may have forgotten votes and acknowledgements; see [`amnesia`].
+    /// Present while this server may have forgotten votes or acknowledged entries; see [`amnesia`].
     amnesia: Option<Amnesia>,
-    /// Whether `HistoriesDiffer` was put out, which happens once.
+    /// Whether [`Output::HistoriesDiffer`] has been emitted. That output is emitted only once.
     difference_reported: bool,
-    /// See [`Raft::was_put_back`].
+    /// Whether a roll call may have lost commits; see [`Raft::was_put_back`].
     was_put_back: bool,
     lost_commits: LostCommits,
     completeness: Completeness,
-    /// Other servers that observe the rule for voters described in [`lease`].
+    /// Other servers that are known to observe the voting rule on which a [`lease`] depends.
     lease_supporters: BTreeSet<ServerId>,
     read_leases: ReadLeases,
     transfer: Option<Transfer>,
@@ -134,32 +173,33 @@ pub struct Raft {
     configurations: ConfigurationHistory,
     companions: Companions,
     commit_index: Index,
-    /// Newest position of [`Input::Committed`] that was of the current term.
+    /// Term and index of the newest entry that [`Input::Committed`] has reported while that term was current.
     announced: (Term, Index),
     applied_index: Index,
-    /// See [`Raft::settled_index`].
+    /// Highest applied index that is not in the middle of a staged transaction; see [`Raft::settled_index`].
     settled_index: Index,
-    /// See [`Input::Staging`].
+    /// Index before the first piece of an unfinished staged transaction, as reported by [`Input::Staging`].
     staging_after: Option<Index>,
-    /// See [`Raft::with_staging_avoided`].
+    /// Whether this server asks leaders not to stage transactions; see [`Raft::with_staging_avoided`].
     avoids_staging: bool,
     snapshots: SnapshotSchedule,
-    /// Servers for which entries are being read back, with the first index. The answers may arrive after the
-    /// end of the leadership.
+    /// Followers for which [`Output::ReadEntries`] is outstanding, each with the first requested index. The
+    /// map is not part of the leader state, because a read may complete after this server has stepped down.
     reading: BTreeMap<ServerId, Index>,
-    /// Time of the last [`Input::LogFollowed`].
+    /// Time at which a client last asked for committed entries ([`Input::LogFollowed`]).
     followed_at: Option<Time>,
-    /// Least log that a [`difference`] may replace, in bytes; `None` if this server has no differences.
+    /// Smallest amount of log, in bytes, that catch-up by [`difference`] may replace. `None` if this server
+    /// neither sends nor accepts differences.
     difference_log_bytes_min: Option<u64>,
     installation: Option<Installation>,
-    /// Time at which appends are retried after the disk was full.
+    /// Time at which appends are retried after the disk was full; `None` while appends are not suspended.
     disk_retry_at: Option<Time>,
-    /// Newest snapshot that arrived while another one was being installed or written.
+    /// Newest snapshot from a leader that arrived while another snapshot was being installed or written.
     next_installation: Option<(Peer, message::InstallSnapshot)>,
     defect: Option<planted::RaftDefect>,
 }
 
-/// Raft state of a server, with the data that is valid only in this state (dissertation figure 3.3).
+/// State of a server (dissertation figure 3.3), together with the data that is valid only in that state.
 #[derive(Debug, Clone)]
 enum StateData {
     Follower(Follower),
@@ -167,37 +207,38 @@ enum StateData {
     Leader(Box<Leader>),
 }
 
-/// Summary of a server's state, for tests and metrics.
+/// Summary of a server's state, as returned by [`Raft::status`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftStatus<'a> {
-    /// Raft state.
+    /// Whether the server is a follower, a candidate or the leader.
     pub state: ServerState,
     /// Current term.
     pub term: Term,
-    /// Vote in the current term.
+    /// Candidate for which the server has voted in the current term.
     pub voted_for: Option<ServerId>,
-    /// Leader, if known.
+    /// Leader of the current term, if the server knows it.
     pub leader: Option<ServerId>,
     /// Index of the newest entry, durable or not.
     pub last_index: Index,
-    /// Term of that entry.
+    /// Term of the entry at `last_index`.
     pub last_term: Term,
     /// Highest index that is durable on this server.
     pub persisted_index: Index,
     /// Highest index known to be committed.
     pub commit_index: Index,
-    /// Highest index that the owner has applied.
+    /// Highest index that the caller has applied to the databases.
     pub applied_index: Index,
     /// Last index of the newest snapshot; 0 without one.
     pub snapshot_index: Index,
     /// Index of the oldest entry in the log, or of the next one if the log is empty.
     pub first_index: Index,
-    /// Configuration in effect, committed or not. It has no servers if there is none.
+    /// Configuration in effect, committed or not. Empty if the server has not received any configuration yet.
     pub configuration: &'a Configuration,
 }
 
 impl Raft {
-    /// Creates a server that waits for [`Input::Start`]. The seed determines the random election timeouts.
+    /// Creates a Raft core, whose first input must be [`Input::Start`]. `seed` determines the random election
+    /// timeouts and nonces.
     pub fn new(options: Options, seed: u64) -> Raft {
         Raft {
             options,
@@ -242,13 +283,15 @@ impl Raft {
         }
     }
 
-    /// Handles one input and appends the resulting actions to `out`. An error leaves the state unchanged.
+    /// Handles one input at the time `now`, and appends the resulting actions to `out`. If the input is
+    /// invalid, returns an error and leaves the state unchanged.
     pub fn step(&mut self, now: Time, input: Input, out: &mut Outputs) -> Result<(), StepError> {
         if now < self.now {
             return Err(StepError::ClockWentBack { before: self.now, now });
         }
         let before = (self.now, self.resumed_at);
-        // A leader gets an input at least at each heartbeat.
+        // A leader gets an input at least once in each heartbeat interval, so a much longer gap means that
+        // the process was paused.
         if now.0 > self.now.0 + 2 * self.options.heartbeat_timeout_ms {
             self.resumed_at = now;
         }
@@ -323,16 +366,17 @@ impl Raft {
         }
     }
 
-    /// Whether a message with this term is accepted. Higher terms are ignored, because they would leave no
-    /// room for elections.
+    /// Whether this server accepts a message with this term. A message with an absurdly high term is ignored,
+    /// because adopting that term would leave no terms for future elections.
     pub fn accepts_term(&self, term: Term) -> bool {
         let most = self.term.0.max(PEER_TERM_MAX).saturating_add(PEER_STEP_MAX);
         term.0 <= most.min(TERM_MAX.0)
     }
 
     fn receive(&mut self, from: Peer, message: Message, out: &mut Outputs) {
-        // After a disk failure this server can make no promises and takes no part. A message from our own id
-        // means that two servers have the same id or address.
+        // After a disk failure this server cannot store votes or entries, so it ignores all messages. A
+        // message from this server's own id means that two servers have the same id or address, and is
+        // ignored too.
         if self.persistence.has_failed() || !self.accepts_term(message.term()) || from.id == self.options.id {
             return;
         }
@@ -347,15 +391,16 @@ impl Raft {
         }
     }
 
-    /// Sends a message, but not before request `after` and the current term and vote are durable
-    /// (dissertation figure 3.1).
+    /// Emits a message that the caller must hold back until the disk request `after` is durable, and also
+    /// until the current term and vote are durable (dissertation figure 3.1).
     fn send(&self, to: ServerId, address: &str, message: Message, after: Option<Seq>, out: &mut Outputs) {
         let metadata = self.persistence.metadata_in_flight();
         let after = if self.has(RaftDefect::AnswerBeforeVoteIsDurable) { after } else { after.max(metadata) };
         out.push(Output::Send { to, address: address.to_owned(), message, after });
     }
 
-    /// Returns the time by which [`Input::Tick`] is needed; `None` if it is not needed before another input.
+    /// Returns the time at which the caller must pass [`Input::Tick`], or `None` if no timer is running. Any
+    /// input may change the deadline.
     pub fn deadline(&self) -> Option<Time> {
         let deadline = match &self.state {
             _ if !self.started => None,
@@ -365,7 +410,8 @@ impl Raft {
             }
             StateData::Follower(_) | StateData::Candidate(_) => self.election_deadline(),
         };
-        // Optimised code would otherwise compare the unused bytes of a `None`, and valgrind reports that.
+        // `None` is mapped to `NEVER`, behind `black_box`, because optimised code would otherwise compare the
+        // uninitialised bytes of a `None`, which valgrind reports as an error.
         const NEVER: Time = Time(u64::MAX);
         let roll_call = self.roll_call_deadline();
         let all =
@@ -374,8 +420,8 @@ impl Raft {
         all.into_iter().min().filter(|time| *time != NEVER)
     }
 
-    /// Whether [`Input::Persisted`] may cause outputs at once. Otherwise the owner may pass it later,
-    /// together with the next input.
+    /// Whether [`Input::Persisted`] may cause outputs that must not be delayed, such as a commit. If not, the
+    /// caller need not wake up when the disk finishes, and may pass that input together with the next one.
     pub fn awaits_disk(&self) -> bool {
         match &self.state {
             StateData::Follower(follower) => follower.is_handed_over_to(),
@@ -386,7 +432,7 @@ impl Raft {
         }
     }
 
-    /// Returns a summary of the state.
+    /// Returns the current term, state, log indexes and configuration.
     pub fn status(&self) -> RaftStatus<'_> {
         let (state, leader) = self.role();
         RaftStatus {
@@ -405,17 +451,19 @@ impl Raft {
         }
     }
 
-    /// Returns the term of the entry at `index`, if the log or the end of the snapshot has it.
+    /// Returns the term of the entry at `index`, if that entry is in the log or is the last entry of the
+    /// snapshot.
     pub fn term_at(&self, index: Index) -> Option<Term> {
         self.log.term_at(index)
     }
 
-    /// Returns the entry at `index`, if it is in memory.
+    /// Returns the entry at `index`, or `None` if its payload is not in memory.
     pub fn entry(&self, index: Index) -> Option<&Entry> {
         self.log.get(index)
     }
 
-    /// Whether the log contains `entries` from `first` on, in memory or on the disk.
+    /// Whether the log, in memory or on disk, contains `entries` starting at index `first`. Compares terms,
+    /// kinds and sizes, but not payloads.
     pub fn has_entries(&self, first: Index, entries: &[Entry]) -> bool {
         self.log.has(first, entries)
     }

@@ -1,13 +1,22 @@
-//! Disk requests of this server, and the durable part of its log. Owned by the core.
+//! Tracks which of a Raft server's disk writes are still in flight, and from that, how much of its log is
+//! durable.
 //!
-//! Requests are numbered. The disk carries them out in order and reports the highest durable one. An entry
-//! counts as stored on this server only after that report (dissertation 10.2.1).
+//! The Raft state machine never waits for the disk. It appends an entry to its log in memory and asks its
+//! caller to write the entry. But the server must not acknowledge that entry, or count it towards a commit,
+//! before the entry is durable, because a crash would lose it (section 10.2.1 of the Raft dissertation). The
+//! same holds for a vote.
+//!
+//! So each disk request gets a sequence number. The disk carries out the requests in order, and the caller
+//! reports the highest number that is durable. [`Persistence`] maps that number back to a log index. For
+//! example, request 7 appends entries 10 to 12 and request 8 appends entry 13. The report "7 is durable"
+//! moves the durable index to 12. If the log was truncated from index 12 in the meantime, the same report
+//! moves the durable index only to 11.
 
 use super::error::StepError;
 use super::types::{Index, Seq};
 use std::collections::VecDeque;
 
-/// An append that is not durable yet.
+/// Append request that is not durable yet, with the range of entries that it writes.
 #[derive(Debug, Clone)]
 struct Append {
     seq: Seq,
@@ -15,16 +24,16 @@ struct Append {
     last: Index,
 }
 
-/// Disk requests in flight, and the durable part of the log.
+/// The disk requests that are in flight, and the index up to which the log is durable.
 #[derive(Debug, Clone, Default)]
 pub struct Persistence {
     last_seq: Seq,
     durable_seq: Seq,
-    /// First failed request. The disk carries out none from it on.
+    /// First request that has failed. The disk carries out neither this request nor any later one.
     failed: Option<Seq>,
     persisted_index: Index,
     appends: VecDeque<Append>,
-    /// Last request that writes metadata: term, vote or the amnesia mark.
+    /// Newest request that writes metadata: the term, the vote, or the file that records amnesia.
     metadata: Seq,
 }
 
@@ -39,12 +48,12 @@ impl Persistence {
         self.persisted_index
     }
 
-    /// Whether a request failed. Nothing becomes durable after that.
+    /// Whether a disk request has failed. No later request can become durable.
     pub fn has_failed(&self) -> bool {
         self.failed.is_some()
     }
 
-    /// Returns the number for a request that appends the entries from `first` to `last`.
+    /// Registers a request that appends the entries from `first` to `last`, and returns its sequence number.
     pub fn append(&mut self, first: Index, last: Index) -> Seq {
         assert_eq!(first, self.last_index().next(), "append leaves a gap or overlaps on disk");
         assert!(last >= first, "append from {first} to {last} is empty");
@@ -54,8 +63,8 @@ impl Persistence {
         self.last_seq
     }
 
-    /// Returns the number for a request that removes the entries from `from` on. These do not count as
-    /// durable any more, even if earlier appends are still to be reported.
+    /// Registers a request that removes the entries from `from` on, and returns its sequence number. These
+    /// entries stop counting as durable at once, even if an earlier append of them is reported later.
     pub fn truncate(&mut self, from: Index) -> Seq {
         assert!(!self.has_failed(), "truncation after the disk failed");
         self.forget_from(from);
@@ -63,7 +72,7 @@ impl Persistence {
         self.last_seq
     }
 
-    /// Returns the number for a request that writes metadata.
+    /// Registers a request that writes metadata, and returns its sequence number.
     pub fn write_metadata(&mut self) -> Seq {
         assert!(!self.has_failed(), "term or vote changed after the disk failed");
         self.last_seq = self.last_seq.next();
@@ -71,23 +80,23 @@ impl Persistence {
         self.last_seq
     }
 
-    /// Notes that a snapshot ending at `index` has replaced the log.
+    /// Records that an installed snapshot, which ends at `index`, has replaced the whole log.
     pub fn replace_log(&mut self, index: Index) {
         self.appends.clear();
         self.persisted_index = index;
     }
 
-    /// Whether a request is durable.
+    /// Whether the request `seq` has been reported as durable.
     pub fn is_durable(&self, seq: Seq) -> bool {
         seq <= self.durable_seq
     }
 
-    /// Returns the last metadata request if it is in flight.
+    /// Returns the newest request that writes metadata, unless that request is durable already.
     pub fn metadata_in_flight(&self) -> Option<Seq> {
         (self.metadata > self.durable_seq).then_some(self.metadata)
     }
 
-    /// Returns the append request with the entry at `index` if it is in flight.
+    /// Returns the request that appends the entry at `index`, if that request is still in flight.
     pub fn append_in_flight(&self, index: Index) -> Option<Seq> {
         if index <= self.persisted_index {
             return None;
@@ -105,7 +114,7 @@ impl Persistence {
         }
     }
 
-    /// Notes that all requests up to `seq` are durable. Repeated reports have no effect.
+    /// Records that all requests up to `seq` are durable. Repeating a report has no effect.
     pub fn acknowledge(&mut self, seq: Seq) -> Result<(), StepError> {
         self.check_known(seq)?;
         if self.failed.is_some_and(|failed| seq >= failed) {
@@ -120,7 +129,8 @@ impl Persistence {
         Ok(())
     }
 
-    /// Notes that no request from `seq` on is durable or will be. Returns the first index lost, if any.
+    /// Records that no request from `seq` on is durable or ever will be. Returns the index of the first entry
+    /// that is therefore not written, if any.
     pub fn fail(&mut self, seq: Seq) -> Result<Option<Index>, StepError> {
         self.check_known(seq)?;
         if seq <= self.durable_seq {
@@ -133,15 +143,16 @@ impl Persistence {
         Ok(lost)
     }
 
-    /// Notes that the appends from `seq` on are dropped, except for entries up to `stored`.
+    /// Records that the disk was full, and has dropped the appends from `seq` on. Entries up to `stored` were
+    /// written nevertheless.
     pub fn drop_appends(&mut self, seq: Seq, stored: Index) -> Result<(), StepError> {
         self.check_known(seq)?;
         let earlier = self.appends.front().is_some_and(|append| append.seq < seq);
         if seq <= self.durable_seq || self.has_failed() || earlier {
             return Err(StepError::ContradictoryRequest { seq });
         }
-        // If a truncation was requested after this append, the entries stored of it are not in the log any
-        // more.
+        // If a truncation was requested after this append, some of the stored entries are no longer in the
+        // log. `append.last` excludes those entries.
         if let Some(append) = self.appends.front().filter(|append| append.seq == seq) {
             self.persisted_index = self.persisted_index.max(stored.min(append.last));
         }
@@ -149,7 +160,7 @@ impl Persistence {
         Ok(())
     }
 
-    /// Returns the last index that is durable or in flight.
+    /// Returns the last index that is durable or is being written.
     pub fn last_index(&self) -> Index {
         self.appends.back().map_or(self.persisted_index, |append| append.last)
     }

@@ -1,5 +1,14 @@
-//! Known defects of Raft implementations that tests can switch on, to prove that the simulator finds them.
-//! Without the feature `planted-bugs` every switch is the constant `false`.
+//! Lists deliberate bugs that tests can switch on in the Raft state machine, in order to check that the
+//! simulator finds them.
+//!
+//! The simulator runs whole clusters under random failures and checks Raft's guarantees. A run without
+//! findings means little unless the simulator would have noticed a real bug. So each variant of
+//! [`RaftDefect`] breaks one rule of the algorithm, and a test requires the simulator to report a violation.
+//! Many variants reproduce real bugs of other implementations. Their descriptions then name the source in
+//! parentheses: the crate async-raft, or C dqlite, Canonical's original C implementation.
+//!
+//! The code tests for a bug with `Raft::has`. Without the cargo feature `planted-bugs`, that function is the
+//! constant `false`, so the compiler removes the bugs from normal builds.
 
 use super::configuration::{Configuration, Server};
 use super::message::{AppendEntries, Features, Message, RequestVote};
@@ -10,14 +19,14 @@ use super::{Raft, StateData};
 defects! {
     RaftDefect:
 
-    /// Servers ignore the rules for leases, like C: a server votes as soon as it has lost its leader, and
-    /// marks all elections after a transfer as requested by the leader.
+    /// The server ignores the voting rule for leases, as C dqlite does: it votes as soon as it has lost its
+    /// leader, and marks all elections after a transfer as requested by the leader.
     NoLeaseSupport,
-    /// An answer is sent before the vote or term in it is durable.
+    /// A reply is sent before the vote or the term that it reports is durable.
     AnswerBeforeVoteIsDurable,
     /// A higher term seen in a message is not persisted.
     TermNotPersisted,
-    /// A server votes again in a term.
+    /// A server grants a second vote in the same term.
     VoteTwice,
     /// A vote is granted whatever the candidate's log contains.
     VoteIgnoresLog,
@@ -25,100 +34,107 @@ defects! {
     VoteIgnoresLastTerm,
     /// Last term and last index are compared separately, not as a pair (async-raft).
     VoteComparesSeparately,
-    /// A server that is no voter in its own configuration refuses votes (C).
+    /// A server that is not a voter in its own configuration refuses votes (C dqlite).
     NonVoterRefusesVote,
-    /// A voter that is being demoted does not campaign before that is committed (C).
+    /// A voter that is being demoted stops campaigning before the demotion is committed (C dqlite).
     DemotedVoterGivesUp,
-    /// A sole voter starts as leader of its old term even if it was not always alone (C).
+    /// A sole voter starts as the leader of its old term, even if it was not always alone (C dqlite).
     SoleVoterKeepsTerm,
-    /// A candidate goes on disrupting leaders after a transfer (C) or a failed election. Leases stay valid:
-    /// to win against a leader the candidate needs that leader's first entry, and receiving it makes the
-    /// candidate a follower. But a candidate that receives nothing ends every leadership.
+    /// A candidate keeps overriding the protection of leaders after a transfer (C dqlite) or after a failed
+    /// election. Leases stay valid: to win against a leader, the candidate needs that leader's first entry,
+    /// and receiving that entry makes the candidate a follower. But a candidate that receives no messages
+    /// deposes every leader.
     DisruptForever,
     /// A follower acknowledges entries before they are durable.
     AcknowledgeBeforePersist,
     /// A leader counts its own entries before they are durable.
     LeaderCountsUnpersisted,
-    /// Entries of older terms commit by counting (C up to raft 0.17).
+    /// Entries of earlier terms are committed by counting their copies (C dqlite, up to release 0.17 of its
+    /// Raft library).
     CommitOlderTerm,
     /// Stand-bys count towards the quorum (async-raft).
     StandbysCount,
-    /// Half of the voters count as a quorum.
+    /// Exactly half of the voters count as a quorum.
     HalfIsQuorum,
-    /// A leader that is no voter counts itself.
+    /// A leader that is not a voter counts itself towards the quorum.
     RemovedLeaderCountsItself,
     /// A leader does not step down when its removal or demotion is committed.
     RemovedLeaderStays,
     /// A follower commits up to its own last entry, even if the leader may not have it (async-raft).
     CommitUnmatched,
-    /// Entries after those of a message are deleted even if nothing conflicts (async-raft).
+    /// A follower deletes its entries after the end of a message, even if nothing conflicts (async-raft).
     TruncateMatchingTail,
-    /// Conflicting entries are kept.
+    /// A follower keeps entries that conflict with the leader's entries.
     KeepConflictingTail,
     /// AppendEntries is accepted without the consistency check.
     NoConsistencyCheck,
-    /// A success reports the last stored index, not the last one that is known to match (C, defect D12).
+    /// A successful reply reports the follower's last stored index, instead of the last index that is known
+    /// to match (C dqlite).
     SuccessReportsLastStored,
-    /// Answers to messages of an earlier term count.
+    /// A leader counts replies to messages of an earlier term.
     StaleResultCounts,
-    /// A refusal does not end the pipeline.
+    /// A leader keeps pipelining entries after the follower has rejected a message.
     PipelineIgnoresRefusal,
     /// A configuration takes effect only when it is committed.
     ConfigurationAtCommit,
-    /// Entries that are not in memory are not truncated.
+    /// A truncation skips the entries whose payloads are not in memory.
     EvictedNotTruncated,
     /// A truncated configuration stays in effect.
     ConfigurationNotRolledBack,
-    /// A change of the configuration may follow an uncommitted one.
+    /// A configuration change may start while the previous change is uncommitted.
     TwoChangesAtOnce,
-    /// A change of the configuration may precede the first commit of its term (erratum of the dissertation).
+    /// A configuration change may start before the leader has committed an entry of its term (an erratum of
+    /// the dissertation).
     ChangeBeforeTermCommit,
-    /// A snapshot contains the configuration in effect instead of the committed one (C, defect D13).
+    /// A snapshot records the configuration in effect, instead of the committed configuration (C dqlite).
     SnapshotOfUncommittedConfiguration,
     /// A snapshot may be ahead of the log on disk.
     SnapshotAheadOfDisk,
-    /// A snapshot is requested when entries after its index are committed already.
+    /// A snapshot is requested only after later entries were committed in the same step, so that the
+    /// databases are ahead of the snapshot's index.
     SnapshotAfterCommit,
-    /// A snapshot is installed although the log contains more.
+    /// A follower installs a snapshot although its log already contains all entries of that snapshot.
     InstallOlderSnapshot,
-    /// Entries are appended while a snapshot is installed.
+    /// A follower appends entries while it is installing a snapshot.
     AppendDuringInstallation,
-    /// Snapshots are taken at the threshold, even if the log since the last one is small.
+    /// A snapshot is taken as soon as `snapshot_threshold` is reached, even if the log since the last
+    /// snapshot is small.
     SnapshotUnpaid,
-    /// A large log causes a snapshot before the threshold of entries is reached.
+    /// A large log causes a snapshot before `snapshot_threshold` is reached.
     SnapshotBeforeThreshold,
-    /// Small snapshots are taken before the log has its smallest size.
+    /// A small snapshot is taken before the log has reached the lower bound of `snapshot_log_bytes`.
     SnapshotBelowFloor,
-    /// The log before a snapshot counts for the next one, too.
+    /// The log before a snapshot also counts towards the next snapshot.
     LogPaysTwice,
-    /// The size of a new snapshot is not noted, so the schedule does not follow a growing database.
+    /// The size of a new snapshot is not recorded, so the snapshot schedule does not adapt to a growing
+    /// database.
     SnapshotSizeIgnored,
-    /// On a full disk, too, a snapshot waits until enough entries have arrived since the last one.
+    /// Even on a full disk, a snapshot waits until enough entries have arrived since the last snapshot.
     UrgentSnapshotWaits,
-    /// An entry is evicted before it is durable.
+    /// The payload of an entry is dropped from memory before the entry is durable.
     EvictBeforeDurable,
-    /// Entries that were read back are sent even if the server does not lead any more.
+    /// Entries that were read from disk for a follower are sent even if the server is no longer the leader.
     ReadBackOutlivesLeadership,
-    /// Entries that were read back are not compared with the log.
+    /// Entries that were read from disk for a follower are not compared with the log in memory.
     ReadBackNotCompared,
-    /// A leader answers reads without checking that it still leads (C).
+    /// A leader answers reads without checking that it is still the leader (C dqlite).
     ReadWithoutRound,
-    /// A read is confirmed by one server less than a quorum (async-raft).
+    /// A read is confirmed by one server fewer than a quorum (async-raft).
     ReadQuorumTooSmall,
     /// A new leader answers reads before it knows which entries are committed.
     ReadBeforeTermCommit,
-    /// Reads wait for stamps although a quorum needs C servers, which return none.
+    /// Reads wait for stamps although the quorum needs C dqlite servers, which return no stamps.
     ReadWaitsForStamps,
 
     /// A leader ignores that a follower has lost acknowledged entries.
     LossIgnored,
-    /// Answers sent before a follower lost its log count afterwards.
+    /// Replies that a follower sent before it lost its log still count after the loss.
     AnswerBeforeLossCounts,
-    /// A server with amnesia votes (C, once it has a configuration).
+    /// A server with amnesia votes (C dqlite, once it has a configuration).
     AmnesiacVotes,
     /// A server with amnesia campaigns.
     AmnesiacCampaigns,
-    /// Acknowledgements of a server with amnesia count towards commits (C).
+    /// Acknowledgements of a server with amnesia count towards commits (C dqlite).
     AmnesiacCounts,
     /// A restart ends amnesia.
     AmnesiaEndedByRestart,
@@ -126,22 +142,26 @@ defects! {
     SoleVoterHasNoAmnesia,
     /// Any committed entry ends amnesia, however old.
     AmnesiaEndedByAnyEntry,
-    /// Any committed configuration in which the server is no voter ends amnesia, however old.
+    /// Any committed configuration in which the server is not a voter ends amnesia, however old that
+    /// configuration is.
     AmnesiaEndedByAnyConfiguration,
     /// Amnesia ends although the disk has neither a vote nor an entry of the current term.
     AmnesiaEndsWithoutVote,
 
-    /// The lease is counted from the arrival of an answer instead of the sending of the message.
+    /// The lease is measured from the arrival of a reply, instead of from the sending of the message.
     LeaseFromArrival,
     /// Voters refuse votes no longer than the lease lasts, without a margin for the drift of clocks.
     LeaseWithoutMargin,
     /// A voter may vote immediately after a restart.
     LeaseForgottenByRestart,
-    /// The lease is as long as the leader's own setting allows, whatever its voters have promised.
+    /// The lease lasts as long as the leader's own setting allows, regardless of what its voters have
+    /// promised.
     LeaseByOwnSetting,
-    /// After a restart, a voter waits as long as its new setting demands, whatever it has promised before.
+    /// After a restart, a voter refuses votes only as long as its new setting requires, regardless of what it
+    /// promised before.
     RestartShortensPromise,
-    /// A voter keeps only its own promise to a leader of 0.1.0, which does not read it.
+    /// A voter refuses votes only as long as it has promised, even to a leader of 0.1.0, which does not read
+    /// promises.
     EarlierReleaseUnprotected,
     /// The lease continues during a transfer of leadership.
     LeaseAfterTransfer,
@@ -149,55 +169,57 @@ defects! {
     LeaseBackAfterTransfer,
     /// Bytes that a follower accepts count as an acknowledgement of the newest message.
     ContactRenewsLease,
-    /// Answers of C servers count towards the lease.
+    /// Replies of C dqlite servers count towards the lease.
     LeaseCountsCServers,
-    /// The end of a connection counts as proof that the leader failed.
+    /// A closed connection counts as proof that the leader has failed.
     ConnectionLostIsDeath,
 
     /// A read lease has the full length, however little is left of the leader's lease.
     ReadLeaseOutlastsLease,
-    /// A transfer does not wait for read leases.
+    /// A leadership transfer does not wait for read leases to end.
     TransferIgnoresReadLeases,
-    /// A change of the configuration does not wait for read leases.
+    /// A configuration change does not wait for read leases to end.
     ChangeIgnoresReadLeases,
-    /// Read leases are granted while a transfer or a change waits for their end.
+    /// New read leases are granted while a transfer or a configuration change is waiting for the read leases
+    /// to end.
     ReadLeasesStarveOrders,
     /// A leader that has stepped down votes and campaigns before its read leases have ended.
     VoteIgnoresReadLeases,
-    /// A server forgets its read leases when it starts again.
+    /// A server forgets its read leases when it restarts.
     StartIgnoresReadLeases,
 }
 
 impl Raft {
-    /// Switches on a defect.
+    /// Switches on a deliberate bug, replacing any bug that was switched on before.
     #[cfg(feature = "planted-bugs")]
     pub fn plant(&mut self, defect: RaftDefect) {
         self.defect = Some(defect);
     }
 
-    /// Whether a defect is switched on.
+    /// Whether this deliberate bug is switched on. Always `false` without the feature `planted-bugs`.
     #[inline(always)]
     pub(super) fn has(&self, defect: RaftDefect) -> bool {
         cfg!(feature = "planted-bugs") && self.defect == Some(defect)
     }
 }
 
-/// Effects of defects that need more than a condition. Each method has no effect, or returns the value for
-/// "no defect", unless its defect is switched on.
+/// Effects of the bugs that need more code than one condition. Unless its bug is switched on, each method
+/// does nothing, or returns the value that leaves the correct behaviour unchanged.
 impl Raft {
-    /// Whether a server counts towards a commit although it is no voter.
+    /// Whether a server is counted towards a commit although it is not a voter.
     pub(super) fn wrongly_counts(&self, server: &Server) -> bool {
         (server.role == Role::Standby && self.has(RaftDefect::StandbysCount))
             || (server.id == self.options.id && self.has(RaftDefect::RemovedLeaderCountsItself))
     }
 
-    /// Returns by how many servers a quorum is too small.
+    /// Returns the number of servers by which the quorum is made too small.
     pub(super) fn servers_missing_from_quorum(&self) -> usize {
         let voters = self.configurations.current().voters().count();
         usize::from(self.has(RaftDefect::HalfIsQuorum) && voters > 0 && voters % 2 == 0)
     }
 
-    /// Puts configurations into effect when they are committed: those after the index `before`.
+    /// Puts configurations into effect only now that they are committed. `before` is the previous commit
+    /// index.
     pub(super) fn wrongly_adopt_committed(&mut self, before: Index, out: &mut Outputs) {
         if !self.has(RaftDefect::ConfigurationAtCommit) {
             return;
@@ -211,8 +233,7 @@ impl Raft {
         }
     }
 
-    /// Truncates the log after the entries of a message, which end at `last_new`, although nothing
-    /// conflicts.
+    /// Truncates the log after `last_new`, the last entry of a message, although nothing conflicts.
     pub(super) fn wrongly_truncate_tail(&mut self, has_entries: bool, last_new: Index, out: &mut Outputs) {
         let end = last_new.max(self.commit_index);
         if self.has(RaftDefect::TruncateMatchingTail) && has_entries && self.log.last_index() > end {
@@ -223,7 +244,8 @@ impl Raft {
         }
     }
 
-    /// Returns the result of a wrong comparison with a candidate's log.
+    /// Returns the result of a faulty comparison with a candidate's log, or `None` to use the correct
+    /// comparison.
     pub(super) fn wrongly_compared_logs(&self, request: &RequestVote) -> Option<bool> {
         let last_term = self.log.last_term();
         let last_index = self.log.last_index();
@@ -237,7 +259,7 @@ impl Raft {
         }
     }
 
-    /// Returns a stamp that an answer must not count for.
+    /// Returns a stamp that the reply does not really confirm, or `None` to use the correct stamp.
     pub(super) fn wrongly_answered_stamp(&mut self, features: Features) -> Option<Stamp> {
         let counts_c_servers = self.has(RaftDefect::LeaseCountsCServers);
         let counts_from_arrival = self.has(RaftDefect::LeaseFromArrival);
@@ -249,17 +271,18 @@ impl Raft {
         }
     }
 
-    /// Whether a leader takes the lease of its own setting, whatever its voters have promised.
+    /// Whether the leader takes a lease as long as its own setting allows, regardless of what its voters have
+    /// promised.
     pub(super) fn ignores_promises(&self) -> bool {
         self.has(RaftDefect::LeaseByOwnSetting) || self.has(RaftDefect::LeaseCountsCServers)
     }
 
-    /// Whether a candidate marks its further elections as requested by a leader.
+    /// Whether a candidate also marks its later elections as requested by a leader.
     pub(super) fn wrongly_disrupts_forever(&self) -> bool {
         self.has(RaftDefect::DisruptForever) || self.has(RaftDefect::NoLeaseSupport)
     }
 
-    /// Whether this server refuses votes because it is no voter.
+    /// Whether this server refuses votes because it is not a voter in its own configuration.
     pub(super) fn wrongly_refuses_votes(&self) -> bool {
         self.has(RaftDefect::NonVoterRefusesVote) && !self.configurations.current().is_voter(self.options.id)
     }
@@ -275,17 +298,18 @@ impl Raft {
                     && !is_voter))
     }
 
-    /// Returns the first entry that a truncation from `index` on removes.
+    /// Returns the first index that a truncation from `index` on really removes.
     pub(super) fn wrong_truncation_start(&self, index: Index) -> Index {
         if self.has(RaftDefect::EvictedNotTruncated) { index.max(self.log.first_in_memory()) } else { index }
     }
 
-    /// Returns an index up to which entries are evicted too early.
+    /// Returns an index up to which entries are evicted although they may not be durable, or `None` to use
+    /// the correct limit.
     pub(super) fn wrong_eviction_end(&self) -> Option<Index> {
         self.has(RaftDefect::EvictBeforeDurable).then_some(self.applied_index)
     }
 
-    /// Sends entries that were read back, whether or not this server still leads.
+    /// Sends entries that were read from disk, even if this server is no longer the leader.
     pub(super) fn wrongly_send_read_back(
         &mut self,
         to: ServerId,

@@ -1,5 +1,15 @@
-//! A leader's record of one other server: how far its log matches, and what may be sent to it next
-//! (dissertation figure 3.1, nextIndex and matchIndex; 10.2.1 for pipelining). Owned by the leader.
+//! Tracks, on the leader, how much of the log one follower has and what may be sent to that follower next.
+//!
+//! A leader does not know at first where a follower's log stops matching its own. Sending many entries to the
+//! wrong position wastes bandwidth, but waiting for each reply limits throughput. So besides Raft's nextIndex
+//! and matchIndex (figure 3.1 of the Raft dissertation), [`Progress`] keeps each follower in one of three
+//! modes:
+//!
+//! * In `Probe` mode, the leader sends one message at a time to find the index at which the logs match.
+//! * In `Pipeline` mode, the logs match, and the leader streams entries without waiting for replies, up to a
+//!   limit on unacknowledged data (section 10.2.1).
+//! * In `Snapshot` mode, the entries that the follower needs are no longer in the leader's log, and a
+//!   snapshot is under way.
 //!
 //! ```text
 //!              success                         rejected, connection lost
@@ -10,11 +20,20 @@
 //!   Snapshot ---- installed ----> Pipeline;  failed, ignored, timed out ----> Probe
 //! ```
 //!
-//! A C server ignores a snapshot that arrives while it writes one of its own. Messages stay in order, so a
-//! refusal of a message after the snapshot shows that nothing is being installed; [`AnswerCounter`] tells
-//! which message an answer belongs to. The next snapshot is delayed by the time that this one took, so a
-//! server that is busy for long receives snapshots at most half of the time. The shortest delay doubles with
-//! each failure, because a server without space for a snapshot refuses it at once.
+//! For example, a new leader whose log ends at 100 probes S2 with an AppendEntries after index 100. S2
+//! rejects the message, and hints that its log ends at 90. The leader probes after index 90, S2 accepts, and
+//! the leader switches to `Pipeline`.
+//!
+//! # Failed snapshots
+//!
+//! A follower that runs C dqlite, Canonical's original C implementation, silently ignores a snapshot that
+//! arrives while it is writing a snapshot of its own. Messages stay in order, so if the follower rejects a
+//! message that was sent after the snapshot, it is not installing that snapshot. [`AnswerCounter`] works out
+//! which message a reply of such a follower belongs to.
+//!
+//! After a failure, the next snapshot is delayed by the time that the failed snapshot took. So a follower
+//! that is busy for a long time spends at most half of that time receiving snapshots. There is also a minimum
+//! delay, which doubles with each failure, because a follower without disk space refuses a snapshot at once.
 
 use super::answer_counter::AnswerCounter;
 use super::difference::Differences;
@@ -24,122 +43,134 @@ use super::types::{Entry, Index, Stamp, Term, Time};
 use crate::config::{INFLIGHT_MESSAGES_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS, LEASE_MS_MAX};
 use std::collections::VecDeque;
 
-/// Number of unacknowledged bytes above which no further entries are sent to a follower.
+/// Number of unacknowledged bytes at which the leader stops sending further entries to a follower.
 const INFLIGHT_BYTES_MAX: usize = 8 << 20;
-/// Number of consecutive failures to read entries from the disk after which a follower gets the snapshot
-/// instead. The delay between attempts doubles, up to 16 heartbeat intervals.
+/// Number of consecutive failures to read entries from the leader's disk after which a follower gets the
+/// snapshot instead. The delay between the attempts doubles each time, up to 16 heartbeat intervals.
 const READ_BACK_ATTEMPTS_MAX: u32 = 4;
-/// Number of times that the shortest delay between two snapshots for one server doubles after failures: to 16
-/// seconds with the default heartbeat interval.
+/// Number of times that the minimum delay between two snapshots for one follower doubles after failures. With
+/// the default heartbeat interval, the delay grows to 16 seconds.
 const SNAPSHOT_DOUBLINGS_MAX: u32 = 5;
-/// Time without any contact after which the leader no longer keeps the log for such a follower, in
-/// milliseconds. The next start would load that log, which can be as large as the snapshot.
+/// Time without any contact, in milliseconds, after which the leader stops keeping log entries for a follower
+/// that was sent a snapshot. That log can grow as large as the snapshot, and the leader's next start would
+/// have to load it.
 const CATCH_UP_SILENCE_MS_MAX: u64 = 60_000;
 
-/// Ways of sending entries to a server.
+/// How the leader currently sends entries to a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// The index where the logs match is a guess. One message at a time is sent until one succeeds.
+    /// The leader only guesses at which index the logs match, and sends one message at a time until a message
+    /// is accepted.
     Probe {
-        /// A message was sent and its answer has not arrived.
+        /// Whether a message has been sent whose reply has not arrived yet.
         waiting: bool,
     },
-    /// The logs match. Messages are sent without waiting for answers, up to a window.
+    /// The logs match. The leader sends messages without waiting for replies, up to a limit on unacknowledged
+    /// messages and bytes.
     Pipeline,
-    /// A snapshot is being sent or installed.
+    /// The leader is sending a snapshot, or the follower is installing that snapshot.
     Snapshot {
         /// Last index of the snapshot.
         index: Index,
-        /// Time at which sending began.
+        /// Time at which the leader started to send the snapshot.
         since: Time,
     },
 }
 
-/// Notice to a server that it has lost entries, which is repeated.
+/// State of the leader's repeated notice to a follower that the follower has lost acknowledged entries.
 #[derive(Debug, Clone, Copy)]
 pub struct LossNotice {
     pub attempts_left: u32,
-    /// Time from which the next one may be sent.
+    /// Earliest time at which the notice may be sent again.
     pub due: Time,
 }
 
-/// A message with entries that is not acknowledged.
+/// AppendEntries with entries that the follower has not acknowledged yet.
 #[derive(Debug, Clone)]
 struct Inflight {
     last_index: Index,
     size: usize,
 }
 
-/// Replication state of one other server.
+/// The leader's record of one other server: the state of its log, its capabilities, and the messages in
+/// flight.
 #[derive(Debug, Clone)]
 pub struct Progress {
-    /// Way of sending entries.
+    /// How entries are currently sent to the follower.
     pub mode: Mode,
-    /// Next entry to send (nextIndex).
+    /// Index of the next entry to send (nextIndex).
     pub next_index: Index,
-    /// Highest index up to which the server stores the same log as the leader (matchIndex).
+    /// Highest index up to which the follower is known to store the same log as the leader (matchIndex).
     pub match_index: Index,
-    /// Time at which the last message was sent; `None` before the first.
+    /// Time at which the last message was sent; `None` before the first message.
     pub last_send: Option<Time>,
-    /// Whether the server answered since the last check of the quorum, or accepted a part of a long message.
+    /// Whether the follower has replied, or has accepted a part of a long message, since the leader's last
+    /// quorum check.
     pub is_active: bool,
-    /// Number of checks of the quorum since the last answer.
+    /// Number of quorum checks since the follower's last reply. The leader makes one check in each election
+    /// timeout.
     pub checks_since_answer: u32,
-    /// Newest stamp that the server returned.
+    /// Newest stamp that the follower has repeated in a reply.
     pub answered_stamp: Stamp,
-    /// Lease that the server promised with that stamp, in milliseconds.
+    /// Lease that the follower promised together with `answered_stamp`, in milliseconds.
     pub promise_ms: u64,
-    /// Whether answers carry no stamps, as those of C servers. They are counted instead.
+    /// Whether the follower's replies carry no stamps, as with C dqlite. The leader then counts replies
+    /// instead.
     pub lacks_stamps: bool,
-    /// Whether the server applies staged transactions; `None` until it has answered.
+    /// Whether the follower can apply staged transactions; `None` until a reply shows that.
     pub has_staging: Option<bool>,
-    /// Whether the server wants as few of them as possible.
+    /// Whether the follower has asked the leader to avoid staging.
     pub avoids_staging: bool,
-    /// Whether only the reserve of its disk is left.
+    /// Whether the follower's disk is full except for its reserve of log space.
     pub is_space_low: bool,
-    /// Whether the server has quick failover; `None` before its first answer.
+    /// Whether the follower takes part in quick failover, and so wants fast heartbeats; `None` before its
+    /// first reply.
     pub wants_pulse: Option<bool>,
     answers: AnswerCounter,
-    /// Substitute for stamps in rounds for reads.
+    /// State of the round markers, which replace stamps in confirming reads if the follower runs C dqlite.
     pub round_markers: RoundMarkers,
-    /// Newest stamp given out when `match_index` last rose. A message with a later stamp was sent after that.
+    /// Newest stamp that the leader had issued when `match_index` last rose. A message with a later stamp was
+    /// sent after that acknowledgement.
     match_stamp: Stamp,
-    /// Newest stamp given out when the server lost its log. An answer with this stamp or an older one may
-    /// have been sent before the loss.
+    /// Newest stamp that the leader had issued when it detected that the follower has lost entries. A reply
+    /// with this stamp or an older one may have been sent before the loss.
     loss_stamp: Stamp,
-    /// Whether the server may have forgotten votes and acknowledgements: see [`amnesia`](super::amnesia).
+    /// Whether the follower reports that it may have forgotten votes or acknowledged entries; see
+    /// [`amnesia`](super::amnesia).
     pub has_amnesia: bool,
-    /// Notice to a server that lost entries and does not know it.
+    /// Present while the follower has lost entries, but its replies do not show yet that it knows of the
+    /// loss.
     pub loss_notice: Option<LossNotice>,
-    /// Time at which the server was last told where the leader's log ends.
+    /// Time at which the leader last replied to the follower's request for the end of the log.
     pub log_end_sent_at: Option<Time>,
-    /// End of the shortest message of the current probe; `None` before the first message.
+    /// Lowest last index among the messages of the current probe; `None` before the first such message.
     probe_end: Option<Index>,
     /// Time before which no further snapshot is sent.
     next_snapshot: Time,
-    /// Number of snapshots that failed since the last one was installed.
+    /// Number of snapshots that have failed since the follower last accepted entries or a snapshot.
     failed_snapshots: u32,
-    /// Index of the last snapshot that was sent, and the time at which that began, until the server has
-    /// caught up with the log after it.
+    /// Index of the last snapshot that was sent, and the time at which sending started. Cleared once the
+    /// follower has caught up with the log after that snapshot.
     sent_snapshot: Option<(Index, Time)>,
-    /// Whether a snapshot has not left this server completely.
+    /// Whether the leader is still transmitting a snapshot to the follower.
     pub is_sending_snapshot: bool,
-    /// Snapshots that are sent as differences.
+    /// State of catch-up by difference, in which the follower gets only the pages that it lacks.
     pub differences: Differences,
-    /// Time of the last answer, or of the last sign that the server accepts a long message.
+    /// Time of the follower's last reply, or of the last sign that the follower is accepting a long message.
     pub last_contact: Time,
-    /// Entries that were read back from the disk, from `next_index` on.
+    /// Entries from `next_index` on that were read from the leader's disk for this follower.
     fetched: Vec<Entry>,
-    /// Consecutive failures to read entries back.
+    /// Number of consecutive failures to read entries from the disk for this follower.
     failed_reads: u32,
-    /// Time before which no further attempt to read entries back is made.
+    /// Time before which no further attempt is made to read entries from the disk.
     next_read: Time,
     inflight: VecDeque<Inflight>,
     inflight_size: usize,
 }
 
 impl Progress {
-    /// Creates the record of a server whose log is unknown. The leader's log ends at `last_index`.
+    /// Creates the record of a follower whose log is unknown. The first probe is at `last_index`, the end of
+    /// the leader's log.
     pub fn new(last_index: Index) -> Progress {
         Progress {
             mode: Mode::Probe { waiting: false },
@@ -177,9 +208,9 @@ impl Progress {
         }
     }
 
-    /// Returns the interval of heartbeats to this server, if the leader's setting is `own_ms`. A short
-    /// promise is a quarter of the server's election timeout, and it would campaign between slower
-    /// heartbeats.
+    /// Returns the heartbeat interval for this follower, given the leader's own setting `own_ms`. A promise
+    /// below `LEASE_MS_MAX` reveals a short election timeout, of which the promise is a quarter. Such a
+    /// follower gets more frequent heartbeats, because it would otherwise campaign between two heartbeats.
     pub fn heartbeat_ms(&self, own_ms: u64) -> u64 {
         if (1..LEASE_MS_MAX).contains(&self.promise_ms) { own_ms.min(2 * self.promise_ms) } else { own_ms }
     }
@@ -195,13 +226,15 @@ impl Progress {
         }
     }
 
-    /// Whether the server lacks the staged commit at this index, and could not apply it.
+    /// Whether the follower lacks the staged commit at this index and could not apply that entry, so that it
+    /// needs a snapshot instead.
     pub fn must_skip(&self, staged_commit: Index) -> bool {
         self.has_staging == Some(false) && self.next_index <= staged_commit
     }
 
-    /// Returns `prev_index` and `prev_term` of the next message; `None` if the server needs a snapshot,
-    /// because the entries have left the log, could not be read back, or must not be sent to it.
+    /// Returns `prev_index` and `prev_term` for the next AppendEntries. Returns `None` if the follower needs
+    /// a snapshot, because the next entries have been dropped from the log, cannot be read from disk, or
+    /// include a staged commit that the follower cannot apply.
     pub fn prev_in(&self, log: &Log) -> Option<(Index, Term)> {
         let next = self.next_index;
         let is_unreadable =
@@ -215,8 +248,9 @@ impl Progress {
 
     // ---- messages sent ----
 
-    /// Notes a heartbeat whose `prev_index` is `last_index`, the end of the leader's log. One that
-    /// `is_beside_probe` does not put off the next probe, because rounds for reads may never pause.
+    /// Records a heartbeat whose `prev_index` is `last_index`, the end of the leader's log. A heartbeat that
+    /// is sent while a probe is waiting (`is_beside_probe`) does not postpone the repetition of that probe.
+    /// Otherwise a steady stream of heartbeats for reads could postpone the probe for ever.
     pub fn heartbeat_sent(&mut self, now: Time, last_index: Index, is_beside_probe: bool) {
         self.message_sent(if is_beside_probe { self.last_send.unwrap_or(now) } else { now });
         if matches!(self.mode, Mode::Probe { .. }) {
@@ -224,8 +258,8 @@ impl Progress {
         }
     }
 
-    /// Notes a message whose `prev_index` is the one before `next_index`. Its entries end at `last_index` and
-    /// have this size in bytes; without entries the size is 0.
+    /// Records an AppendEntries that starts at `next_index`. Its entries end at `last_index` and take `size`
+    /// bytes; `size` is 0 if the message has no entries.
     pub fn append_sent(&mut self, now: Time, last_index: Index, size: usize) {
         self.message_sent(now);
         match &mut self.mode {
@@ -244,7 +278,7 @@ impl Progress {
         }
     }
 
-    /// Notes a message that gets an answer.
+    /// Records a message to which the follower will reply.
     pub fn message_sent(&mut self, now: Time) {
         self.last_send = Some(now);
         self.answers.message_sent();
@@ -255,21 +289,25 @@ impl Progress {
         self.probe_end = Some(self.probe_end.map_or(last_index, |end| end.min(last_index)));
     }
 
-    /// Whether a marker is needed before the answers of a C server can be interpreted.
+    /// Whether the leader must send a marker before it can interpret the replies of this C dqlite follower;
+    /// see [`AnswerCounter`].
     pub fn needs_marker(&self) -> bool {
         let is_uncertain = matches!(self.mode, Mode::Probe { .. }) && self.answers.has_lost_count();
         is_uncertain || self.answers.suspects_loss()
     }
 
-    /// Notes a marker that is about to be sent. Returns its `prev_index`.
+    /// Records a marker that is about to be sent, and returns the `prev_index` for that marker.
     pub fn marker_sent(&mut self, now: Time) -> Index {
         self.last_send = Some(now);
         self.answers.marker_sent()
     }
 
-    /// Returns the `prev_index` of a marker for this round if one is due, and notes it as sent. It does not
-    /// replace a heartbeat, since a refused message commits nothing. In the other modes the order of answers
-    /// is being interpreted, and a marker waits for their end.
+    /// Returns the `prev_index` of a round marker for the read round `round`, if one is due, and records that
+    /// marker as sent; see [`round_marker`](super::round_marker).
+    ///
+    /// A round marker does not replace a heartbeat, because the follower rejects the marker and so learns of
+    /// no commit. Markers are sent only in `Pipeline` mode. In the other modes the leader is interpreting the
+    /// order of replies, so the marker waits until that mode ends.
     pub fn round_marker(&mut self, term: Term, round: Stamp, now: Time, heartbeat_ms: u64) -> Option<Index> {
         if self.mode != Mode::Pipeline {
             return None;
@@ -277,12 +315,13 @@ impl Progress {
         self.round_markers.next(term, round, now, heartbeat_ms).inspect(|_| self.answers.message_sent())
     }
 
-    /// Whether a snapshot may be sent: the server answers, and the delay after a failed snapshot has passed.
+    /// Whether a snapshot may be sent now: the follower is replying, no snapshot is under way, and the delay
+    /// after a failed snapshot has passed.
     pub fn may_send_snapshot(&self, now: Time) -> bool {
         self.is_active && now >= self.next_snapshot && !matches!(self.mode, Mode::Snapshot { .. })
     }
 
-    /// Notes that a snapshot at `index` is about to be sent.
+    /// Enters `Snapshot` mode, because a snapshot that ends at `index` is about to be sent.
     pub fn snapshot_started(&mut self, now: Time, index: Index) {
         self.forget_fetched();
         self.failed_reads = 0;
@@ -292,29 +331,31 @@ impl Progress {
         self.set_mode(Mode::Snapshot { index, since: now });
     }
 
-    /// Returns the index after which this server needs the log because it was sent a snapshot. A server that
-    /// is silent for too long may never return.
+    /// Returns the index after which the leader should keep its log, if this follower was sent a snapshot and
+    /// has not caught up yet. Returns `None` for a follower that has been silent for too long, because it may
+    /// never return.
     pub fn log_needed_after(&self, now: Time) -> Option<Index> {
         let is_silent = !self.is_sending_snapshot && now.0 >= self.last_contact.0 + CATCH_UP_SILENCE_MS_MAX;
         if is_silent { None } else { self.sent_snapshot.map(|(sent, _)| sent.max(self.match_index)) }
     }
 
-    /// Ends the catching up after a snapshot if the server has the log up to `index`.
+    /// Stops keeping the log for a follower that was sent a snapshot, if the follower has both that snapshot
+    /// and the log up to `index`.
     pub fn caught_up_with(&mut self, index: Index) {
         if self.sent_snapshot.is_some_and(|(sent, _)| self.match_index >= index.max(sent)) {
             self.sent_snapshot = None;
         }
     }
 
-    /// Notes that all of the snapshot was sent.
+    /// Records that the snapshot has been transmitted completely.
     pub fn snapshot_sent(&mut self) {
         if let Mode::Snapshot { .. } = self.mode {
             self.answers.snapshot_sent();
         }
     }
 
-    /// Notes that the snapshot was not sent completely. The next one is delayed, even if this one took so
-    /// long that its confirmation is not awaited any more.
+    /// Records that the snapshot was not transmitted completely, and delays the next snapshot. The delay also
+    /// applies if the attempt took so long that the leader has already left `Snapshot` mode.
     pub fn snapshot_failed(&mut self, now: Time, heartbeat_ms: u64) {
         match (self.mode, self.sent_snapshot) {
             (Mode::Snapshot { .. }, _) => self.connection_lost(now, heartbeat_ms),
@@ -325,15 +366,17 @@ impl Progress {
         }
     }
 
-    // ---- answers ----
+    // ---- replies ----
 
-    /// Returns the newest stamp up to which the server confirms reads.
+    /// Returns the newest stamp for which this follower has confirmed the leadership, by repeating the stamp
+    /// or by rejecting a round marker.
     pub fn confirmed_stamp(&self) -> Stamp {
         self.answered_stamp.max(self.round_markers.answered())
     }
 
-    /// Notes a stamp that the server has returned, with its promise. The promise of a late answer does not
-    /// hold for a newer stamp, because the server may have restarted with another setting.
+    /// Records a stamp that the follower has repeated, together with the follower's promise. A late reply
+    /// with an older stamp is ignored. Its promise need not hold for the newer stamp, because the follower
+    /// may have restarted with another setting.
     pub fn stamp_returned(&mut self, stamp: Stamp, promise_ms: u64) {
         if stamp >= self.answered_stamp {
             self.answered_stamp = stamp;
@@ -341,15 +384,15 @@ impl Progress {
         }
     }
 
-    /// Notes an answer, whatever it says.
+    /// Records that a reply has arrived, whether a success or a rejection.
     pub fn answer_received(&mut self) {
         self.is_active = true;
         self.checks_since_answer = 0;
         self.answers.answer_received();
     }
 
-    /// Handles the refusal of a marker: the answer to the newest one restarts the counting and the probe.
-    /// Returns whether the refused message was a marker.
+    /// Handles a rejection if it is the reply to a marker, and returns whether it is. The reply to the newest
+    /// marker resets the count of outstanding replies and restarts the probe.
     pub fn marker_refused(&mut self, rejected: Index) -> bool {
         if !AnswerCounter::is_marker(rejected) {
             return false;
@@ -361,13 +404,14 @@ impl Progress {
         true
     }
 
-    /// Handles a success of a C server, which reports the end of its whole log. Returns whether `match_index`
-    /// rose.
+    /// Handles a successful reply of a C dqlite follower, and returns whether `match_index` rose.
     ///
-    /// The logs match up to the end of the answered message. The entries after it match as well if that
-    /// message contained entries of the leader's own term, which begin at `term_start`: no other leader's
-    /// entries can follow those. Otherwise they do not count. Until then one message at a time is sent, so
-    /// that it is known which one is answered.
+    /// C dqlite reports the end of its whole log in `last_index`, which may include stale entries of an
+    /// earlier leader. The logs certainly match up to the end of the message that is answered. The follower's
+    /// later entries match too if that message reached the entries of the leader's own term, which start at
+    /// `term_start`, because no entries of another leader can follow those. Otherwise the later entries do
+    /// not count. Until that point the leader sends one message at a time, so that it knows which message
+    /// each reply belongs to.
     pub fn succeeded_with_tail(&mut self, last_index: Index, term_start: Index) -> bool {
         let end = match self.mode {
             Mode::Pipeline => return self.succeeded(last_index),
@@ -383,13 +427,14 @@ impl Progress {
         let has_risen = end > self.match_index;
         self.match_index = self.match_index.max(end);
         self.probe_from(self.match_index.next());
-        // If nothing new matched, the probe had no entries. The next one is sent with the next heartbeat:
-        // sending it at once would repeat this answer without end.
+        // If nothing new matched, the probe had no entries. The next probe then waits for the next heartbeat,
+        // because sending it at once would repeat this exchange endlessly.
         self.mode = Mode::Probe { waiting: !has_risen };
         has_risen
     }
 
-    /// Handles a success: the logs match up to `last_index`. Returns whether `match_index` rose.
+    /// Handles a successful reply, which says that the logs match up to `last_index`. Returns whether
+    /// `match_index` rose.
     pub fn succeeded(&mut self, last_index: Index) -> bool {
         while self.inflight.front().is_some_and(|message| message.last_index <= last_index) {
             let message = self.inflight.pop_front().expect("front() has just returned it");
@@ -400,8 +445,8 @@ impl Progress {
         self.move_to(self.next_index.max(self.match_index.next()));
         match self.mode {
             Mode::Snapshot { index, .. } if self.match_index < index => {}
-            // A success at index 0 proves nothing, since all logs match there. It is no reason to retry the
-            // entries either: the follower may still be writing them.
+            // A success at index 0 proves nothing, because all logs match there. Such a reply is no reason to
+            // resend the entries either: the follower may still be writing them.
             Mode::Probe { .. } | Mode::Snapshot { .. } if self.match_index > Index(0) => {
                 self.failed_snapshots = 0;
                 self.set_mode(Mode::Pipeline);
@@ -411,15 +456,17 @@ impl Progress {
         has_risen
     }
 
-    /// Handles a refusal of the message whose `prev_index` was `rejected`. The logs may match at `hint`.
+    /// Handles the rejection of the message whose `prev_index` was `rejected`. `hint` is an index at which
+    /// the follower thinks that the logs may match.
     pub fn rejected(&mut self, now: Time, heartbeat_ms: u64, rejected: Index, hint: Index) {
         let lower = Index(hint.0.saturating_add(1)).min(rejected).max(self.match_index.next());
         match self.mode {
-            // The answer to a message before the current probe.
+            // Ignore the reply to a message that was sent before the current probe.
             Mode::Probe { .. } if rejected.next() != self.next_index => {}
             Mode::Pipeline if rejected <= self.match_index => {}
-            // The snapshot was refused, or a message after it was refused by a server that has a log: a C
-            // server that installs a snapshot has none.
+            // Either the snapshot itself was rejected, or a later message was rejected by a follower that
+            // still has a log. A C dqlite follower has no log while it installs a snapshot, so this follower
+            // has ignored the snapshot.
             Mode::Snapshot { index, since }
                 if self.answers.has_reached_snapshot() && (rejected == index || hint > Index(0)) =>
             {
@@ -434,7 +481,7 @@ impl Progress {
         }
     }
 
-    /// Delays the next snapshot after one that failed, which was sent at `since`.
+    /// Delays the next snapshot after a failed snapshot whose transmission started at `since`.
     fn delay_next_snapshot(&mut self, now: Time, heartbeat_ms: u64, since: Time) {
         let least_ms = heartbeat_ms.saturating_mul(1 << self.failed_snapshots.min(SNAPSHOT_DOUBLINGS_MAX));
         let delay_ms = (now.0 - since.0).max(least_ms).min(INSTALL_SNAPSHOT_TIMEOUT_MS);
@@ -442,8 +489,9 @@ impl Progress {
         self.failed_snapshots = self.failed_snapshots.saturating_add(1);
     }
 
-    /// Handles the loss of a connection, and of the messages on it. A server without space for a snapshot
-    /// closes the connection, so the next snapshot is delayed.
+    /// Handles a closed connection, and the loss of the messages on that connection. If a snapshot was under
+    /// way, the next snapshot is delayed, because a follower without space for a snapshot closes the
+    /// connection.
     pub fn connection_lost(&mut self, now: Time, heartbeat_ms: u64) {
         if let Mode::Snapshot { since, .. } = self.mode {
             self.delay_next_snapshot(now, heartbeat_ms, since);
@@ -451,17 +499,18 @@ impl Progress {
         self.messages_lost();
     }
 
-    /// Handles the loss of messages. The next heartbeat starts a probe.
+    /// Returns to `Probe` mode because messages may have been lost. The probe is sent with the next
+    /// heartbeat.
     pub fn messages_lost(&mut self) {
         let next_index = match self.mode {
-            // If the snapshot arrived, the server's log begins after it.
+            // If the snapshot did arrive, the follower's log continues after the snapshot.
             Mode::Snapshot { index, .. } => index.max(self.match_index).next(),
             Mode::Pipeline => self.match_index.next(),
-            // The guess is still the best one. A server that has not answered this leader yet has a
-            // `match_index` of 0, from where it would get the whole log or a snapshot.
+            // Keep the current guess. A follower that has not replied to this leader yet has a `match_index`
+            // of 0, and probing from there would send it the whole log or a snapshot.
             Mode::Probe { .. } => self.next_index,
         };
-        // The server may return with another release.
+        // The follower may come back with an older release, so it must announce support for staging again.
         self.has_staging.take_if(|has_staging| *has_staging);
         self.answers.connection_lost();
         self.round_markers.messages_lost();
@@ -472,24 +521,28 @@ impl Progress {
 
     // ---- servers that lost entries ----
 
-    /// Notes that `match_index` rose while `newest` was the newest stamp given out.
+    /// Records that `match_index` has risen at a time when `newest` was the newest stamp that the leader had
+    /// issued.
     pub fn match_index_rose(&mut self, newest: Stamp) {
         self.match_stamp = newest;
     }
 
-    /// Whether a refusal proves that the server lost entries that it had acknowledged. `stamp` is that of the
-    /// refused message, or `None` from a C server; the server's log ends at `last_index`.
+    /// Whether a rejection proves that the follower has lost entries that it had acknowledged. `stamp` is the
+    /// stamp of the rejected message, or `None` for a C dqlite follower. The follower reports that its log
+    /// ends at `last_index`.
     pub fn proves_loss(&mut self, rejected: Index, last_index: Index, stamp: Option<Stamp>) -> bool {
         match stamp {
-            // The refused message was sent after the acknowledgement, at an index where the logs matched.
+            // The rejected message was sent after the acknowledgement, and refers to an index at which the
+            // logs matched then.
             Some(stamp) => rejected <= self.match_index && stamp > self.match_stamp,
             None => self.answers.proves_loss(rejected, last_index, self.match_index),
         }
     }
 
-    /// Resets the record of a server that lost entries: nothing that it acknowledged counts as stored any
-    /// more. The logs may still match where its log ends now, so that is probed first. Answers to messages up
-    /// to the stamp `newest`, the newest one given out, do not count.
+    /// Resets the record of a follower that has lost entries, so that nothing it has acknowledged counts as
+    /// stored any more. The logs may still match at `last_index`, where the follower's log ends now, so the
+    /// probe starts there. Replies to messages up to the stamp `newest`, the newest stamp issued so far, are
+    /// ignored from now on.
     pub fn log_lost(&mut self, newest: Stamp, last_index: Index) {
         self.match_index = Index(0);
         self.match_stamp = newest;
@@ -497,8 +550,9 @@ impl Progress {
         self.probe_from(Index(last_index.0.saturating_add(1)).min(self.next_index));
     }
 
-    /// Whether a success may have been sent before the server lost its log. The answer to a snapshot has no
-    /// stamp that could tell, so it starts a probe after the snapshot.
+    /// Whether a successful reply may have been sent before the follower lost its log, and so must be
+    /// ignored. The reply to a snapshot has no stamp that could show its age. In that case this function
+    /// starts a probe after the snapshot, which verifies the reply.
     pub fn may_precede_loss(&mut self, stamp: Stamp, last_index: Index, newest: Stamp) -> bool {
         if self.loss_stamp == Stamp(0) || stamp > self.loss_stamp {
             return false;
@@ -506,7 +560,8 @@ impl Progress {
         let Mode::Snapshot { index, .. } = self.mode else { return true };
         if self.answers.is_snapshot_sent() && last_index >= index {
             self.probe_from(index.next());
-            // The server has the snapshot, so refusals of earlier messages do not prove another loss.
+            // The follower probably has the snapshot, so rejections of earlier messages must not count as
+            // proof of another loss.
             self.match_index_rose(newest);
         }
         true
@@ -514,18 +569,19 @@ impl Progress {
 
     // ---- entries read back from the disk ----
 
-    /// Whether to read entries from the disk for this server: not while it does not answer, and not before
-    /// the delay after a failed attempt has passed.
+    /// Whether the leader may read entries from its disk for this follower: the follower is replying, and the
+    /// delay after a failed read has passed.
     pub fn may_read(&self, now: Time) -> bool {
         self.is_active && now >= self.next_read
     }
 
-    /// Whether reading entries back has failed so often that the server gets a snapshot instead.
+    /// Whether reading entries from the disk has failed so often that the follower gets a snapshot instead.
     pub fn has_read_back_failed(&self) -> bool {
         self.failed_reads >= READ_BACK_ATTEMPTS_MAX
     }
 
-    /// Keeps entries that were read back from `first` on, if they are still the next to send.
+    /// Stores entries that were read from the disk, starting at index `first`, if they are still the next
+    /// entries to send.
     pub fn fetch(&mut self, first: Index, entries: Vec<Entry>) {
         self.failed_reads = 0;
         if first == self.next_index && !matches!(self.mode, Mode::Snapshot { .. }) {
@@ -533,19 +589,19 @@ impl Progress {
         }
     }
 
-    /// Notes a failed attempt to read entries back. The delay before the next one doubles, up to 16
-    /// heartbeats.
+    /// Records a failed attempt to read entries from the disk. The delay before the next attempt doubles each
+    /// time, up to 16 heartbeat intervals.
     pub fn fail_to_fetch(&mut self, now: Time, heartbeat_ms: u64) {
         self.failed_reads = self.failed_reads.saturating_add(1);
         self.next_read = Time(now.0 + (heartbeat_ms << self.failed_reads.min(4)));
     }
 
-    /// Entries that were read back, from `next_index` on; empty if there are none.
+    /// Returns the entries from `next_index` on that were read from the disk; empty if there are none.
     pub fn fetched(&self) -> &[Entry] {
         &self.fetched
     }
 
-    /// Frees the memory of entries that were read back.
+    /// Frees the entries that were read from the disk.
     pub fn forget_fetched(&mut self) {
         self.fetched = Vec::new();
     }

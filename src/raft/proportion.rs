@@ -1,73 +1,102 @@
-//! Rules that keep log and snapshots in proportion to the data, in bytes. They apply unless the host has set
-//! snapshot parameters. Part of the core.
+//! Schedules snapshots, and limits the log that is kept, in proportion to the size of the databases.
 //!
-//! **A snapshot is due when it frees twice what it writes.** It writes all databases, however little has
-//! changed. It frees the *garbage*: the log since the last snapshot, less the growth of the data, and the
-//! part of that snapshot which is not data any more. So snapshots add at most half to the bytes of the log,
-//! at any size, and a start reads a small multiple of the data. Before the threshold of entries is reached,
-//! a snapshot must free more: C would take none, and the two should write about the same.
+//! A snapshot writes all databases, however little has changed. Taking one after a fixed number of entries
+//! would rewrite a large database far too often, while taking too few would let the log fill the disk and
+//! slow down the next start. So these rules compare sizes in bytes. They apply unless the application that
+//! embeds the library has set its own snapshot parameters.
 //!
-//! **Data that grows quickly gets a snapshot whenever it has doubled**, because a snapshot is compressed and
-//! loads faster. Together these write less than twice the last one.
+//! # When a snapshot is due
 //!
-//! **The trailing log is at most as large as the data**, or [`TRAILING_BYTES_MIN`]. For a reader that is
-//! further behind, a new copy is cheaper. But readers that are at work keep their part of the log, up to
-//! [`READER_FACTOR`] times as much: followers that answer, and clients that ask for changes.
+//! **A snapshot is due when it frees twice as many bytes as it writes.** The bytes that it frees are called
+//! *garbage*. Garbage is the log since the last snapshot, minus the growth of the databases in that time,
+//! plus the part of the last snapshot that holds data which has been deleted since. So at any size of the
+//! data, snapshots add at most half to the bytes that the log writes, and a start reads only a small multiple
+//! of the data.
+//!
+//! For example, the databases and their last snapshot file both take 100 MiB, and clients only update
+//! existing rows. The next snapshot is due after 200 MiB of log. If the databases have instead grown by 20
+//! MiB, the snapshot costs 120 MiB, and is due after 260 MiB of log.
+//!
+//! Until `Options::snapshot_threshold` entries have been applied since the last snapshot, a snapshot must
+//! free four times what it writes. C dqlite, Canonical's original C implementation, takes no snapshot before
+//! that threshold, and the two implementations should write similar amounts.
+//!
+//! **Quickly growing data also gets a snapshot whenever its size has doubled.** A bulk load produces little
+//! garbage, but a snapshot is compressed and loads faster than the log. All these snapshots together write
+//! less than twice the size of the last one.
+//!
+//! # How much log is kept
+//!
+//! After a snapshot, the leader keeps some of the entries that the snapshot contains, for followers that are
+//! slightly behind. **These trailing entries take at most as much space as the databases**, or
+//! [`TRAILING_BYTES_MIN`] if that is more. For a follower that is further behind, a snapshot is cheaper than
+//! the log.
+//!
+//! Active readers of the log get more: the entries that they have not read yet are kept up to
+//! [`READER_FACTOR`] times that limit. Active readers are followers that are replying, and clients, such as a
+//! continuous backup, that keep asking for new transactions.
 
 use super::types::{Index, Time};
 use crate::config::{LOG_FOLLOWED_MS, PAGE_SIZE, SEGMENT_SIZE};
 
-/// Garbage that is worth a snapshot, as a multiple of its file.
+/// Amount of garbage that justifies a snapshot, as a multiple of the bytes that the snapshot would write.
 const GARBAGE_FACTOR: u64 = 2;
-/// Least garbage or growth that is worth a snapshot, in bytes. The log is removed in whole segments.
+/// Smallest amount of garbage or growth that justifies a snapshot, in bytes. Less would free nothing, because
+/// the log is removed in whole segment files.
 const GARBAGE_BYTES_MIN: u64 = SEGMENT_SIZE as u64;
-/// Value of [`GARBAGE_FACTOR`] before the threshold of entries.
+/// Replaces [`GARBAGE_FACTOR`] until `Options::snapshot_threshold` entries have been applied since the last
+/// snapshot.
 const EARLY_GARBAGE_FACTOR: u64 = 4;
-/// Value of [`GARBAGE_BYTES_MIN`] before the threshold of entries.
+/// Replaces [`GARBAGE_BYTES_MIN`] until `Options::snapshot_threshold` entries have been applied since the
+/// last snapshot.
 const EARLY_GARBAGE_BYTES_MIN: u64 = 64 << 20;
-/// Size that the trailing log may have beside little data, in bytes: 8192 transactions of 32 KiB.
+/// Size that the trailing entries may reach even if the databases are smaller, in bytes. This allows for 8192
+/// transactions of 32 KiB.
 const TRAILING_BYTES_MIN: u64 = 256 << 20;
-/// Log that is kept for readers at work, as a multiple of the limit of the trailing log.
+/// Amount of log that is kept for active readers, as a multiple of the limit for trailing entries.
 const READER_FACTOR: u64 = 4;
-/// Growth of the log after which the positions of clients are noted anew, in bytes.
+/// Growth of the log, in bytes, after which [`ClientPositions`] starts a new window.
 const READER_WINDOW_BYTES: u64 = 64 << 20;
-/// Growth of the log after which the data is measured again, in bytes. That visits every database.
+/// Growth of the log, in bytes, after which the size of the databases is measured again. A measurement visits
+/// every database, so it is not made for each entry.
 const MEASURE_BYTES: u64 = 4 << 20;
-/// Time after which any growth of the log is enough for that, in milliseconds. A small entry can remove much
-/// data.
+/// Time in milliseconds after which any growth of the log causes a new measurement, because even a small
+/// entry can delete much data.
 const MEASURE_PERIOD_MS: u64 = 1000;
 
-/// Sizes of the data, of the last snapshot and of the log since.
+/// Sizes of the databases and of the log since the last snapshot, which decide when the next snapshot is due.
 #[derive(Debug, Clone, Default)]
 pub struct Sizes {
-    /// Size of all databases in bytes, when they were last measured.
+    /// Size of all databases in bytes, at the last measurement.
     data_bytes: u64,
-    /// Time of that measurement.
+    /// Time of the last measurement.
     measured_at: Time,
     /// Value of `data_bytes` at the last snapshot; `None` before the first measurement.
     snapshot_data_bytes: Option<u64>,
-    /// Log from the last snapshot to the last measurement, in bytes.
+    /// Size of the log from the last snapshot to the last measurement, in bytes.
     log_bytes: u64,
-    /// Log since the last measurement, in bytes.
+    /// Size of the log since the last measurement, in bytes.
     unmeasured_bytes: u64,
-    /// Whether the data grew quickly between the last two measurements. Only such a load pays for the
-    /// snapshot of doubled data, and not small commits that follow it.
+    /// Whether the databases grew quickly between the last two measurements. The snapshot for doubled data is
+    /// taken only during such a bulk load, so that its cost does not fall on the small commits that follow
+    /// the load.
     is_growing: bool,
 }
 
 impl Sizes {
-    /// Notes applied entries. Each counts as a page at least, which bounds the memory for their headers.
+    /// Records newly applied entries. Each entry counts as at least one page, so that tiny entries also lead
+    /// to a snapshot, which bounds the memory for their headers.
     pub fn log_grew(&mut self, entries: u64, size_bytes: u64) {
         self.unmeasured_bytes += size_bytes.max(entries * PAGE_SIZE as u64);
     }
 
-    /// Whether the data should be measured.
+    /// Whether the size of the databases should be measured again.
     pub fn is_outdated(&self, now: Time) -> bool {
         let is_old = self.unmeasured_bytes > 0 && now.0 >= self.measured_at.0 + MEASURE_PERIOD_MS;
         is_old || self.snapshot_data_bytes.is_none() || self.unmeasured_bytes >= MEASURE_BYTES
     }
 
-    /// Notes the size of all databases.
+    /// Records a new measurement of the size of all databases.
     pub fn measured(&mut self, now: Time, data_bytes: u64) {
         self.measured_at = now;
         self.is_growing = data_bytes > self.data_bytes + self.unmeasured_bytes.max(MEASURE_BYTES) / 4;
@@ -76,20 +105,22 @@ impl Sizes {
         self.log_bytes += std::mem::take(&mut self.unmeasured_bytes);
     }
 
-    /// Notes that a snapshot begins.
+    /// Records that a snapshot has started. Growth and garbage are counted from here on.
     pub fn snapshot_began(&mut self) {
         self.snapshot_data_bytes = self.snapshot_data_bytes.and(Some(self.data_bytes));
         self.log_bytes = 0;
     }
 
-    /// Whether the next snapshot is worth its bytes, if the file of the last one has `file_bytes`.
+    /// Whether the rules in the module documentation call for a snapshot. `file_bytes` is the size of the
+    /// last snapshot's file. `is_before_threshold` says that fewer than `Options::snapshot_threshold` entries
+    /// have been applied since.
     pub fn is_snapshot_due(&self, file_bytes: u64, is_before_threshold: bool) -> bool {
         let Some(old_bytes) = self.snapshot_data_bytes else { return false };
         let growth = self.data_bytes.saturating_sub(old_bytes);
         let lost = u128::from(old_bytes.saturating_sub(self.data_bytes));
         let obsolete = (u128::from(file_bytes) * lost / u128::from(old_bytes.max(1))) as u64;
         let garbage = self.log_bytes.saturating_sub(growth) + obsolete;
-        // Nobody knows yet how well the new data compresses.
+        // New data counts with its full size, because it is not known yet how well that data compresses.
         let cost = (file_bytes - obsolete).saturating_add(growth);
         if is_before_threshold {
             return garbage >= cost.saturating_mul(EARLY_GARBAGE_FACTOR).max(EARLY_GARBAGE_BYTES_MIN);
@@ -98,36 +129,39 @@ impl Sizes {
         has_doubled || garbage >= cost.saturating_mul(GARBAGE_FACTOR).max(GARBAGE_BYTES_MIN)
     }
 
-    /// Returns the largest size of the trailing log in bytes.
+    /// Returns the largest total size of the trailing entries, in bytes.
     pub fn trailing_bytes_max(&self) -> u64 {
         self.data_bytes.max(TRAILING_BYTES_MIN)
     }
 
-    /// Returns the largest size of the log that is kept for readers at work, in bytes.
+    /// Returns the largest size of the log that is kept for active readers, in bytes.
     pub fn reader_bytes_max(&self) -> u64 {
         self.trailing_bytes_max().saturating_mul(READER_FACTOR)
     }
 }
 
-/// Oldest positions from which clients have recently read the log. The core cannot tell clients apart, so it
-/// has one position for all, in each of two windows. A window ends after [`READER_WINDOW_BYTES`], or after
-/// [`LOG_FOLLOWED_MS`], in which each client that is at work asks again.
+/// Oldest log position from which any client has read recently, so that a snapshot does not remove entries
+/// that such a client needs next.
+///
+/// The Raft core cannot tell clients apart. So it keeps the minimum over all clients for the current window
+/// and for the previous window. A window ends when the log has grown by [`READER_WINDOW_BYTES`], or after
+/// [`LOG_FOLLOWED_MS`], within which every active client asks again.
 #[derive(Debug, Clone, Default)]
 pub struct ClientPositions {
     current: Option<Index>,
     previous: Option<Index>,
-    /// Growth of the log since the current window began, in bytes.
+    /// Growth of the log since the current window started, in bytes.
     window_bytes: u64,
     window_began_at: Time,
 }
 
 impl ClientPositions {
-    /// Notes that entries of this size were applied.
+    /// Records that entries with a total of `size_bytes` have been applied.
     pub fn log_grew(&mut self, size_bytes: u64) {
         self.window_bytes += size_bytes;
     }
 
-    /// Notes that a client reads the entries after an index.
+    /// Records that a client is reading the entries after the index `after`.
     pub fn note(&mut self, now: Time, after: Index) {
         if self.window_bytes >= READER_WINDOW_BYTES || now.0 >= self.window_began_at.0 + LOG_FOLLOWED_MS {
             self.window_bytes = 0;
@@ -137,7 +171,7 @@ impl ClientPositions {
         self.current = Some(self.current.map_or(after, |oldest| oldest.min(after)));
     }
 
-    /// Returns the index after which clients may still need the log.
+    /// Returns the index after which clients may still need the log; `None` if no client has read.
     pub fn oldest(&self) -> Option<Index> {
         self.current.into_iter().chain(self.previous).min()
     }

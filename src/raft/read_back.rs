@@ -1,18 +1,31 @@
-//! Eviction of old entries from memory, and reading them back from the disk for a slow follower (see
-//! [`super::log`]). Part of the core.
+//! Decides which log entries leave memory, and handles the entries that are read back from disk for a slow
+//! follower.
 //!
-//! An entry is evicted only once it is durable on this server, and usually only once it is applied. But a
-//! server starts with the newest entries in memory, whether or not the others are applied. Its owner then
-//! reads them back to apply them. Until it has reached the entries in memory, further ones are evicted
-//! unapplied, so that they do not fill the memory. A follower does this as well while its databases accept no
-//! entries, because its leader does not wait for it.
+//! A server cannot keep its whole Raft log in memory, yet a follower that has fallen behind may need old
+//! entries. So when the log exceeds its memory limit, the oldest entries are *evicted*: their payloads are
+//! dropped from memory and remain on disk (see [`super::log`]). If a follower needs an evicted entry, the
+//! leader asks its caller to read a batch from disk, and sends that batch when it arrives.
 //!
-//! The leadership may change while entries are read for a follower. They are sent if this server leads when
-//! they arrive, and the follower still needs exactly them. After a failure the follower waits, longer each
-//! time, and finally gets the snapshot if that contains the entries.
+//! # Eviction
 //!
-//! Entries that were read back do not return to the log in memory. That log can still exceed its limit by one
-//! buffer, because a payload is a part of the buffer in which it arrived, and keeps all of it in memory.
+//! An entry is evicted only when it is durable on this server, because otherwise no copy would be left.
+//! Normally the entry must also be applied. There are two exceptions, in which unapplied entries would fill
+//! the memory:
+//!
+//! * A server starts with only the newest entries in memory, and reads the older entries from disk in order
+//!   to apply them. Until it has worked through those, newly arriving entries are evicted unapplied.
+//! * A follower's databases may accept no entries for a while, and the leader does not wait for that.
+//!
+//! The log can still exceed its limit by one buffer, because each payload is a slice of the buffer in which
+//! it arrived, and keeps that whole buffer alive.
+//!
+//! # Reading back
+//!
+//! The leadership and the follower's position may change while the disk is reading. So the entries are sent
+//! only if this server is the leader when they arrive, they still match the log, and they are still the
+//! entries that the follower needs next. They do not return to the log in memory. After a failed read the
+//! leader waits, longer each time, and finally sends the snapshot instead, if the snapshot contains those
+//! entries.
 
 use super::error::StepError;
 use super::output::Outputs;
@@ -21,12 +34,13 @@ use super::types::{Entry, Index, ServerId};
 use super::{Raft, StateData};
 use crate::config::LOG_FOLLOWED_MS;
 
-/// Part of the memory for the log that entries may use which all servers have: 1/64.
+/// Divisor of the memory limit for entries that every follower already has: on a leader, these entries may
+/// use 1/64 of the limit.
 const UNNEEDED_LOG_PART: usize = 64;
 
 impl Raft {
-    /// Evicts entries to keep the log within its memory bound, as far as possible. On a leader, entries that
-    /// all other servers have may use only a small part of it, unless a client follows the log.
+    /// Evicts entries to keep the log within its memory limit, as far as possible. On a leader, entries that
+    /// every follower already has may use only a small part of the limit, unless a client is reading the log.
     pub(super) fn evict(&mut self) {
         let persisted = self.persistence.persisted_index();
         let through = if self.is_catching_up() { persisted } else { persisted.min(self.applied_index) };
@@ -41,13 +55,14 @@ impl Raft {
         }
     }
 
-    /// Whether a client has recently asked for committed entries.
+    /// Whether a client, such as a continuous backup, has recently asked for committed entries.
     pub(super) fn is_log_followed(&self) -> bool {
         self.followed_at.is_some_and(|at| self.now.0 < at.0 + LOG_FOLLOWED_MS)
     }
 
-    /// Evicts committed entries that the owner of a follower could not apply. Must be called before a message
-    /// is handled: the owner has had time for the entries that earlier messages have committed.
+    /// Evicts, on a follower, committed entries that the caller has not been able to apply. Must be called
+    /// before a message is handled. At that point the caller has had its chance to apply the entries that
+    /// earlier messages committed.
     pub(super) fn evict_unapplied(&mut self) {
         if self.applied_index < self.commit_index && matches!(self.state, StateData::Follower(_)) {
             let through = self.commit_index.min(self.persistence.persisted_index());
@@ -55,18 +70,21 @@ impl Raft {
         }
     }
 
-    /// Whether the next entry to apply must be read back from the disk, as after the start with a long log.
+    /// Whether the next entry to apply must first be read from the disk, as happens after a start with a long
+    /// log.
     pub(super) fn is_catching_up(&self) -> bool {
         self.log.is_evicted(self.applied_index.next())
     }
 
-    /// Returns the last entry that may be read back for a follower. All up to it are durable on this server.
-    /// They are committed, or were evicted before that was known.
+    /// Returns the last index that may be read from the disk for a follower. All entries up to that index are
+    /// durable on this server. They are either committed, or were evicted before their commit was known.
     pub(super) fn readable_index(&self) -> Index {
         let evicted = Index(self.log.first_in_memory().0 - 1);
         self.applied_index.min(self.persistence.persisted_index()).max(evicted)
     }
 
+    /// Handles `Input::EntriesRead`: checks the entries against the log, and sends them to the follower `to`
+    /// if that follower still needs them.
     pub(super) fn entries_read(
         &mut self,
         to: ServerId,

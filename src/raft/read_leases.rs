@@ -1,24 +1,51 @@
-//! Read leases: promises to clients that no other server commits anything for some time. Part of the core.
+//! Prevents any other server from becoming leader and committing writes while a client holds a read lease.
 //!
-//! A client that holds one reads its own copy of a database without asking. The owner of the core holds the
-//! commits of its own writers ([`Input::HoldCommits`](super::Input::HoldCommits)). The core keeps away all
-//! others: later leaders, and later processes of this server, which would also commit a held entry. It knows
-//! neither databases nor holders, only the time at which the last read lease ends.
+//! # The problem
 //!
-//! A read lease is granted with a confirmed read, and ends within the [lease](super::lease) of the leader,
-//! and so within the promises of its voters. A leader may give up its own lease at any moment, because it
-//! simply stops using it. A read lease is in the hands of a client, so everything that would end the leader's
-//! lease early must wait for it:
+//! Some clients run their own SQLite and cache database pages. A *read lease* is the leader's promise to such
+//! a client that a database will not change for a short time, so that the client can read its cache without a
+//! message. The promise breaks if anything is committed to the database too early.
 //!
-//! * **A transfer** lets voters elect another leader at once.
-//! * **A new configuration** may have a quorum without any of the voters on which the lease rests.
-//! * No read lease is granted while one of these two waits, so they wait for at most one lease. Proposals go
-//!   on meanwhile.
-//! * **After stepping down** the server neither votes nor campaigns. It is a member of the quorum on which
-//!   the lease rests: with three voters, its vote would elect a server that has not heard from it.
-//! * **After a start** the server does not know its promises. If it may have made any
-//!   ([`Start::has_lease_mark`](super::Start::has_lease_mark)), it assumes the longest one, whatever its
-//!   timeouts are now. Not even a server that is alone leads until then, as it would commit a held entry.
+//! The leader's own writes are handled elsewhere: `db::read_leases` delays their commits with
+//! [`Input::HoldCommits`](super::Input::HoldCommits). This module excludes the two other sources of commits:
+//! a later leader, and this server after a restart. Neither knows of the read leases, and both would commit
+//! even an entry that was being delayed. The module knows nothing of databases or clients. It tracks only the
+//! time at which the last read lease ends.
+//!
+//! # The solution
+//!
+//! The leader has a [lease](super::lease) of its own: a period in which a quorum of voters has promised to
+//! elect no other server. A read lease is granted together with a linearizable read, and never lasts longer
+//! than the leader's lease. So the promises of the voters also protect the read lease.
+//!
+//! There is one difference. The leader can give up its own lease at any moment, simply by no longer using it,
+//! but a read lease is in the hands of a client. So everything that would end the leader's lease early must
+//! wait until the last read lease has ended:
+//!
+//! * **A leadership transfer waits**, because a transfer lets the voters elect another leader at once.
+//! * **A configuration change waits**, because the new configuration may have a quorum without any of the
+//!   voters that made the promises.
+//! * **A leader that has stepped down neither votes nor campaigns.** The leader itself is a member of the
+//!   quorum behind its lease. With three voters, its vote would elect the server that has promised nothing.
+//! * **A server that has restarted** does not know which read leases it had granted. If it may have granted
+//!   any ([`Start::has_lease_mark`](super::Start::has_lease_mark)), it assumes the longest possible read
+//!   lease, whatever its current timeouts are. Until that time has passed, even a server without peers does
+//!   not lead, because it would commit a delayed entry.
+//!
+//! No new read lease is granted while a transfer or a configuration change is waiting, so each waits for at
+//! most the length of one lease. The leader keeps accepting writes during that wait.
+//!
+//! # Example
+//!
+//! S1 leads S2 and S3. S2 has acknowledged a recent heartbeat but S3 has not, and the lease of S1 lasts until
+//! time 1150 (in milliseconds). At 1040 a client asks for a read lease. The client gets 109 ms: the rest of
+//! the leader's lease, less 1 ms for rounding.
+//!
+//! * Suppose that an operator requests a transfer to S2 at 1060. S1 defers the transfer, grants no further
+//!   read lease, and starts the transfer at 1150. Otherwise S2 could be elected and commit a write at 1070,
+//!   while the client still reads its old cache.
+//! * Suppose instead that S1 steps down at 1060, and that S3 campaigns. S2 refuses because of its promise. S1
+//!   must refuse too until 1150, because the votes of S1 and S3 would elect S3.
 
 use super::input::MembershipChange;
 use super::output::{Output, Outputs, Refusal};
@@ -27,42 +54,47 @@ use super::types::{ServerId, Time, Token};
 use super::{Raft, StateData};
 use crate::config::LEASE_MS_MAX;
 
-/// Ends of the read leases of this server, and the orders that wait for them.
+/// End of the last read lease that this server has granted, and the requests that wait for that time.
 #[derive(Debug, Clone, Default)]
 pub struct ReadLeases {
-    /// End of the last read lease, also of earlier terms and processes.
+    /// Time at which the last read lease ends. Also covers read leases of earlier terms and of the previous
+    /// process.
     end: Time,
     change: Option<(Token, MembershipChange)>,
     transfer: Option<(Token, Option<ServerId>)>,
 }
 
 impl ReadLeases {
-    /// Notes that an earlier process may have granted a read lease just before `now`.
+    /// Assumes that the previous process of this server granted the longest possible read lease just before
+    /// `now`.
     pub fn inherit(&mut self, now: Time) {
         self.end = Time(now.0 + LEASE_MS_MAX);
     }
 
-    /// Keeps a valid change until the read leases have ended.
+    /// Stores a validated configuration change until the read leases have ended. Panics if a change is
+    /// already waiting.
     pub fn defer_change(&mut self, token: Token, change: MembershipChange) {
         assert!(self.change.replace((token, change)).is_none(), "two changes wait for read leases");
     }
 
-    /// Keeps a valid transfer until the read leases have ended.
+    /// Stores a validated leadership transfer until the read leases have ended. Panics if a transfer is
+    /// already waiting.
     pub fn defer_transfer(&mut self, token: Token, to: Option<ServerId>) {
         assert!(self.transfer.replace((token, to)).is_none(), "two transfers wait for read leases");
     }
 
-    /// Whether a change or a transfer waits.
+    /// Whether a configuration change or a leadership transfer is waiting for the read leases to end.
     pub fn has_order(&self) -> bool {
         self.change.is_some() || self.has_transfer()
     }
 
-    /// Whether a transfer waits.
+    /// Whether a leadership transfer is waiting for the read leases to end.
     pub fn has_transfer(&self) -> bool {
         self.transfer.is_some()
     }
 
-    /// Refuses the orders that wait, because the leadership has ended. They have had no effect.
+    /// Fails the waiting change and the waiting transfer, because this server has lost its leadership. They
+    /// fail with [`Refusal::NotLeader`], since they have had no effect.
     pub fn refuse_orders(&mut self, out: &mut Outputs) {
         let change = self.change.take().map(|(token, _)| token);
         for token in change.into_iter().chain(self.transfer.take().map(|(token, _)| token)) {
@@ -72,28 +104,32 @@ impl ReadLeases {
 }
 
 impl Raft {
-    /// Returns the time at which the last read lease ends. A server that stops should keep its directory
-    /// until then, because the next program in it may know nothing of read leases.
+    /// Returns the time at which the last read lease ends. A node that stops should keep its data directory
+    /// locked until then, because the next process in that directory may not implement read leases.
     pub fn read_leases_end(&self) -> Time {
         self.read_leases.end
     }
 
-    /// Whether a change, a promotion or a transfer waits for the end of the read leases.
+    /// Whether a configuration change, a promotion to voter or a leadership transfer is waiting for the read
+    /// leases to end.
     pub fn awaits_read_leases(&self) -> bool {
         self.read_leases.has_order() || self.promotion_awaiting_read_leases().is_some()
     }
 
-    /// Whether an action must wait for read leases. `defect` is the one that omits this wait.
+    /// Whether a read lease may still be valid, so that an action must wait. `defect` is the planted bug that
+    /// omits the wait for this action.
     pub(super) fn must_await_read_leases(&self, defect: RaftDefect) -> bool {
         self.now < self.read_leases.end && !self.has(defect)
     }
 
-    /// Returns the time before which this server neither votes nor campaigns because of read leases.
+    /// Returns the time before which this server neither votes nor campaigns, because clients may hold its
+    /// read leases.
     pub(super) fn abstains_until(&self) -> Time {
         if self.has(RaftDefect::VoteIgnoresReadLeases) { Time(0) } else { self.read_leases.end }
     }
 
-    /// Grants a read lease with a read that is confirmed now. Returns its duration in milliseconds, or 0.
+    /// Grants a read lease for a read that has just been confirmed. Returns the duration in milliseconds, or
+    /// 0 if no read lease can be granted.
     pub(super) fn grant_read_lease(&mut self) -> u64 {
         if self.awaits_read_leases() && !self.has(RaftDefect::ReadLeasesStarveOrders) {
             return 0;
@@ -101,7 +137,7 @@ impl Raft {
         let Some(own_end) = self.lease_until() else { return 0 };
         let longest = Time(self.now.0 + self.options.lease_ms());
         let end = if self.has(RaftDefect::ReadLeaseOutlastsLease) { longest } else { own_end.min(longest) };
-        // Up to a millisecond has passed since the clock showed `now` for the first time.
+        // `now` is rounded down, so up to a millisecond more may have passed already.
         let duration_ms = end.0.saturating_sub(self.now.0 + 1);
         if duration_ms > 0 {
             self.read_leases.end = self.read_leases.end.max(end);
@@ -109,13 +145,14 @@ impl Raft {
         duration_ms
     }
 
-    /// Returns the time at which something that waits for read leases can go on.
+    /// Returns the time at which a waiting change, promotion or transfer can proceed; `None` if nothing is
+    /// waiting.
     pub(super) fn read_leases_deadline(&self) -> Option<Time> {
         self.awaits_read_leases().then_some(self.read_leases.end)
     }
 
-    /// Carries out the orders that have waited, once the read leases have ended. They are checked again,
-    /// because the followers may have changed.
+    /// Starts the waiting change, promotion and transfer once the read leases have ended. Each is validated
+    /// again, because the state of the followers may have changed during the wait.
     pub(super) fn read_leases_tick(&mut self, out: &mut Outputs) {
         if self.now < self.read_leases.end {
             return;
@@ -133,7 +170,8 @@ impl Raft {
         }
     }
 
-    /// Returns the server that has caught up, and whose promotion waits for read leases.
+    /// Returns the server that has caught up with the log, and whose promotion to voter waits only for the
+    /// read leases.
     fn promotion_awaiting_read_leases(&self) -> Option<ServerId> {
         let StateData::Leader(leader) = &self.state else { return None };
         leader.promotion.as_ref().filter(|promotion| promotion.awaits_read_leases).map(|own| own.id)

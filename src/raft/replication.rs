@@ -1,4 +1,20 @@
-//! Replication by the leader (dissertation 3.5, 10.2). Part of the core.
+//! Implements the leader's side of Raft replication: sends entries, heartbeats and snapshots to the
+//! followers, and handles their replies (sections 3.5 and 10.2 of the Raft dissertation).
+//!
+//! The leader must bring every follower's log in line with its own, and must learn when a quorum has stored
+//! an entry. Whenever entries are appended, a reply arrives or a heartbeat is due, `Raft::replicate_to`
+//! decides what one follower gets next. That is a batch of entries from memory, a batch that must first be
+//! read from disk, a snapshot if the log no longer has the needed entries, or an empty heartbeat. The
+//! decision is based on the leader's [`Progress`] record of that follower. Servers with the role *spare* hold
+//! no data, and get nothing unless they are being promoted to voter.
+//!
+//! A successful reply advances the follower's matching index, and may thereby commit entries. A rejection
+//! makes the leader retry from an earlier index. If a follower rejects entries that it had already
+//! acknowledged, its disk has lost data, and the leader stops counting that follower's earlier
+//! acknowledgements.
+//!
+//! The module also runs the leader's timers. In particular, a leader that has not heard from a quorum for an
+//! election timeout steps down, so that its clients look for another leader instead of waiting.
 
 use super::input::Peer;
 use super::leader::Leader;
@@ -12,16 +28,17 @@ use super::types::{Entry, Index, Role, ServerId, Stamp, Term, Time};
 use super::{Raft, StateData};
 use crate::config::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, CONTACT_CHECKS_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS};
 
-/// Number of times that a leader tells a server that it has lost entries. Ten outlast a few lost messages.
+/// Number of times that a leader notifies a follower that the follower has lost entries. Ten attempts outlast
+/// a few lost messages.
 const LOSS_NOTICES_MAX: u32 = 10;
 
 impl Raft {
-    /// Sends new entries to every server that replicates.
+    /// Sends new entries, and heartbeats that are due, to every server that replicates the log.
     pub(super) fn replicate(&mut self, out: &mut Outputs) {
         self.replicate_to_all(false, out);
     }
 
-    /// Sends at least one message to every server that replicates.
+    /// Sends at least one message to every server that replicates the log, even if no heartbeat is due.
     pub(super) fn heartbeat(&mut self, out: &mut Outputs) {
         self.replicate_to_all(true, out);
     }
@@ -33,7 +50,8 @@ impl Raft {
         }
     }
 
-    /// Sends new entries to a server; with `heartbeat`, at least one message.
+    /// Sends the server `id` the entries or the snapshot that it needs next. With `heartbeat`, sends at least
+    /// one message.
     pub(super) fn replicate_to(&mut self, id: ServerId, heartbeat: bool, out: &mut Outputs) {
         if self.has_fallen_silent() {
             return;
@@ -49,7 +67,8 @@ impl Raft {
         let Leader { progress, leases, pulse, .. } = &mut **leader;
         let Some(progress) = progress.get_mut(&id) else { return };
         let gets_pulse = server.role == Role::Voter && progress.wants_pulse == Some(true);
-        // A probe may end in a snapshot, behind which heartbeats wait for the disk of the follower.
+        // Promise frequent messages only in `Pipeline` mode. A probe may lead to a snapshot, and heartbeats
+        // behind a snapshot must wait for the follower's disk.
         let is_quick = pulse.is_quick && gets_pulse && progress.mode == Mode::Pipeline;
         let sender = Sender {
             log: &self.log,
@@ -81,6 +100,8 @@ impl Raft {
         });
     }
 
+    /// Handles a follower's reply to AppendEntries or InstallSnapshot, and then continues everything that may
+    /// have waited for that reply.
     pub(super) fn receive_append_result(
         &mut self,
         from: &Peer,
@@ -112,7 +133,8 @@ impl Raft {
         if let Some(stamp) = trusted_stamp {
             progress.stamp_returned(stamp, result.features.promise_ms());
         }
-        // A C server whose log has become shorter may also have forgotten a vote.
+        // A C dqlite follower confirms reads by rejecting a round marker. That does not count if its log has
+        // become shorter, because the follower may then also have forgotten a vote.
         if stamp.is_none() && result.last_index >= progress.match_index {
             progress.round_markers.refused(self.term, leader.leases.round(), result.rejected);
         }
@@ -122,7 +144,7 @@ impl Raft {
         if has_lost_log && !self.has(RaftDefect::LossIgnored) {
             self.log_lost(from.id, result.last_index, out);
         } else if is_marker {
-            // A marker has no `prev_index` that could match.
+            // The rejection of a marker is expected, and says nothing about where the logs match.
         } else if is_refusal {
             self.append_refused(from.id, result, stamp);
         } else {
@@ -140,13 +162,14 @@ impl Raft {
         self.replicate_to(from.id, false, out);
     }
 
-    /// Returns the stamp of the message that is answered; `None` from C servers.
+    /// Returns the stamp of the message that a reply belongs to, or `None` if the follower runs C dqlite and
+    /// repeats no stamps.
     fn answered_stamp(&mut self, features: Features) -> Option<Stamp> {
         if let Some(wrong) = self.wrongly_answered_stamp(features) {
             return Some(wrong);
         }
         let StateData::Leader(leader) = &self.state else { return None };
-        // Stamps that were never given out are ignored.
+        // A stamp that this leader never issued counts as 0.
         features.stamp().map(|stamp| leader.leases.known(stamp))
     }
 
@@ -154,11 +177,13 @@ impl Raft {
         let ignores_refusal = self.has(RaftDefect::PipelineIgnoresRefusal);
         let StateData::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(&id) else { return };
-        // The refusal of a heartbeat at the snapshot's index does not refuse the snapshot.
+        // A reply with a stamp belongs to a heartbeat. Even if that heartbeat had the index of the snapshot,
+        // its rejection is not a rejection of the snapshot.
         let of_heartbeat = stamp.is_some_and(|stamp| stamp > Stamp(0));
         if let (true, Mode::Snapshot { index, .. }) = (of_heartbeat, progress.mode) {
-            // A log that ends with the snapshot shows that it is installed, and that the answer to it was
-            // lost. Answers travel on the follower's connection, of whose loss the leader hears nothing.
+            // If the follower's log ends exactly with the snapshot, the snapshot is installed and the reply
+            // to it was lost. Replies travel on a connection that the follower opens, so the leader is not
+            // notified when that connection fails.
             if result.last_index == index && !progress.is_sending_snapshot {
                 progress.connection_lost(self.now, self.options.heartbeat_timeout_ms);
             }
@@ -173,21 +198,23 @@ impl Raft {
     fn append_succeeded(&mut self, id: ServerId, stored: Index, stamp: Option<Stamp>, out: &mut Outputs) {
         let late_counts = self.has(RaftDefect::AnswerBeforeLossCounts);
         let StateData::Leader(leader) = &mut self.state else { return };
-        // A sole voter begins its leadership without an entry of its own term.
+        // Find the first entry of this leader's term. A sole voter starts its leadership without appending an
+        // entry, so its `term_start` is still an entry of an earlier term.
         let own_entries = match self.log.term_at(leader.term_start) {
             Some(term) if term < self.term => leader.term_start.next(),
             _ => leader.term_start,
         };
         let newest = leader.leases.newest();
         let Some(progress) = leader.progress.get_mut(&id) else { return };
-        // The follower may have a longer log, with entries of an earlier term. A server that has lost its log
-        // and has not been told yet may acknowledge only entries that are committed without it.
+        // Limit the reported index. The follower may have a longer log than the leader, with entries of an
+        // earlier term. And a follower that has lost its log but does not know that yet may acknowledge only
+        // entries that were committed without it.
         let is_unaware_of_loss = progress.loss_notice.is_some();
         let last = stored.min(if is_unaware_of_loss { self.commit_index } else { self.log.last_index() });
         let has_risen = match stamp {
             Some(stamp) if !late_counts && progress.may_precede_loss(stamp, last, newest) => false,
             Some(_) => progress.succeeded(last),
-            // C servers report the end of their log, even if it does not match.
+            // C dqlite reports the end of its whole log, even if the last entries do not match the leader's.
             None => progress.succeeded_with_tail(last, own_entries),
         };
         let trailing = self.options.snapshot_trailing;
@@ -199,7 +226,8 @@ impl Raft {
         self.promote_if_caught_up(id, out);
     }
 
-    /// Handles the loss of entries that a server had acknowledged.
+    /// Handles the discovery that the follower `id` has lost entries that it had acknowledged. Warns the
+    /// caller, resets the follower's progress, and schedules the notice that gives the follower amnesia.
     fn log_lost(&mut self, id: ServerId, stored: Index, out: &mut Outputs) {
         let StateData::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(&id) else { return };
@@ -217,10 +245,11 @@ impl Raft {
         }
     }
 
-    /// Handles the contact with another server while a long message is on its way: either bytes of its
-    /// message arrive here, or it accepts bytes of a message from here. A single entry can take longer than
-    /// an election timeout, and heartbeats wait behind it. Contact only delays elections, on both sides. It
-    /// acknowledges nothing, and renews no lease.
+    /// Handles `Input::Contact`: a long message to or from the server `id` is making progress.
+    ///
+    /// Transmitting a single large entry can take longer than an election timeout, and heartbeats wait behind
+    /// that entry. So progress counts as a sign of life on both sides: the follower does not campaign, and
+    /// the leader does not step down. Progress acknowledges no entries and renews no lease.
     pub(super) fn contact(&mut self, id: ServerId) {
         let wrongly_renews_lease = self.has(RaftDefect::ContactRenewsLease);
         match &mut self.state {
@@ -228,7 +257,8 @@ impl Raft {
                 let newest = leader.leases.newest();
                 let Some(progress) = leader.progress.get_mut(&id) else { return };
                 progress.last_contact = self.now;
-                // A leader whose messages arrive, but that gets no answers, must give up in the end.
+                // A leader whose messages are accepted, but which never gets a reply, must give up
+                // eventually.
                 progress.is_active |= progress.checks_since_answer < CONTACT_CHECKS_MAX;
                 if wrongly_renews_lease {
                     progress.answered_stamp = newest;
@@ -257,7 +287,7 @@ impl Raft {
         }
     }
 
-    /// Handles all timers of a leader.
+    /// Runs the leader's timers: the quorum check, heartbeats, and the timeouts of promotions and snapshots.
     pub(super) fn leader_tick(&mut self, out: &mut Outputs) {
         self.check_quorum(out);
         self.pulse_tick(out);
@@ -274,7 +304,7 @@ impl Raft {
         self.replicate(out);
     }
 
-    /// Steps down if no quorum has answered for an election timeout, so that clients look for another leader
+    /// Steps down if no quorum has replied for an election timeout, so that clients look for another leader
     /// (dissertation 6.2).
     fn check_quorum(&mut self, out: &mut Outputs) {
         let StateData::Leader(leader) = &mut self.state else { return };
@@ -283,8 +313,8 @@ impl Raft {
         if self.now.0 < leader.quorum_checked.0 + election_ms {
             return;
         }
-        // After a pause of the process, answers wait to be read. They get the time until the next heartbeat,
-        // once.
+        // If this process was paused, replies may be waiting to be read. Postpone the check by one heartbeat
+        // interval, but only once.
         let has_just_resumed = self.now.0 < self.resumed_at.0 + heartbeat_ms;
         if has_just_resumed && !std::mem::replace(&mut leader.is_check_postponed, true) {
             leader.quorum_checked = Time((self.now.0 + heartbeat_ms).saturating_sub(election_ms));
@@ -308,7 +338,7 @@ impl Raft {
         }
     }
 
-    /// Returns the time of the next timer of a leader.
+    /// Returns the time at which the next of the leader's timers expires.
     pub(super) fn leader_deadline(&self, leader: &Leader) -> Option<Time> {
         let configuration = self.configurations.current();
         let own_id = self.options.id;
@@ -329,35 +359,36 @@ impl Raft {
     }
 }
 
+/// Action that [`Sender`] has chosen for a follower.
 enum ToSend {
     Append(AppendEntries),
     Snapshot {
         index: Index,
         is_difference: bool,
     },
-    /// Entries to be read back from the disk first.
+    /// Entries that must be read from the disk before they can be sent.
     FromDisk {
         first: Index,
         last: Index,
     },
 }
 
-/// State of the leader from which messages to a follower are made.
+/// The parts of the leader's state that are needed to decide what one follower gets next.
 struct Sender<'a> {
     log: &'a Log,
     now: Time,
     term: Term,
     commit_index: Index,
     heartbeat_ms: u64,
-    /// Whether entries for this follower are being read back.
+    /// Whether entries for this follower are currently being read from the disk.
     reading: bool,
-    /// Last entry that may be read back.
+    /// Last index that may be read from the disk.
     readable: Index,
-    /// Whether this follower answers rounds for reads only if it gets markers.
+    /// Whether this follower can confirm reads only by rejecting round markers, because it runs C dqlite.
     needs_round_markers: bool,
-    /// Whether this follower may expect the next message within a pulse.
+    /// Whether the messages promise this follower that the next message follows soon (quick failover).
     is_quick: bool,
-    /// Whether this leader sends differences.
+    /// Whether catch-up by difference is enabled on this leader.
     has_differences: bool,
 }
 
@@ -392,28 +423,29 @@ impl Sender<'_> {
             let may_send = progress.may_send();
             let probe = may_send && matches!(progress.mode, Mode::Probe { .. });
             let news = may_send && progress.next_index <= self.log.last_index();
-            // A probe is useful without entries: its answer tells where the logs match.
+            // A probe is useful even without entries, because the reply shows where the logs match.
             if !(heartbeat || probe || news) {
                 return;
             }
             let in_snapshot = matches!(progress.mode, Mode::Snapshot { .. });
             let prev = if in_snapshot { None } else { progress.prev_in(self.log) };
-            // A difference begins with the answer to the heartbeat below.
+            // A follower that accepts differences gets no snapshot file here. Its reply to the heartbeat
+            // below starts the difference.
             let needs_file =
                 prev.is_none() && !(self.has_differences && progress.differences.replace_snapshots());
             if needs_file && progress.may_send_snapshot(self.now) && !self.awaits_snapshot(progress) {
                 self.send_snapshot(None, progress, leases, &mut send);
                 continue;
             }
-            // The entries of a probe are sent again when an answer is overdue, not with every heartbeat.
+            // The entries of a probe are sent again only when the reply is overdue, not with every heartbeat.
             let pipeline = progress.mode == Mode::Pipeline;
             let with_entries = may_send || (again && !pipeline);
             let send_from = if with_entries || pipeline { prev } else { None };
             let Some((prev_index, prev_term)) = send_from else {
-                // The entries that the server needs are only in the snapshot. A heartbeat shows whether the
-                // server is active, which is worth knowing before a snapshot is sent. Its `prev_index` is an
-                // entry of this term, so that a C server that accepts it has no other leader's entries after
-                // it.
+                // No entries can be sent, typically because the follower needs entries that are only in the
+                // snapshot. A heartbeat shows whether the follower is alive, which is worth knowing before a
+                // snapshot is sent. The heartbeat's `prev_index` is an entry of this term, so a C dqlite
+                // follower that accepts the heartbeat has no entries of another leader after that index.
                 if heartbeat || probe {
                     let prev_index = self.log.last_index();
                     let prev_term = self.log.last_term();
@@ -425,8 +457,9 @@ impl Sender<'_> {
             let from_memory = !with_entries || self.has_in_memory(progress);
             if !from_memory && !reading && progress.may_read(self.now) {
                 reading = true;
-                // The disk also reads entries that are still in memory. More of them leave it meanwhile, and
-                // a follower that only got those that had left would never catch up while clients write.
+                // The read may include entries that are still in memory. More entries are evicted during the
+                // read, so a follower that got only the already evicted entries would never catch up while
+                // clients write.
                 let last = self.readable.max(progress.next_index);
                 send(ToSend::FromDisk { first: progress.next_index, last });
             }
@@ -441,7 +474,8 @@ impl Sender<'_> {
         }
     }
 
-    /// Sends the difference that ends at this index, or else the snapshot on disk.
+    /// Sends the difference that ends at the index `difference`, or the snapshot on disk if `difference` is
+    /// `None`.
     fn send_snapshot(
         &self,
         difference: Option<Index>,
@@ -455,8 +489,10 @@ impl Sender<'_> {
         send(ToSend::Snapshot { index, is_difference: difference.is_some() });
     }
 
-    /// Tells a server where the terms in the snapshot began, as far as its log may differ there; see
-    /// [`lost_commits`](super::lost_commits). C servers may end their process at a contradiction.
+    /// Sends one heartbeat for the first entry of each term in a snapshot, as far as the follower's log may
+    /// differ there. The follower can then detect that the snapshot contradicts its committed entries; see
+    /// [`lost_commits`](super::lost_commits). C dqlite followers get no such heartbeats, because they may
+    /// abort their process on a contradiction.
     fn send_term_starts(
         &self,
         last: Index,
@@ -475,7 +511,8 @@ impl Sender<'_> {
         }
     }
 
-    /// Whether the server needs a newer snapshot than there is.
+    /// Whether the follower must skip a staged commit that the current snapshot does not contain yet, and so
+    /// has to wait for a newer snapshot.
     fn awaits_snapshot(&self, progress: &Progress) -> bool {
         let staged_commit = self.log.last_staged_commit();
         progress.must_skip(staged_commit) && self.log.snapshot_index() < staged_commit
@@ -485,9 +522,10 @@ impl Sender<'_> {
         !self.log.is_evicted(progress.next_index) || !progress.fetched().is_empty()
     }
 
-    /// Returns the entries of the next message and their size in bytes.
+    /// Returns the entries for the next AppendEntries, and their size in bytes.
     fn batch(&self, progress: &Progress) -> (Vec<Entry>, usize) {
-        // This shortens only probes, because a server in another mode has answered.
+        // Stop before a staged commit until the follower has shown whether it can apply one. This shortens
+        // only probes, because a follower in any other mode has already replied.
         let may_get = |entry: &&Entry| progress.has_staging.is_some() || !entry.is_staged_commit();
         match progress.fetched() {
             [] => batch(self.log.entries_from(progress.next_index).take_while(may_get)),
@@ -502,8 +540,8 @@ impl Sender<'_> {
         entries: Vec<Entry>,
         leases: &mut Leases,
     ) -> AppendEntries {
-        // A C server commits all entries that it stores up to this index, even other leaders' entries after
-        // the message.
+        // `leader_commit` is limited to the end of the message. A C dqlite follower commits every entry that
+        // it stores up to `leader_commit`, even stale entries of another leader beyond the message.
         let end = Index(prev_index.0 + entries.len() as u64);
         let stamp = leases.stamp(self.now).marked(end < self.commit_index);
         AppendEntries {
@@ -517,7 +555,8 @@ impl Sender<'_> {
     }
 }
 
-/// Returns the first entries, as many as fit in one message, and their size in bytes.
+/// Takes as many entries from the front of `from` as fit into one message, and returns them with their size
+/// in bytes. A single entry may exceed the limit.
 fn batch<'a>(from: impl Iterator<Item = &'a Entry>) -> (Vec<Entry>, usize) {
     let mut size = 0;
     let mut entries = Vec::new();

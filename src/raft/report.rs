@@ -1,16 +1,23 @@
-//! Data for operators: the replication of a leader, and reasons why a server does not vote or campaign. Part
-//! of the core, which does not use them.
+//! Describes the state of a Raft server for operators: how far each follower lags, and why a server does not
+//! vote or campaign.
+//!
+//! When a cluster is slow or cannot elect a leader, the term and the log indexes rarely show the cause. The
+//! read-only methods here give the node's status tables and log lines the missing details.
+//! [`Raft::replication`] returns, on the leader, the lag of each follower and how that follower is catching
+//! up. [`Raft::vote_obstacle`] and [`Raft::campaign_obstacle`] name the rule that currently blocks a vote or
+//! a campaign. No decision of the Raft algorithm depends on these results.
 
 use super::message::RequestVote;
 use super::progress::Mode;
 use super::types::{Index, ServerId, Term};
 use super::{Raft, StateData};
 
-/// Largest number of entries whose size is added up for the lag of a server. The Raft thread does this ten
-/// times a second. With the default settings the log has fewer entries.
+/// Largest number of entries whose sizes are added up to compute a follower's lag. The limit bounds the cost,
+/// because the Raft thread computes the lag ten times a second. With the default settings the log has fewer
+/// entries.
 const LAG_ENTRIES_MAX: u64 = 65_536;
 
-/// Way in which a server that is far behind gets what it lacks.
+/// How a follower that is far behind is getting the missing entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CatchUp {
     /// A snapshot is being sent or installed.
@@ -19,19 +26,20 @@ pub enum CatchUp {
     ReadBack,
 }
 
-/// Replication to another server, as its leader knows it.
+/// State of the replication to one other server, as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replication {
-    /// Other server.
+    /// Id of the other server.
     pub id: ServerId,
-    /// Highest index up to which the server is known to store the log of the leader; 0 if nothing is known.
+    /// Highest index up to which the server is known to store the leader's log; 0 if nothing is known.
     pub match_index: Index,
-    /// Size of the entries that the server lacks, in bytes; `None` if the log does not have all of them, or
-    /// if they are more than [`LAG_ENTRIES_MAX`].
+    /// Size of the entries that the server lacks, in bytes. `None` if the leader's log no longer has all of
+    /// these entries, or if there are more than [`LAG_ENTRIES_MAX`].
     pub lag_size: Option<u64>,
-    /// Whether the server answers as C dqlite does; `None` before it has confirmed an entry.
+    /// Whether the server's replies look like those of C dqlite; `None` until the server has acknowledged an
+    /// entry.
     pub is_c: Option<bool>,
-    /// Catch-up in progress, if there is one.
+    /// How the server is catching up, if it is far behind.
     pub transfer: Option<CatchUp>,
 }
 
@@ -46,7 +54,7 @@ impl Raft {
         &self.options.address
     }
 
-    /// Returns the time after which followers doubt a silent leader, in milliseconds.
+    /// Returns the configured election timeout in milliseconds.
     pub fn election_timeout_ms(&self) -> u64 {
         self.options.election_timeout_ms
     }
@@ -72,42 +80,43 @@ impl Raft {
     }
 }
 
-/// Reason why a server refuses its vote.
+/// Reason why a server refuses its vote to a candidate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VoteObstacle {
-    /// The server still follows a leader, or leads itself.
+    /// The server still follows a leader, or is the leader itself.
     HasLeader,
-    /// The server has heard from a leader so recently that the leader may have a lease, or was just started.
+    /// The server knows no leader, but a leader may still hold a lease: the server has heard from a leader
+    /// very recently, or has just started.
     MayHaveLeader,
-    /// The server knows of a newer election.
+    /// The server is in this term, which is later than the candidate's term.
     NewerTerm(Term),
-    /// The log of the candidate lacks entries that may be committed.
+    /// The server's log is more up-to-date than the candidate's, so the candidate may lack committed entries.
     NewerLog,
-    /// The server has voted for this one in the same term.
+    /// The server has already voted for this other candidate in the same term.
     HasVoted(ServerId),
-    /// The server may have forgotten votes, because its directory is new or was replaced.
+    /// The server may have forgotten earlier votes, because its data directory is new or was replaced.
     Amnesia,
     /// The server is installing a snapshot.
     Installing,
 }
 
-/// Reason why a server does not ask for votes.
+/// Reason why a server does not campaign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CampaignObstacle {
-    /// The server is no voter.
+    /// The server is not a voter.
     NoVoter,
-    /// See [`VoteObstacle::Amnesia`].
+    /// The server may have forgotten votes or entries, because its data directory is new or was replaced.
     Amnesia,
     /// The disk of the server has failed.
     DiskFailed,
-    /// See [`VoteObstacle::Installing`].
+    /// The server is installing a snapshot.
     Installing,
-    /// Entries of the log are not on the disk yet.
+    /// Some entries of the server's log are not durable yet.
     Writing,
 }
 
 impl Raft {
-    /// Returns why this server refuses its vote, if it still does.
+    /// Returns why this server would refuse `request` now, or `None` if it would grant the vote.
     pub fn vote_obstacle(&self, request: &RequestVote) -> Option<VoteObstacle> {
         if !request.disrupt_leader && self.protects_leader() {
             let has_leader = self.role().1.is_some();
@@ -129,7 +138,8 @@ impl Raft {
         self.installation.is_some().then_some(VoteObstacle::Installing)
     }
 
-    /// Returns why this server does not ask for votes, if it does not.
+    /// Returns why this server does not campaign, or `None` if it will campaign when its election timer
+    /// fires.
     pub fn campaign_obstacle(&self) -> Option<CampaignObstacle> {
         if self.persistence.has_failed() {
             Some(CampaignObstacle::DiskFailed)

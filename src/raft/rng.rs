@@ -1,12 +1,17 @@
-//! Random number generator for election timeouts (dissertation 3.4). It is part of the server's state, so the
-//! seed and the inputs determine all outputs.
+//! Generates the pseudo-random numbers that the Raft state machine needs, mainly for election timeouts.
+//!
+//! Raft randomises these timeouts so that servers seldom campaign at the same moment and split the vote
+//! (section 3.4 of the Raft dissertation). Randomness from the operating system would make a failed
+//! simulation impossible to replay. So this small generator is part of the state machine and starts from a
+//! seed that the caller provides: the same seed and the same inputs always give the same outputs. The
+//! generator is not cryptographically secure.
 
-/// SplitMix64 (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", 2014).
+/// The SplitMix64 generator (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", 2014).
 #[derive(Debug, Clone)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// Creates a generator. Equal seeds give equal numbers.
+    /// Creates a generator. Equal seeds give equal sequences of numbers.
     pub fn new(seed: u64) -> Rng {
         Rng(seed)
     }
@@ -19,9 +24,9 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
-    /// Returns a number less than `bound`, or 0 if `bound` is 0.
+    /// Returns a pseudo-random number less than `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        // The remainder is slightly biased, which does not matter for timeouts.
+        // Taking the remainder causes a slight bias, which does not matter for timeouts.
         self.draw().checked_rem(bound).unwrap_or(0)
     }
 }

@@ -1,44 +1,74 @@
-//! Roll call: the end of [`amnesia`](super::amnesia) when too few voters are left without it. Part of the
-//! core.
+//! Lets a cluster elect a leader again after so many voters have lost data that the intact voters are no
+//! quorum.
 //!
-//! Amnesia ends with an entry that is committed without the server. That never happens if the other voters
-//! are no quorum: all nodes were put back to a backup, or two of three have lost the end of their logs. Then
-//! the most complete log that still exists is the best that anybody can serve.
+//! # The problem
 //!
-//! **Steps.** Once in an election timeout, a voter with amnesia asks all other voters for their term, the end
-//! of their log, their configuration, and whether they have amnesia. A round counts if **all** of them answer
-//! with its configuration, at least two voters have amnesia, and the rest is no quorum. The server then
-//! enters the highest term that it has heard, and gives up its vote in it. The highest end of a log is its
-//! *floor*. It votes for candidates that have reached the floor, and campaigns if it has reached it itself.
-//! Its amnesia ends when it is elected, or follows a leader and has reached the floor.
+//! A server that may have forgotten votes or acknowledged entries has [*amnesia*](super::amnesia), and must
+//! not vote. Amnesia normally ends when the other voters commit a new entry without that server. That never
+//! happens if the voters without amnesia are too few for a quorum, for example if two of three voters have
+//! lost the end of their logs, or if all nodes were restored from backups. The cluster would then be without
+//! a leader for ever, although the most complete surviving log is the best that any server could offer.
 //!
-//! **The configuration may be lost with the log.** A server that knows its last commit before the loss also
-//! asks whoever wants its vote. It *borrows* the configuration of a log that reaches that commit. A shorter
-//! log may name voters that were replaced long ago, so it lends its configuration only if it is the most
-//! complete one of **all** voters that the server knows. A server without amnesia borrows nothing, so its
-//! answer also counts with the configuration of a shorter log. Only a voter of a configuration lends it,
-//! because the floor must cover the lender's log.
+//! # The solution
 //!
-//! **A demotion or removal may have been overwritten** since the log with it was copied, and then that voter
-//! may have the last commits. So a server borrows it only if it is committed or the voter has answered, and
-//! no answer counts whose configuration has a further voter. If no configuration that is left has the voter,
-//! it is missed.
+//! A voter with amnesia holds a *roll call*: it polls all voters to find the most complete log, and then
+//! helps to elect only a candidate with such a log.
 //!
-//! **Why this is safe.** While a quorum is without amnesia, no round counts, so one server that was put back
-//! never votes. Otherwise, the answers return the nonce of the round, so they were sent after the server's
-//! start. A candidate that has a forgotten vote had stored its term before, so the server never votes in that
-//! term again, and refuses older leaders. A log that has reached the floor is as up-to-date as that of every
-//! voter, so it has every committed entry that any of them still has. A leader that still counts a forgotten
-//! acknowledgement is among these voters. So only entries that **no** voter has any more are lost. The owner
-//! of the core warns of that, unless a leader was there.
+//! 1. Once in each election timeout, the server starts a round. It asks every other voter for the voter's
+//!    term, the term and index of its last entry, its configuration, and whether the voter has amnesia.
+//! 2. The round succeeds if **all** voters reply and agree on the configuration, at least two voters have
+//!    amnesia, and the voters without amnesia are no quorum.
+//! 3. The server enters the highest term that it has heard of. It gives up its vote in that term, by
+//!    recording a vote for itself without campaigning.
+//! 4. The end of the most complete log (compared by term, then by index) becomes the *required position*.
+//!    From now on the server votes for candidates whose logs reach that position, and campaigns if its own
+//!    log does.
+//! 5. The amnesia ends when the server is elected, or when it follows a leader and its durable log has
+//!    reached the required position.
 //!
-//! **Who does not answer**, so that the round does not count:
+//! # Example
 //!
-//! * A server with an empty directory, whose disk may just not be mounted.
-//! * A server whose leader is no voter in its configuration. The caller may have lost later configurations,
-//!   and would miss the real voters. This goes unnoticed only if each voter of an old configuration has lost
-//!   the later ones or never had them, and hears nothing from their leader.
-//! * C and releases without roll calls. The question has term 0, which they refuse without any effect.
+//! After a power failure, S1 is intact: it is in term 5, and its log ends with entry 100 of term 4. S2 and S3
+//! are in term 4 and have amnesia, because their logs lost their ends and stop at 97 and 95. S1 cannot be
+//! elected, because neither S2 nor S3 may vote.
+//!
+//! S2 polls S1 and S3, and both reply. Two voters have amnesia and S1 alone is no quorum, so the round
+//! succeeds. S2 enters term 5, gives up its vote in term 5, and sets the required position to entry 100 of
+//! term 4. When S1 campaigns in term 6, S2 grants its vote, and S1 becomes leader. S2 would refuse S3. The
+//! amnesia of S2 ends when S2 has stored entries 98 to 100 again.
+//!
+//! # Why this is safe
+//!
+//! 1. While a quorum of voters is free of amnesia, no round succeeds. So a single server that was restored
+//!    from a backup never gets to vote through a roll call.
+//! 2. Each reply repeats a nonce that identifies the round, so all replies were sent after the polling
+//!    server's start, and thus after its loss.
+//! 3. A candidate stores its term before it requests votes. So if a candidate holds a vote that the polling
+//!    server has forgotten, the reply of that candidate shows that term or a later one. The polling server
+//!    therefore never votes in that term again, and rejects the leaders of older terms.
+//! 4. A log that reaches the required position is at least as up-to-date as the log of every voter. So that
+//!    log has every committed entry that any voter still has.
+//! 5. A leader may still be running and may still count a forgotten acknowledgement. That leader is one of
+//!    the polled voters, so step 4 covers its log too.
+//!
+//! So the only entries that can be lost are entries that **no** voter has any more. The node warns the
+//! operator of that possibility, unless it has heard from a leader during its amnesia.
+//!
+//! # Servers that do not reply
+//!
+//! A round cannot succeed while one of the voters is in any of these situations:
+//!
+//! * The voter has an empty directory. Its disk may merely not be mounted, and may still hold the newest
+//!   entries.
+//! * The voter follows a leader that is not a voter in the voter's own configuration. That configuration is
+//!   outdated, so the polling server may have lost later configurations and would miss the real voters. An
+//!   outdated configuration goes unnoticed only if each of its voters has lost the later configurations or
+//!   never had them, and also hears nothing from the real leader.
+//! * The voter runs C dqlite (Canonical's original C implementation), or a release without roll calls. The
+//!   request looks like a pre-vote with term 0, which these servers refuse without any effect.
+//!
+//! The configuration itself may be lost together with the log. `receive_roll_call` describes how a server
+//! then learns which voters to poll.
 
 use super::input::Peer;
 use super::message::{Message, Nonce, RequestVote, RollCall};
@@ -47,27 +77,32 @@ use super::types::{Index, ServerId, Term, Time};
 use super::{Configuration, Raft};
 use std::collections::BTreeMap;
 
-/// State of the roll calls of a server with amnesia.
+/// State of the roll calls that a server with amnesia holds.
 #[derive(Debug, Clone)]
 pub struct Roll {
-    /// Time of the next round.
+    /// Time at which the next round starts.
     due: Time,
-    /// Nonce of the current round, and its answers.
+    /// Nonce of the current round. `answers` holds the replies that repeated this nonce.
     nonce: Nonce,
     answers: BTreeMap<ServerId, Answer>,
-    /// Term and index of the end of the most complete log, once a round has counted.
+    /// Required position: the term and index at which the most complete log ends. `None` until a round has
+    /// succeeded.
     floor: Option<(Term, Index)>,
-    /// Last leader that was heard.
+    /// Leader from which this server has last heard during its amnesia.
     pub leader: Option<ServerId>,
-    /// Term and index of the last commit that was noted before the log lost it.
+    /// Term and index of the last commit that this server had recorded on disk, if the log has lost that
+    /// entry.
     pub lost_commit: Option<(Term, Index)>,
-    /// Last server that took this one for a voter.
+    /// Server that last treated this server as a voter, by requesting a vote or a roll call reply. That
+    /// server is polled in the next round, because it may have the configuration that this server has lost.
     asker: Option<Peer>,
-    /// Configuration of another log, with the end of that log.
+    /// Configuration that was borrowed from another server's log, with the term and index at which that log
+    /// ends.
     borrowed: Option<((Term, Index), Configuration)>,
 }
 
 impl Roll {
+    /// Creates the state of a server whose first round starts at `due`.
     pub fn new(due: Time, nonce: Nonce) -> Roll {
         let answers = BTreeMap::new();
         Roll {
@@ -82,7 +117,8 @@ impl Roll {
         }
     }
 
-    /// Takes the configuration of an answer, if its sender votes there and has the most complete log so far.
+    /// Borrows the configuration of a reply, if the sender is a voter in that configuration and has a more
+    /// complete log than any earlier lender.
     fn borrow_from(&mut self, answer: &Answer) {
         let is_best = self.borrowed.as_ref().is_none_or(|(best, _)| answer.end > *best);
         if is_best && answer.configuration.is_voter(answer.id) {
@@ -91,12 +127,12 @@ impl Roll {
     }
 }
 
-/// Answer of a server to a roll call.
+/// Reply of one server to a roll call.
 #[derive(Debug, Clone)]
 struct Answer {
     id: ServerId,
     term: Term,
-    /// Term and index of the end of its log.
+    /// Term and index of the last entry in the sender's log.
     end: (Term, Index),
     has_amnesia: bool,
     configuration: Configuration,
@@ -104,7 +140,7 @@ struct Answer {
 }
 
 impl Answer {
-    /// Returns `None` for a question.
+    /// Extracts the reply from a roll call message. Returns `None` if the message is not a reply.
     fn of(message: RequestVote) -> Option<Answer> {
         let RollCall::Answer { has_amnesia, configuration, is_committed } = message.roll_call? else {
             return None;
@@ -115,31 +151,34 @@ impl Answer {
     }
 }
 
-/// Whether each voter of `earlier` is also one of `later`.
+/// Whether each voter of `earlier` is also a voter of `later`.
 fn keeps_voters(earlier: &Configuration, later: &Configuration) -> bool {
     earlier.voters().all(|voter| later.is_voter(voter.id))
 }
 
 impl Raft {
-    /// Whether the last amnesia has ended by a roll call without a leader, so that commits may be lost.
+    /// Whether a roll call succeeded during the latest amnesia while no leader had been heard. Committed
+    /// entries may have been lost in that case, so the caller warns the operator when the amnesia ends.
     pub fn was_put_back(&self) -> bool {
         self.was_put_back
     }
 
-    /// Whether a roll call has shown that no voter has a more complete log than one with this end.
+    /// Whether a log that ends at `end` (term and index) reaches the position that a roll call requires, so
+    /// that no voter has a more complete log. Always false before a round has succeeded.
     pub(super) fn reaches_floor(&self, end: (Term, Index)) -> bool {
         let floor = self.amnesia.as_ref().and_then(|amnesia| amnesia.roll.floor);
         floor.is_some_and(|floor| end >= floor)
     }
 
-    /// Whether that is true of the durable log of this server.
+    /// Whether this server has amnesia, and its durable log reaches the position that a roll call requires.
     pub(super) fn has_reached_floor(&self) -> bool {
         let index = self.persistence.persisted_index();
         self.amnesia.is_some()
             && self.log.term_at(index).is_some_and(|term| self.reaches_floor((term, index)))
     }
 
-    /// Returns the borrowed configuration until the own log is as complete, and otherwise the own one.
+    /// Returns the configuration whose voters a roll call polls: the borrowed configuration as long as the
+    /// lender's log is more complete than the own log, and otherwise the own configuration.
     fn roster(&self) -> &Configuration {
         match self.amnesia.as_ref().and_then(|amnesia| amnesia.roll.borrowed.as_ref()) {
             Some((end, borrowed)) if *end > (self.log.last_term(), self.log.last_index()) => borrowed,
@@ -147,7 +186,8 @@ impl Raft {
         }
     }
 
-    /// Whether this server knows several voters, and nothing says that these are outdated.
+    /// Whether this server knows a configuration with several voters, and has no sign that the configuration
+    /// is outdated. A leader that is not one of these voters would be such a sign.
     fn knows_voters(&self) -> bool {
         let roster = self.roster();
         let (_, current_leader) = self.role();
@@ -155,25 +195,27 @@ impl Raft {
         roster.voters().count() > 1 && leader.is_none_or(|leader| roster.is_voter(leader))
     }
 
-    /// Whether it is also one of them.
+    /// Whether `knows_voters` holds and this server is itself one of the voters.
     fn is_on_roll(&self) -> bool {
         self.knows_voters() && self.roster().is_voter(self.options.id)
     }
 
-    /// Notes a server that asks this one as a voter, because it may have the configuration that was lost.
+    /// Records a server that treats this server as a voter, because that server may have the configuration
+    /// that this server has lost. Only a server that knows the position of its lost commit does this.
     pub(super) fn note_asker(&mut self, asker: &Peer) {
         if let Some(amnesia) = self.amnesia.as_mut().filter(|it| it.roll.lost_commit.is_some()) {
             amnesia.roll.asker = Some(asker.clone());
         }
     }
 
+    /// Returns the time of the next round, or `None` if this server needs no roll call or has nobody to poll.
     pub(super) fn roll_call_deadline(&self) -> Option<Time> {
         let roll = &self.amnesia.as_ref()?.roll;
         let can_ask = self.is_on_roll() || roll.asker.is_some();
         (can_ask && !self.has_reached_floor() && !self.persistence.has_failed()).then_some(roll.due)
     }
 
-    /// Begins a round, if one is due.
+    /// Starts a round of the roll call if one is due. Replies to earlier rounds no longer count.
     pub(super) fn roll_call_tick(&mut self, out: &mut Outputs) {
         let is_due = self.roll_call_deadline().is_some_and(|due| due <= self.now);
         let Some(roll) = self.amnesia.as_mut().filter(|_| is_due).map(|it| &mut it.roll) else { return };
@@ -214,9 +256,32 @@ impl Raft {
         self.roll_call_message(answer, nonce)
     }
 
-    /// Handles a question or an answer.
+    /// Handles a roll call message: replies to a request, or counts a reply.
+    ///
+    /// # Borrowing a configuration
+    ///
+    /// A server may have lost its configuration together with its log, and then does not know which voters to
+    /// poll. If the server still knows the position of its last commit before the loss, it also polls any
+    /// server that requests its vote. The server then *borrows* the configuration from a reply, under these
+    /// rules:
+    ///
+    /// * A log that reaches the lost commit may lend its configuration.
+    /// * A shorter log may name voters that were replaced long ago. So a shorter log lends its configuration
+    ///   only if it is the most complete log of **all** voters that the server knows (`count_answer`).
+    /// * Only a voter of a configuration may lend that configuration. The lender must be polled, because the
+    ///   required position must cover the lender's log.
+    /// * A server without amnesia borrows nothing, and so may reply with an older configuration. That reply
+    ///   still counts if the log of that server is shorter than the most complete log.
+    ///
+    /// # Configurations that drop a voter
+    ///
+    /// A log that was restored from a backup may contain the demotion or removal of a voter that a later
+    /// leader has overwritten. That voter then stayed a voter, and may have the last commits. So a server
+    /// borrows a configuration that drops a voter only if the configuration is committed, or if the dropped
+    /// voter has replied. For the same reason, a round fails if the configuration of any reply has an
+    /// additional voter. The voter is missed only if no surviving configuration lists it.
     pub(super) fn receive_roll_call(&mut self, from: &Peer, message: RequestVote, out: &mut Outputs) {
-        // During an installation the log does not tell which entries this server has.
+        // While a snapshot is being installed, the log does not show which entries this server has.
         let Some(nonce) = message.asks_log_end.filter(|_| self.installation.is_none()) else { return };
         let Some(answer) = Answer::of(message) else {
             self.note_asker(from);
@@ -236,8 +301,9 @@ impl Raft {
         }
     }
 
-    /// Notes the answer of a voter. After the last one, it borrows a later configuration, or sets the floor
-    /// if the round counts.
+    /// Records the reply of a voter. When all voters have replied, either borrows the configuration of the
+    /// most complete log, if that configuration is a different one, or else sets the required position if the
+    /// round succeeds.
     fn count_answer(&mut self, answer: Answer, out: &mut Outputs) {
         let own = Answer::of(self.roll_call_answer(Nonce(0)));
         let roster = self.roster().clone();
@@ -261,7 +327,8 @@ impl Raft {
             return;
         }
         let term = answers.iter().map(|answer| answer.term).fold(self.term, Term::max);
-        // Each round that counts is sufficient. A crash may have taken the end of an earlier one away.
+        // The position from any successful round is sufficient, so keep the lowest. A crash may have removed
+        // the end of the log that an earlier round saw, and then no server could reach the earlier position.
         roll.floor = roll.floor.into_iter().chain([best.end]).min();
         self.was_put_back |= roll.leader.is_none();
         if term > self.term {

@@ -1,45 +1,62 @@
-//! Rounds for reads with C servers, which return no stamps ([`lease`](super::lease)). Part of the core.
+//! Lets followers that run C dqlite, Canonical's original C implementation, take part in confirming
+//! linearizable reads.
 //!
-//! A C server gets a *round marker* instead of the round's heartbeat: an AppendEntries at an index far beyond
-//! any log, like the markers of [`answer_counter`](super::answer_counter). It refuses the message without
-//! using its disk. The refusal has its term and returns the index, which contains the stamp of the round:
+//! Before a leader without a [lease](super::lease) answers a read, it must check that it is still the leader.
+//! It does so with a *round*: heartbeats that are sent after the read arrived, and that a quorum answers.
+//! Each round has a sequence number, the *stamp*, which a follower of this library repeats in its reply. A C
+//! dqlite follower repeats no stamp, so the leader could mistake the reply to an older heartbeat for a
+//! confirmation, and return stale data.
+//!
+//! A C dqlite follower does repeat one value: when it rejects an AppendEntries, the reply contains the
+//! rejected index. So instead of the round's heartbeat, such a follower gets a *round marker*: an empty
+//! AppendEntries at an index far beyond any real log, with the stamp encoded in that index. The follower
+//! rejects the message without touching its disk. The rejection carries the follower's term and the index,
+//! and so proves that the follower was still in the leader's term after the round started.
 //!
 //! ```text
 //! bits 60 to 63: 3 | bits 44 to 59: the leader's term, modulo 2^16 | bits 0 to 43: the stamp
 //! ```
 //!
-//! The term is in the index because a server refuses a message of an earlier term in the same way, and with
-//! its own term. The sender may lead again in that term, and its stamps then begin anew.
+//! The index also contains the term, because stamps start again from 1 in each term. For example, S1 sends a
+//! marker with stamp 9 in term 5, and the marker is delayed until S1 leads again in term 7. The follower
+//! rejects the outdated message in the usual way, with its own term 7. Without the 5 in the index, S1 would
+//! take that reply for a confirmation of round 9 of term 7.
+//!
+//! [`answer_counter`](super::answer_counter) uses the same trick for another purpose, with a different range
+//! of indexes.
 
 use super::types::{Index, Stamp, Term, Time};
 
 const STAMP_BITS: u32 = 44;
 const TERM_BITS: u32 = 16;
-/// Highest four bits of the index. It is above those of other markers, and servers still accept it.
+/// Highest four bits of a round marker's index. The value puts round markers above the markers of
+/// `answer_counter`, and still within the range of indexes that servers accept.
 const TAG: u64 = 3;
 
-/// Returns the part of the index above the stamp.
+/// Returns the bits of a marker's index above the stamp: the tag and the term.
 fn prefix(term: Term) -> u64 {
     TAG << TERM_BITS | (term.0 % (1 << TERM_BITS))
 }
 
-/// Round markers for one C server.
+/// A leader's state of the round markers for one C dqlite follower.
 #[derive(Debug, Clone, Default)]
 pub struct RoundMarkers {
-    /// Round and time of the last marker that may still be answered.
+    /// Round and sending time of the last marker, while a reply to that marker may still arrive.
     sent: Option<(Stamp, Time)>,
-    /// Newest round that the server answered.
+    /// Newest round whose marker the follower has rejected.
     answered: Stamp,
 }
 
 impl RoundMarkers {
-    /// Returns the newest round that the server answered. It confirms reads and never counts for a lease.
+    /// Returns the newest round that the follower has confirmed. Such a confirmation counts for waiting
+    /// reads, but never for a lease.
     pub fn answered(&self) -> Stamp {
         self.answered
     }
 
-    /// Returns the index of the marker to send now, if the server has not answered this round. A marker is
-    /// repeated after `heartbeat_ms`, because it or its answer may be lost.
+    /// Returns the index of the marker to send now, or `None` if the follower has confirmed this round or a
+    /// marker is still on its way. A marker is repeated after `heartbeat_ms`, because the marker or its reply
+    /// may have been lost.
     pub fn next(&mut self, term: Term, round: Stamp, now: Time, heartbeat_ms: u64) -> Option<Index> {
         let is_awaited = self.sent.is_some_and(|(sent, at)| sent == round && now.0 < at.0 + heartbeat_ms);
         if self.answered >= round || is_awaited {
@@ -49,8 +66,8 @@ impl RoundMarkers {
         Some(Index(prefix(term) << STAMP_BITS | (round.0 % (1 << STAMP_BITS))))
     }
 
-    /// Handles a refusal in `term`, whose newest round is `round`. It counts only if it answers a marker of
-    /// this term.
+    /// Handles a rejection of the index `rejected`. `term` is the leader's term, and `round` is its newest
+    /// round. The rejection counts only if the index is a marker of this term.
     pub fn refused(&mut self, term: Term, round: Stamp, rejected: Index) {
         let stamp = Stamp(rejected.0 % (1 << STAMP_BITS));
         if rejected.0 >> STAMP_BITS == prefix(term) && stamp <= round {
@@ -58,7 +75,7 @@ impl RoundMarkers {
         }
     }
 
-    /// Notes that the last marker may be lost, so that the next one need not wait.
+    /// Records that the last marker may have been lost, so that the next marker is sent without waiting.
     pub fn messages_lost(&mut self) {
         self.sent = None;
     }

@@ -1,15 +1,33 @@
-//! Rules for taking snapshots and for the entries that stay in the log (dissertation 5.1). Part of the core.
+//! Decides when a server takes a snapshot, and how many old entries stay in the log afterwards (section 5.1
+//! of the Raft dissertation).
 //!
-//! By default, [`proportion`](super::proportion) decides when a snapshot is due and how much log stays.
+//! Without snapshots the log would grow for ever. But a snapshot writes all databases, however little has
+//! changed, so frequent snapshots are expensive. And if too much of the log is dropped afterwards, a slightly
+//! slow follower needs the whole snapshot instead of a few entries. This module makes both decisions, and the
+//! caller of the Raft state machine writes the files.
 //!
-//! **A host that sets parameters gets them, in entries.** A snapshot writes all databases, however little has
-//! changed. So after the threshold, the next snapshot waits until the log after the last one is as large as
-//! the file of the last one, but only up to two limits: the size of that log, and its number of entries.
+//! # When a snapshot is due
 //!
-//! **A follower that gets a snapshot needs the log after it**, which grows while the snapshot is sent. If
-//! that log were dropped meanwhile, the follower would need another snapshot, and so on without end. So the
-//! leader keeps the log until the follower has caught up, but only while the log is smaller than the snapshot
-//! or than [`CATCH_UP_LOG_BYTES_MIN`]. Beyond that, a new snapshot is cheaper for the follower.
+//! By default, [`proportion`](super::proportion) decides from the size of the databases when a snapshot is
+//! due and how much log stays.
+//!
+//! An application that embeds the library can instead set two parameters, both counted in entries:
+//! `snapshot_threshold`, the minimum distance between snapshots, and `snapshot_trailing`, the number of
+//! entries to keep. Reaching the threshold is then not enough. The next snapshot also waits until the log
+//! since the last snapshot is as large as that snapshot's file, so that a large database is not rewritten for
+//! a few small changes. Two limits end the wait in any case: 256 MiB of log (`Options::snapshot_log_bytes`),
+//! and four times `snapshot_trailing` entries.
+//!
+//! For example, with a threshold of 1024 entries, a last snapshot of 100 MiB and entries of 10 KiB, the next
+//! snapshot is taken after about 10,000 entries.
+//!
+//! # Keeping the log for a follower that receives a snapshot
+//!
+//! A follower that receives a snapshot also needs all entries after that snapshot, and these accumulate
+//! during the transfer. If the leader took a new snapshot and dropped them, the follower would need another
+//! snapshot, and might never catch up. So the leader keeps these entries until the follower has caught up.
+//! The leader gives up when they are larger than both the snapshot and [`CATCH_UP_LOG_BYTES_MIN`], because a
+//! new snapshot is then cheaper for the follower.
 
 use super::error::StepError;
 use super::options::{Options, TrailingStrategy};
@@ -19,36 +37,37 @@ use super::proportion::{ClientPositions, Sizes};
 use super::types::{Index, Term};
 use super::{Raft, StateData};
 
-/// Size of the log that a leader keeps in any case for a follower that gets a snapshot, in bytes. A larger
-/// log is kept if the snapshot is larger.
+/// Amount of log, in bytes, that a leader is always willing to keep for a follower that receives a snapshot.
+/// If the snapshot is larger, the leader keeps up to the size of the snapshot.
 const CATCH_UP_LOG_BYTES_MIN: u64 = 64 << 20;
 
-/// The snapshot in progress, and the position from which the next one is counted.
+/// State that decides when the next snapshot is due, and the snapshot that is currently being written.
 #[derive(Debug, Clone, Default)]
 pub struct SnapshotSchedule {
     in_progress: Option<(Index, Term)>,
-    /// Index of the newest snapshot or of a later failed attempt. Counting from the attempt prevents a new
-    /// attempt after every entry while the disk is full.
+    /// Index of the newest snapshot, or of a later attempt that failed. Counting from a failed attempt
+    /// prevents a new attempt after every entry while the disk is full.
     last_attempt: Index,
     /// Size of the applied entries after `last_attempt`, in bytes.
     log_bytes: u64,
-    /// Value of `log_bytes` at which the next snapshot is due.
+    /// Size of the last snapshot on disk, which is the value of `log_bytes` that justifies the next snapshot.
     log_bytes_due: u64,
-    /// Whether the next snapshot is taken as soon as it contains anything new, whatever it costs.
+    /// Whether the next snapshot is taken as soon as it would contain anything new, regardless of its cost.
     is_urgent: bool,
-    /// Entry with which a snapshot is due, even if it has nothing new.
+    /// If present, a snapshot is due as soon as it can include this index, even if it contains nothing new.
     needed_through: Option<Index>,
-    /// Whether the disk lacks space for more log.
+    /// Whether the disk is short of space for the log.
     space_is_low: bool,
     sizes: Sizes,
     clients: ClientPositions,
-    /// Number of entries that the disk keeps up to the index of the last attempt, unless it is the parameter.
+    /// Number of entries up to `last_attempt` that must stay on disk, if that number differs from
+    /// `Options::snapshot_trailing`.
     trailing_on_disk: Option<u64>,
 }
 
 impl SnapshotSchedule {
-    /// Creates the schedule after a snapshot at `snapshot_index`. The next one is due when the log after it
-    /// has `log_bytes_due` bytes.
+    /// Creates the schedule that follows a snapshot at `snapshot_index`. `log_bytes_due` is the size of that
+    /// snapshot on disk.
     pub fn new(snapshot_index: Index, log_bytes_due: u64) -> SnapshotSchedule {
         SnapshotSchedule { last_attempt: snapshot_index, log_bytes_due, ..SnapshotSchedule::default() }
     }
@@ -58,24 +77,24 @@ impl SnapshotSchedule {
         self.in_progress.is_some()
     }
 
-    /// Whether the disk lacks space for more log, which only a snapshot can free.
+    /// Whether the disk is short of space for the log. Only a snapshot can free such space.
     pub fn needs_space(&self) -> bool {
         self.space_is_low
     }
 
-    /// Sets whether the disk lacks space for more log.
+    /// Records whether the disk is short of space for the log.
     pub fn set_space_low(&mut self, is_low: bool) {
         self.space_is_low = is_low;
     }
 
-    /// Notes that a snapshot of this size was installed at `index`.
+    /// Restarts the schedule, because a leader's snapshot of `size_bytes` was installed at `index`.
     pub fn restart_at(&mut self, index: Index, size_bytes: u64) {
         assert!(self.in_progress.is_none(), "a snapshot was installed while one was written");
         *self =
             SnapshotSchedule { space_is_low: self.space_is_low, ..SnapshotSchedule::new(index, size_bytes) };
     }
 
-    /// Notes that this number of entries, of this size together, was applied.
+    /// Records that `entries` further entries, with a total of `size_bytes`, have been applied.
     pub fn log_grew(&mut self, entries: u64, size_bytes: u64) {
         self.sizes.log_grew(entries, size_bytes);
         self.clients.log_grew(size_bytes);
@@ -88,7 +107,8 @@ impl Raft {
         self.options.trailing_strategy == TrailingStrategy::Proportional
     }
 
-    /// Whether the owner should pass [`Input::DataMeasured`](super::Input::DataMeasured).
+    /// Whether the caller should measure the databases and pass
+    /// [`Input::DataMeasured`](super::Input::DataMeasured).
     pub fn wants_data_size(&self) -> bool {
         self.is_proportional() && self.installation.is_none() && self.snapshots.sizes.is_outdated(self.now)
     }
@@ -98,13 +118,14 @@ impl Raft {
         self.take_snapshot_if_due(out);
     }
 
-    /// Whether so many entries follow the snapshot that C dqlite would need long to start with them: about a
-    /// millisecond for each.
+    /// Whether so many entries follow the last snapshot that C dqlite would be slow to start from this
+    /// directory. C dqlite needs about a millisecond for each entry.
     pub fn is_log_long(&self) -> bool {
         self.applied_index.0.saturating_sub(self.log.snapshot_index().0)
             > self.options.snapshot_distance_max()
     }
 
+    /// Handles `Input::LogFollowed`: records that a client is reading the entries after the index `after`.
     pub(super) fn log_followed(&mut self, after: Index) {
         if !self.is_log_followed() {
             self.snapshots.clients = ClientPositions::default();
@@ -115,7 +136,8 @@ impl Raft {
         }
     }
 
-    /// Whether enough entries were applied since the last snapshot for the next one.
+    /// Whether the schedule calls for a snapshot, either because one was requested or because enough log has
+    /// been applied since the last snapshot.
     fn is_snapshot_due(&self) -> bool {
         let Options { snapshot_threshold, snapshot_log_bytes, .. } = &self.options;
         let SnapshotSchedule { last_attempt, log_bytes, log_bytes_due, is_urgent, .. } = self.snapshots;
@@ -136,28 +158,28 @@ impl Raft {
         let is_paid = log_bytes >= log_bytes_due.max(least).min(most) || self.has(RaftDefect::SnapshotUnpaid);
         let is_long = entries >= self.options.snapshot_distance_max();
         let threshold = if self.has(RaftDefect::SnapshotBeforeThreshold) { 0 } else { *snapshot_threshold };
-        // With a threshold of 0, the same snapshot would be repeated without end.
+        // The threshold is at least 1. With 0, the same snapshot would be repeated endlessly.
         entries >= threshold.max(1) && (is_paid || is_long)
     }
 
-    /// Requests a snapshot at the settled index if one is due.
+    /// Emits `Output::TakeSnapshot` for the settled index, if a snapshot is due and nothing prevents it.
     pub(super) fn take_snapshot_if_due(&mut self, out: &mut Outputs) {
         let index = self.settled_index();
         if !self.is_snapshot_due() || self.snapshots.in_progress.is_some() || self.persistence.has_failed() {
             return;
         }
-        // A quorum of other servers may have committed entries that this disk has not stored yet. If the
-        // snapshot were ahead of the log on disk, a crash would leave a gap between them.
+        // A quorum of other servers may have committed entries that this server's disk has not stored yet. If
+        // the snapshot were ahead of the log on disk, a crash would leave a gap between the two.
         let ahead = self.persistence.persisted_index() < index && !self.has(RaftDefect::SnapshotAheadOfDisk);
-        // While entries are read back and applied, they replace many pages. A snapshot would keep the old
-        // pages in memory.
+        // While a backlog of entries is read from disk and applied, many pages are replaced quickly. A
+        // snapshot in progress would keep all the old pages in memory.
         let reads_back = self.is_catching_up() && self.applied_index < self.commit_index;
         if self.installation.is_some() || ahead || reads_back {
             return;
         }
         let term = self.log.term_at(index).expect("entries are dropped only once a snapshot contains them");
-        // The snapshot contains the latest committed configuration. The one in effect may still be truncated
-        // (dissertation 5.1).
+        // The snapshot records the configuration at its own index, which is committed. The configuration in
+        // effect may be newer, and may still be truncated (dissertation 5.1).
         let (configuration_index, configuration) =
             self.configurations.at(index).expect("a log that is not empty begins with a configuration");
         let configuration = if self.has(RaftDefect::SnapshotOfUncommittedConfiguration) {
@@ -181,6 +203,8 @@ impl Raft {
         out.push(Output::TakeSnapshot { index, term, configuration, configuration_index });
     }
 
+    /// Handles `Input::SnapshotTaken`: records the new snapshot, and drops the entries that are no longer
+    /// needed.
     pub(super) fn snapshot_taken(
         &mut self,
         index: Index,
@@ -205,9 +229,9 @@ impl Raft {
         Ok(())
     }
 
-    /// Requests a snapshot as soon as possible, if it would contain more than the last one. A single new
-    /// entry is enough: while the disk is full hardly any arrive, and the log that fills it can be removed
-    /// only after a snapshot.
+    /// Requests a snapshot as soon as it would contain more than the last snapshot. A single new entry is
+    /// enough: while the disk is full hardly any entries arrive, and the log that fills the disk can be
+    /// removed only after a snapshot.
     pub(super) fn retry_snapshot(&mut self, out: &mut Outputs) {
         if self.snapshots.in_progress.is_none() {
             self.snapshots.last_attempt = self.log.snapshot_index();
@@ -216,7 +240,8 @@ impl Raft {
         }
     }
 
-    /// Requests a snapshot that contains the entry `through`, even if the last one does.
+    /// Requests a snapshot that includes the entry at `through`, even if the last snapshot includes that
+    /// entry too.
     pub(super) fn renew_snapshot(&mut self, through: Index, out: &mut Outputs) {
         if self.snapshots.in_progress.is_none() {
             self.snapshots.needed_through = Some(through.max(Index(1)));
@@ -224,12 +249,13 @@ impl Raft {
         }
     }
 
-    /// Drops the entries that have left the disk.
+    /// Drops the entries up to `through` from the log in memory, because the caller has removed them from the
+    /// disk.
     pub(super) fn log_removed(&mut self, through: Index) {
         self.log.drop_through(through.min(self.log.snapshot_index()));
     }
 
-    /// Returns the index of the snapshot that is being written, if one is.
+    /// Returns the index of the snapshot that is being written, if any.
     pub fn snapshot_in_progress(&self) -> Option<Index> {
         self.snapshots.in_progress.map(|(index, _)| index)
     }
@@ -244,8 +270,9 @@ impl Raft {
         }
     }
 
-    /// Returns the index after which the leader must keep the log, because a follower gets a snapshot or has
-    /// just installed one. Followers for which another snapshot is cheaper do not count.
+    /// Returns the index after which the leader must keep its log, because a follower is receiving a snapshot
+    /// or has just installed one. Followers that are so far behind that another snapshot would be cheaper are
+    /// ignored.
     pub fn log_needed_after(&self) -> Option<Index> {
         let StateData::Leader(leader) = &self.state else { return None };
         let needed = leader.progress.values().filter_map(|progress| progress.log_needed_after(self.now));
@@ -259,13 +286,14 @@ impl Raft {
         needed.into_iter().filter(|needed| *needed >= first_kept).min()
     }
 
-    /// Returns how many entries up to the snapshot's index stay in the log.
+    /// Returns the number of trailing entries: entries up to the snapshot's index that stay in the log.
     fn trailing(&self, snapshot_size_bytes: u64) -> u64 {
         let Options { snapshot_threshold, snapshot_trailing, trailing_strategy, .. } = self.options;
         match trailing_strategy {
             _ if self.snapshots.trailing_on_disk.is_some() => self.trailing_on_disk(),
             TrailingStrategy::Static | TrailingStrategy::Proportional => snapshot_trailing,
-            // Entries that are together smaller than the snapshot are cheaper to send than the snapshot.
+            // Entries are worth keeping as long as they are together smaller than the snapshot, and so
+            // cheaper to send.
             TrailingStrategy::Dynamic => {
                 let fitting =
                     self.entries_within(self.log.last_index(), snapshot_size_bytes, snapshot_trailing);
@@ -274,29 +302,32 @@ impl Raft {
         }
     }
 
-    /// Returns how many entries the disk must keep up to the index of the snapshot that was last requested.
+    /// Returns how many entries, counted backwards from the index of the last requested snapshot, the caller
+    /// must keep on disk.
     pub fn trailing_on_disk(&self) -> u64 {
         self.snapshots.trailing_on_disk.unwrap_or(self.options.snapshot_trailing)
     }
 
-    /// Returns how many entries stay up to a snapshot at `index`, if it is the first with a staged commit.
-    /// The host has counted transactions, so the pieces of one must not displace all others.
+    /// Returns a larger number of trailing entries if a snapshot at `index` is the first to contain the
+    /// newest staged transaction. The host application chose `snapshot_trailing` as a number of transactions,
+    /// so the many pieces of one transaction must not push all other transactions out of the log.
     fn trailing_with_pieces(&self, index: Index) -> Option<u64> {
         let previous = self.log.snapshot_index();
         let has_pieces = (previous.next()..=index).contains(&self.log.last_staged_commit());
         has_pieces.then(|| (index.0 - previous.0).saturating_add(self.options.snapshot_trailing))
     }
 
-    /// Whether a follower at work or a client may still need the entry at `index`.
+    /// Whether an active follower or a client that reads the log may still need the entry at `index`.
     pub fn may_be_read(&self, index: Index) -> bool {
         self.is_log_followed() || self.slowest_follower().is_some_and(|after| after < index)
     }
 
-    /// Returns how many entries stay up to a snapshot at `index`, by the rules of
+    /// Returns the number of trailing entries for a snapshot at `index`, by the rules of
     /// [`proportion`](super::proportion).
     fn proportional_trailing(&self, index: Index) -> u64 {
         let sizes = &self.snapshots.sizes;
-        // A backup reads the pieces of a transaction after its commit, and they may exceed the data a little.
+        // A continuous backup reads the pieces of a staged transaction only after its commit, and the pieces
+        // may be slightly larger than the databases. So allow a margin.
         let margin_bytes = if self.is_log_followed() { sizes.trailing_bytes_max() / 8 } else { 0 };
         let usual_bytes = sizes.trailing_bytes_max() + margin_bytes;
         let usual = self.entries_within(index, usual_bytes, self.options.snapshot_trailing);
@@ -306,7 +337,8 @@ impl Raft {
         usual.max(self.entries_within(index, sizes.reader_bytes_max(), unread))
     }
 
-    /// Returns the lowest index after which a follower at work needs the log, and can still get it.
+    /// Returns the index after which the slowest active follower needs the log. Followers whose next entry
+    /// has already been dropped are ignored.
     fn slowest_follower(&self) -> Option<Index> {
         let StateData::Leader(leader) = &self.state else { return None };
         let at_work = leader.progress.values().filter(|progress| {
@@ -320,8 +352,8 @@ impl Raft {
         positions.filter(|after| after.next() >= self.log.first_index()).min()
     }
 
-    /// Returns how many of the entries from `last` backwards, at most `count_max`, have payloads of together
-    /// at most `size_bytes`.
+    /// Returns how many entries, counted backwards from `last`, have payloads that together fit into
+    /// `size_bytes`. The result is at most `count_max`.
     fn entries_within(&self, last: Index, size_bytes: u64, count_max: u64) -> u64 {
         let newer = (self.log.last_index().0 - last.0) as usize;
         let mut left = size_bytes;

@@ -1,4 +1,18 @@
-//! Start of a server with the persistent state from its disk. Part of the core.
+//! Initialises the Raft state machine from the term, vote, snapshot and log that a server has loaded from its
+//! disk.
+//!
+//! This module handles the first input of the state machine, `Input::Start`. It first checks that the loaded
+//! parts fit together: for example, that no entries are missing between the snapshot and the log, and that no
+//! entry has a later term than the stored term. A server that ran on inconsistent files could break Raft's
+//! guarantees, so such a start fails with an error and changes nothing.
+//!
+//! The module then restores the configuration (the membership list), and treats only the snapshot, or else
+//! the very first entry, as committed. The previous process may have promised a leader not to vote for a
+//! short time, so the server refuses votes for the longest such time. If the disk shows signs of lost data,
+//! the server does not vote until that is safe again; see [`amnesia`](super::amnesia).
+//!
+//! Finally the server starts as a follower. The exception is a server that has always been the only member of
+//! its cluster, which becomes leader at once.
 
 use super::Raft;
 use super::amnesia::has_no_log;
@@ -16,6 +30,7 @@ use super::types::{EntryKind, Index, ServerId, Term};
 use bytes::Bytes;
 
 impl Raft {
+    /// Handles `Input::Start`: validates the stored state, restores it, and starts the election timer.
     pub(super) fn start(&mut self, start: Start, out: &mut Outputs) -> Result<(), StepError> {
         if self.started {
             return Err(StepError::AlreadyStarted);
@@ -28,8 +43,8 @@ impl Raft {
         let had_amnesia = start.has_amnesia;
         let had_no_log = has_no_log(&start);
         let (snapshot_index, snapshot_term) = snapshot_position(&start);
-        // The bootstrap entry is committed by definition, as the log of every server in the cluster begins
-        // with it.
+        // The bootstrap entry at index 1 is committed by definition, because the log of every server in the
+        // cluster begins with that entry.
         let bootstrapped = start.snapshot.is_none() && !start.log.is_empty();
         self.commit_index = if bootstrapped { Index(1) } else { snapshot_index };
         self.applied_index = snapshot_index;
@@ -67,15 +82,17 @@ impl Raft {
 }
 
 impl Start {
-    /// Whether the cluster never had another server, so that this one can lead without an election.
+    /// Whether the stored state shows that the cluster never had a server other than `id`, so that this
+    /// server can lead without an election.
     pub fn was_always_alone(&self, id: ServerId) -> bool {
         let history = check(self).and_then(|()| configurations(self));
         history.is_ok_and(|history| was_always_alone(self, &history, id))
     }
 }
 
-/// Whether a cluster never had a second server: it has its first configuration, or the whole log says so. A
-/// log has several configurations if one was forced by a recovery, as LXD does before the first start.
+/// Whether the cluster never had a second server: it still has its first configuration, or every
+/// configuration in a complete log lists only this server. Such a log can have several configurations if a
+/// recovery has forced one, as LXD does before the first start.
 fn was_always_alone(start: &Start, history: &ConfigurationHistory, id: ServerId) -> bool {
     let is_alone = |payload: &Bytes| {
         Configuration::decode(payload.clone()).is_ok_and(|it| it.servers.iter().all(|server| server.id == id))
@@ -88,12 +105,13 @@ fn snapshot_position(start: &Start) -> (Index, Term) {
     start.snapshot.as_ref().map_or((Index(0), Term(0)), |snapshot| (snapshot.index, snapshot.term))
 }
 
-/// Refuses a log and a snapshot that cannot be of the same history.
+/// Fails if the stored term, snapshot and log cannot all belong to the same history.
 fn check(start: &Start) -> Result<(), StepError> {
     let (snapshot_index, snapshot_term) = snapshot_position(start);
     let first_index = start.log.first_index;
     for index in [first_index, snapshot_index] {
-        // The limit leaves room for the entries, so that sums of indexes do not overflow.
+        // Half of the maximum leaves room for the entries of the log, so that sums of indexes do not
+        // overflow.
         if index > Index(INDEX_MAX.0 / 2) {
             return Err(StepError::IndexOutOfRange(index));
         }
@@ -130,14 +148,16 @@ fn check(start: &Start) -> Result<(), StepError> {
     Ok(())
 }
 
-/// Returns the configurations of the snapshot and the log. The one with the highest index is in effect. Terms
-/// do not decide, since C writes a forced configuration with term 1 after entries of higher terms.
+/// Decodes the configurations of the snapshot and the log. The configuration with the highest index is in
+/// effect. Terms cannot decide that, because C dqlite writes a forced configuration with term 1, even after
+/// entries of higher terms.
 fn configurations(start: &Start) -> Result<ConfigurationHistory, StepError> {
     let mut history = ConfigurationHistory::default();
     let mut newest = Index(0);
     if let Some(snapshot) = &start.snapshot {
-        // C dqlite 1.11 stored the configuration in effect, even if it was uncommitted and hence newer than
-        // the snapshot. It is then used for the snapshot's own index.
+        // C dqlite 1.11 stored the configuration in effect in a snapshot, even if that configuration was
+        // uncommitted and thus newer than the snapshot. Such a configuration is treated as if it had the
+        // snapshot's own index.
         newest = snapshot.configuration_index.min(snapshot.index);
         history.push(newest, snapshot.configuration.clone());
     }

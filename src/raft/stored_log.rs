@@ -1,31 +1,39 @@
-//! Log as it was loaded from the disk, from which the core starts. Only the newest entries are in memory, so
-//! the memory that a start needs does not depend on the length of the log.
+//! Collects the Raft log while a server loads it from disk, without keeping every payload in memory.
+//!
+//! The log on disk can be larger than the available memory. At startup, the storage layer therefore adds the
+//! entries to a [`StoredLog`] one file at a time, and *evicts* the oldest entries as it goes. An evicted
+//! entry keeps only a small header with its term, kind and size, and its payload is read from disk again if
+//! it is needed. Configuration entries also keep their payloads, because the server must know its cluster's
+//! members from the start.
+//!
+//! The finished `StoredLog` is passed to the Raft state machine in `Input::Start`.
 
 use super::log::EntryHeader;
 use super::types::{Entry, EntryKind, Index};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// Log that was loaded: the headers of the oldest entries, followed by whole entries.
+/// Log that was loaded from disk: the headers of the oldest entries, followed by the newest entries in full.
 #[derive(Debug, Clone)]
 pub struct StoredLog {
-    /// Index of the first entry, or of the next one if the log is empty.
+    /// Index of the first entry. In an empty log, the index that the next entry will get.
     pub first_index: Index,
     /// Headers of the evicted entries, which begin at `first_index`.
     pub(super) evicted: VecDeque<EntryHeader>,
-    /// Payloads of the configurations among the evicted entries.
+    /// Indexes and payloads of the configuration entries among the evicted entries.
     evicted_changes: Vec<(Index, Bytes)>,
-    /// Entries after the evicted ones. A log that fits in memory has no others.
+    /// Complete entries, which follow the evicted entries. If the log fits into memory, these are all
+    /// entries.
     pub entries: Vec<Entry>,
 }
 
 impl StoredLog {
-    /// Creates a log of `entries`, which begin at `first_index`.
+    /// Creates a log that holds `entries` in full, starting at `first_index`.
     pub fn new(first_index: Index, entries: Vec<Entry>) -> StoredLog {
         StoredLog { first_index, evicted: VecDeque::new(), evicted_changes: Vec::new(), entries }
     }
 
-    /// Returns the index of the next entry to append.
+    /// Returns the index that the next appended entry will get.
     pub fn next_index(&self) -> Index {
         Index(self.first_index.0 + (self.evicted.len() + self.entries.len()) as u64)
     }
@@ -35,14 +43,14 @@ impl StoredLog {
         self.evicted.is_empty() && self.entries.is_empty()
     }
 
-    /// Returns the header of the entry at `index`.
+    /// Returns the header of the entry at `index`, whether that entry is evicted or not.
     pub fn header(&self, index: Index) -> Option<EntryHeader> {
         let position = usize::try_from(index.0.checked_sub(self.first_index.0)?).ok()?;
         let whole = || self.entries.get(position - self.evicted.len()).map(EntryHeader::of);
         self.evicted.get(position).copied().or_else(whole)
     }
 
-    /// Returns the header of the last entry.
+    /// Returns the header of the last entry; `None` if the log is empty.
     pub fn last(&self) -> Option<EntryHeader> {
         self.header(Index(self.next_index().0.checked_sub(1)?))
     }
@@ -53,7 +61,7 @@ impl StoredLog {
         (self.first_index.0..).map(Index).zip(self.evicted.iter().copied().chain(whole))
     }
 
-    /// Returns the payloads of all configurations with their indexes.
+    /// Returns the index and the payload of every configuration entry, oldest first.
     pub fn changes(&self) -> impl Iterator<Item = (Index, &Bytes)> {
         let first = self.first_index.0 + self.evicted.len() as u64;
         let whole = (first..).map(Index).zip(&self.entries);
@@ -62,7 +70,8 @@ impl StoredLog {
         evicted.chain(whole.map(|(index, entry)| (index, &entry.payload)))
     }
 
-    /// Adds the log that follows this one, whose entries must all be evicted.
+    /// Appends `later`, which must start where this log ends. All entries of this log must be evicted
+    /// already.
     pub fn append(&mut self, later: StoredLog) {
         assert!(self.entries.is_empty() && later.first_index == self.next_index(), "the logs do not fit");
         self.evicted.extend(later.evicted);
@@ -70,10 +79,11 @@ impl StoredLog {
         self.entries = later.entries;
     }
 
-    /// Evicts the oldest entries until the others use at most `size_max` bytes. All entries must be durable.
+    /// Evicts the oldest entries until the remaining entries use at most `size_max` bytes. All entries must
+    /// be durable.
     ///
-    /// A server with [`amnesia`](super::amnesia) may have to compare its log with that of its leader, so it
-    /// needs all entries.
+    /// Do not evict entries of a server with [`amnesia`](super::amnesia), which may have to compare its
+    /// payloads with those of its leader.
     pub fn evict(&mut self, size_max: usize) {
         let mut size: usize = self.entries.iter().map(Entry::size_in_memory).sum();
         let mut count = 0;
@@ -83,7 +93,8 @@ impl StoredLog {
         }
         for entry in self.entries.drain(..count) {
             if entry.kind == EntryKind::Change {
-                // A copy, because the payload is a part of a whole segment.
+                // Copy the payload, because it is a slice of a whole segment file and would keep that buffer
+                // alive.
                 let index = Index(self.first_index.0 + self.evicted.len() as u64);
                 self.evicted_changes.push((index, Bytes::copy_from_slice(&entry.payload)));
             }

@@ -1,23 +1,53 @@
-//! Quick failover: replaces a leader that has vanished without closing its connections, long before the
-//! election timeout. Part of the core.
+//! Implements *quick failover*: replaces a leader that has gone silent, long before the election timeout.
 //!
-//! Servers with [`Options::quick_timeout_ms`](super::Options::quick_timeout_ms) say so in their answers
-//! ([`Features`](super::message::Features)), and a leader with that option sends these voters a *pulse*: four
-//! heartbeats in the shortest timeout, also between entries. Heartbeats are answered without the disk, so a
-//! slow one is no silence. The leader is *quick*, and [says so](super::types::Stamp::quick), if a quorum of
-//! the voters has the option and none has answered without it.
+//! # The problem
 //!
-//! * **A follower** that hears nothing of a quick leader for its timeout raises an *alarm*: it acts as if the
-//!   connection had ended. So it keeps its promises, and the proofs in [`lease`](super::lease) and
-//!   [`read_leases`](super::read_leases) depend on nothing here.
-//! * **A leader** that no quorum answers falls silent after a third of its timeout, and steps down after all
-//!   of it. Its messages may still arrive, and would keep the followers from electing another one.
-//! * **The timeout** is twice the longest silence that the server remembers, at least the option and at most
-//!   the election timeout. A silence is remembered if it ends within an election timeout, which would have
-//!   tolerated it. One that has cost a leadership is a *false alarm*: it counts three times, and fades much
-//!   more slowly. With the default settings, two of them raise the timeout from 0.3 s to at least 2.7 s.
-//! * **Large entries** keep the Raft threads busy, and a full disk queue keeps them from reading messages. So
-//!   a leader is not quick while it has a large backlog.
+//! If the leader's process dies, its connections close, and the followers start an election almost at once.
+//! If the leader's machine loses power or its network, the followers see only silence, and writes would stall
+//! for an election timeout of 3 to 6 seconds. Simply shortening that timeout would depose healthy leaders
+//! that are briefly slow.
+//!
+//! # The solution
+//!
+//! The leader sends heartbeats much more often, and promises to do so only while it can keep that pace.
+//! Followers then apply a short timeout, which grows again if it proves too short.
+//!
+//! * **Negotiation.** A server with [`Options::quick_timeout_ms`](super::Options::quick_timeout_ms) (300 ms
+//!   in a node) announces the option in its replies. A leader with the option sends each such voter *fast
+//!   heartbeats*: four in each `quick_timeout_ms`, even while entries are flowing. The leader is in *quick
+//!   mode* if a quorum of the voters has the option and no voter has replied without it. In quick mode the
+//!   leader sets a [flag](super::types::Stamp::quick) in its messages.
+//! * **Followers.** After a message with that flag, a follower sets a *silence deadline*. If the deadline
+//!   passes without another message, the follower acts as if the connection from the leader had closed: it
+//!   campaigns soon, and grants votes to other candidates. A follower replies to heartbeats without waiting
+//!   for its disk, so a slow disk does not look like silence.
+//! * **The leader.** If no quorum replies for a third of the timeout, the leader stops sending. After the
+//!   whole timeout, the leader steps down. Without this rule, a leader that can send but not receive would
+//!   commit nothing, and yet its heartbeats would keep the followers from electing another leader.
+//! * **The timeout adapts.** Each server remembers the longest recent silence that ended within an election
+//!   timeout; a longer silence was a real outage. The timeout is twice the remembered silence, but at least
+//!   `quick_timeout_ms` and at most the election timeout. A silence that needlessly cost a leader its
+//!   leadership is a *false alarm*. A false alarm counts three times instead of twice, and is forgotten much
+//!   more slowly. With the default settings, two false alarms raise the timeout from 0.3 s to at least 2.7 s.
+//! * **Large writes suspend quick mode.** Large entries keep the Raft threads busy, and a full disk queue
+//!   keeps those threads from reading messages. So a leader leaves quick mode while it has a large backlog of
+//!   entries.
+//!
+//! # Example
+//!
+//! S1 leads S2 and S3, and sends a fast heartbeat every 75 ms. The last heartbeat arrives at time 1000, and
+//! then S1 loses power. At 1300 the silence deadlines of S2 and S3 expire. Each waits for a random time of up
+//! to 75 ms, so that they do not split the vote. S2 campaigns first, and S3 grants its vote. Without quick
+//! failover, the election would start between 4000 and 7000.
+//!
+//! Suppose instead that S1 was only stalled, and that its next heartbeat reaches S2 at 1400, after the
+//! election. S2 records a false alarm of 400 ms, and uses a timeout of 1200 ms for the next ten minutes.
+//!
+//! # Why this is safe
+//!
+//! An expired silence deadline is only a hint that changes when elections start. A follower still keeps its
+//! promise not to vote while the leader may hold a lease for reads. So the proofs in [`lease`](super::lease)
+//! and [`read_leases`](super::read_leases) depend on nothing in this module.
 
 use super::leader::Leader;
 use super::message::{Message, RequestVote};
@@ -27,21 +57,22 @@ use super::types::{ServerId, Term, Time};
 use super::{Raft, StateData};
 use crate::config::QUICK_BACKLOG_BYTES_MAX;
 
-/// Number of pulses in the shortest timeout.
+/// Number of fast heartbeats that a leader sends in each `quick_timeout_ms`.
 const PULSES_PER_TIMEOUT: u64 = 4;
-/// Ratio of the timeout to the longest silence.
+/// Factor by which the timeout exceeds the longest remembered silence.
 const DELAY_FACTOR: u64 = 2;
-/// Ratio of the timeout to the longest silence that was a false alarm.
+/// Factor by which the timeout exceeds the longest remembered silence that was a false alarm.
 const FALSE_ALARM_FACTOR: u64 = 3;
-/// Half-life of the memory of a silence, in election timeouts: 30 seconds by default.
+/// Time after which a remembered silence is halved, in election timeouts: 30 seconds by default.
 const DELAY_HALF_LIFE: u64 = 10;
-/// Half-life of the memory of a false alarm, in election timeouts: 10 minutes by default.
+/// Time after which a remembered false alarm is halved, in election timeouts: 10 minutes by default.
 const FALSE_ALARM_HALF_LIFE: u64 = 200;
-/// Speed at which a leader expects its backlog to reach the followers, in bytes per millisecond. The end of a
-/// long message waits in the buffers of the network, where its progress does not show.
+/// Speed at which a leader expects its backlog of entries to reach the followers, in bytes per millisecond.
+/// The leader waits correspondingly longer for replies, because the end of a long message sits in network
+/// buffers, where the leader cannot see its progress.
 const BACKLOG_BYTES_PER_MS: u64 = 4096;
 
-/// Longest of some silences, which is halved after each half-life.
+/// Decaying maximum of the silences that a server has observed. The value is halved after each half-life.
 #[derive(Debug, Clone, Copy, Default)]
 struct LongestSilence {
     silence_ms: u64,
@@ -63,47 +94,52 @@ impl LongestSilence {
     }
 }
 
-/// Silence that has outlasted the timeout.
+/// Silence that has outlasted the timeout, so that this server has suspected a failure.
 #[derive(Debug, Clone, Copy)]
 struct Alarm {
-    /// Silent leader; `None` if this server has led, and its voters were silent.
+    /// Leader that was silent. `None` if this server was the leader, and its voters were silent.
     leader: Option<ServerId>,
     term: Term,
     since: Time,
 }
 
-/// Experience of a server with silences, which outlasts terms and states.
+/// Silences that a server has observed, from which it derives its timeout. Kept across terms and changes of
+/// state.
 #[derive(Debug, Clone, Default)]
 pub struct Suspicion {
     delays: LongestSilence,
     false_alarms: LongestSilence,
-    /// Last alarm, until it is known whether it was false.
+    /// Latest expired silence deadline. Kept until a message from the silent server shows how long the
+    /// silence lasted.
     alarm: Option<Alarm>,
 }
 
-/// Wait of a follower for the next message of a quick leader.
+/// A follower's wait for the next message from a leader in quick mode.
 #[derive(Debug, Clone, Copy)]
 pub struct LeaderSilence {
     since: Time,
+    /// Silence deadline: the time at which the follower suspects that the leader has failed.
     pub alarm_at: Time,
-    /// Whether the alarm was postponed after a pause of the process.
+    /// Whether the deadline has already been postponed once, because this process itself was paused.
     is_postponed: bool,
 }
 
-/// Pulse of a leader.
+/// A leader's state for sending fast heartbeats.
 #[derive(Debug, Clone, Default)]
 pub struct Pulse {
+    /// Whether the leader is in quick mode, in which followers may expect the next message soon.
     pub is_quick: bool,
-    /// Time of the last pulse, also if it was not sent because the leader has fallen silent.
+    /// Time at which the last fast heartbeat was due, even if it was not sent because no quorum replies.
     last: Time,
-    /// Time of the first pulse since which no quorum was heard.
+    /// Time of the oldest fast heartbeat after which no quorum has been heard.
     unanswered_since: Option<Time>,
-    /// Time before which the leader is not quick because of a large backlog.
+    /// Time before which the leader stays out of quick mode because of a large backlog.
     slow_until: Time,
 }
 
 impl Raft {
-    /// Returns the silence after which this server raises an alarm, in milliseconds.
+    /// Returns the current timeout of quick failover in milliseconds: the length of silence after which this
+    /// server suspects a failure.
     fn suspicion_timeout_ms(&self) -> u64 {
         let Suspicion { delays, false_alarms, .. } = &self.suspicion;
         let adapted_ms =
@@ -116,7 +152,8 @@ impl Raft {
         (self.options.quick_timeout_ms.unwrap_or(0) / PULSES_PER_TIMEOUT).max(1)
     }
 
-    /// Remembers a silence that ends now, unless it was an outage.
+    /// Remembers a silence that ends now. A silence of an election timeout or more was a real outage, and is
+    /// ignored.
     fn note_silence(&mut self, silence_ms: u64, has_cost_leadership: bool) {
         let election_ms = self.options.election_timeout_ms;
         let Suspicion { delays, false_alarms, .. } = &mut self.suspicion;
@@ -127,13 +164,16 @@ impl Raft {
         }
     }
 
-    /// Whether an alarm was raised, and an ordinary election would not have begun yet.
+    /// Whether a silence deadline has expired, and the silence is still shorter than an election timeout, so
+    /// that an ordinary election would not have started yet.
     pub(super) fn is_alarmed(&self) -> bool {
         let election_ms = self.options.election_timeout_ms;
         self.suspicion.alarm.is_some_and(|alarm| self.now.0 < alarm.since.0 + election_ms)
     }
 
-    /// Learns from a message, before it is handled, whether the last alarm was false.
+    /// Checks whether a message ends the silence that made this server suspect a failure. If so, remembers
+    /// the silence, as a false alarm if a leadership has ended meanwhile. Must be called before the message
+    /// is handled.
     pub(super) fn review_alarm(&mut self, from: ServerId, message: &Message) {
         self.note_own_pause();
         let Some(Alarm { leader, term, since }) = self.suspicion.alarm else { return };
@@ -151,16 +191,17 @@ impl Raft {
         }
     }
 
-    /// Whether this server should campaign at once because of a pre-vote that it refuses. After an alarm, it
-    /// may be the only one that can be elected.
+    /// Whether this server should campaign soon, because it refuses a pre-vote of a candidate with a less
+    /// complete log. After an expired silence deadline, this server may be the only one that can be elected.
     pub(super) fn is_better_candidate(&self, request: &RequestVote) -> bool {
         self.is_alarmed() && !self.log_is_up_to_date(request)
     }
 
     // ---- follower ----
 
-    /// Ends the silence of the leader, and begins the next one if the leader `is_quick`. `None` stands for a
-    /// sign of life that does not tell.
+    /// Records a sign of life from the leader, and sets a new silence deadline if the leader is in quick
+    /// mode. `is_quick` is `None` if the sign of life does not show the mode, as with a part of a long
+    /// message; the previous mode then continues.
     pub(super) fn watch_leader(&mut self, is_quick: Option<bool>) {
         let StateData::Follower(follower) = &mut self.state else { return };
         let ended = follower.silence.take();
@@ -176,7 +217,8 @@ impl Raft {
         }
     }
 
-    /// Raises the alarm of a follower if it is time.
+    /// Checks the silence deadline of a follower. If the deadline has expired, treats the connection from the
+    /// leader as closed.
     pub(super) fn suspicion_tick(&mut self) {
         let pulse_ms = self.pulse_ms();
         let StateData::Follower(follower) = &mut self.state else { return };
@@ -184,7 +226,8 @@ impl Raft {
         if self.now < silence.alarm_at {
             return;
         }
-        // After a pause of the process, messages wait to be read. They get the time of one pulse, once.
+        // A tick that comes this late means that this process was paused, and messages may be waiting to be
+        // read. Allow one more interval of fast heartbeats for reading them, but only once.
         let is_late = self.now.0 > silence.alarm_at.0 + pulse_ms / 2;
         if is_late && !std::mem::replace(&mut silence.is_postponed, true) {
             silence.alarm_at = Time(self.now.0 + pulse_ms);
@@ -197,20 +240,20 @@ impl Raft {
 
     // ---- leader ----
 
-    /// Returns the records of the other voters.
+    /// Returns the replication state of every voter except this server.
     fn other_voters<'a>(&'a self, leader: &'a Leader) -> impl Iterator<Item = (ServerId, &'a Progress)> {
         let voters = self.configurations.current().voters();
         voters.filter_map(|voter| Some((voter.id, leader.progress.get(&voter.id)?)))
     }
 
-    /// Whether this server and the other voters with a property are a quorum.
+    /// Whether the other voters that satisfy `has_property` form a quorum together with this server.
     fn is_quorum(&self, leader: &Leader, has_property: impl Fn(&Progress) -> bool) -> bool {
         let configuration = self.configurations.current();
         let others = self.other_voters(leader).filter(|(_, voter)| has_property(voter)).count();
         others + usize::from(configuration.is_voter(self.options.id)) >= configuration.quorum()
     }
 
-    /// Returns the time of the next pulse, if there is one.
+    /// Returns the time of the next fast heartbeat, or `None` if this leader sends none.
     pub(super) fn pulse_deadline(&self, leader: &Leader) -> Option<Time> {
         self.options.quick_timeout_ms?;
         let is_wanted = || self.other_voters(leader).any(|(_, voter)| voter.wants_pulse == Some(true));
@@ -218,7 +261,8 @@ impl Raft {
         (leader.pulse.is_quick || is_wanted()).then_some(due)
     }
 
-    /// Sends the pulse if it is time, or steps down if no quorum has answered for the timeout.
+    /// Sends fast heartbeats if they are due, and decides whether the leader is in quick mode. Steps down
+    /// instead if the leader is in quick mode and no quorum has replied for the whole timeout.
     pub(super) fn pulse_tick(&mut self, out: &mut Outputs) {
         self.note_own_pause();
         let StateData::Leader(leader) = &self.state else { return };
@@ -250,8 +294,9 @@ impl Raft {
         }
     }
 
-    /// Remembers a pulse that is overdue, which the followers have seen as a silence. Their answers may be
-    /// waiting to be read, so the wait for them begins anew.
+    /// Detects that this leader was paused, because its fast heartbeat is overdue. The followers have seen
+    /// the pause as a silence, so the leader remembers it too. Their replies may be waiting to be read, so
+    /// the wait for a quorum starts again.
     fn note_own_pause(&mut self) {
         let pulse_ms = self.pulse_ms();
         let StateData::Leader(leader) = &mut self.state else { return };
@@ -262,8 +307,9 @@ impl Raft {
         }
     }
 
-    /// Notes the size of entries that are not committed or not durable. A large one suspends quick failover,
-    /// and for an election timeout longer, in which the entries are applied.
+    /// Reports the size of the entries that are not yet both committed and durable. A backlog of
+    /// [`QUICK_BACKLOG_BYTES_MAX`] or more suspends quick mode, and keeps it suspended for a further election
+    /// timeout, during which the entries are applied.
     pub(super) fn note_backlog(&mut self, size_bytes: u64) {
         let StateData::Leader(leader) = &mut self.state else { return };
         if size_bytes >= QUICK_BACKLOG_BYTES_MAX {
@@ -273,7 +319,8 @@ impl Raft {
         }
     }
 
-    /// Ends the wait for an answer to the pulse if a quorum was heard since.
+    /// Ends the leader's wait for replies, if a quorum has been heard since the oldest unanswered fast
+    /// heartbeat.
     pub(super) fn note_pulse_answered(&mut self) {
         let StateData::Leader(leader) = &self.state else { return };
         let Some(since) = leader.pulse.unanswered_since else { return };
@@ -286,7 +333,8 @@ impl Raft {
         }
     }
 
-    /// Whether this server leads, but sends no entries and no heartbeats because no quorum answers.
+    /// Whether this server leads, but has stopped sending entries and heartbeats because no quorum has
+    /// replied for a third of the timeout.
     pub(super) fn has_fallen_silent(&self) -> bool {
         let StateData::Leader(leader) = &self.state else { return false };
         let is_overdue = |since: Time| self.now.0 > since.0 + self.suspicion_timeout_ms() / 3;

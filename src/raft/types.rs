@@ -1,5 +1,9 @@
-//! Basic types of the Raft core. Terms, indexes, ids and times each have a type of their own, so that they
-//! cannot be mixed up.
+//! Defines the basic value types of the Raft implementation: terms, log indexes, server ids, times, roles and
+//! log entries.
+//!
+//! Most of these values are 64-bit numbers, and many functions take several of them. Each kind of number
+//! therefore has its own newtype, so that the compiler rejects a term where an index is expected. The numeric
+//! values of [`Role`] and [`EntryKind`] appear on disk and in messages between servers, and must not change.
 
 use bytes::Bytes;
 use std::fmt;
@@ -11,7 +15,7 @@ macro_rules! number {
         pub struct $name(pub u64);
 
         impl $name {
-            /// Returns the following value.
+            /// Returns this value plus one.
             #[allow(dead_code)] // Some of these numbers are never counted.
             pub fn next(self) -> $name {
                 $name(self.0 + 1)
@@ -27,49 +31,54 @@ macro_rules! number {
 }
 
 number! {
-    /// Raft term (dissertation 3.3); 0 before the first election.
+    /// Raft term (dissertation 3.3). The term is 0 before the first election.
     Term
 }
 number! {
-    /// Position of an entry in the log. The first entry has index 1; 0 is the position before it.
+    /// Position of an entry in the log. The first entry has index 1, and 0 is the position before the first
+    /// entry.
     Index
 }
 number! {
-    /// Identity of a server in the configuration.
+    /// Id of a server, unique within its cluster.
     ServerId
 }
 number! {
-    /// Milliseconds of a monotonic clock with an arbitrary origin. The driver provides it.
+    /// Point in time, in milliseconds of a monotonic clock with an arbitrary origin. The caller of the Raft
+    /// core provides the time.
     Time
 }
 number! {
-    /// Sequence number of a disk request. Requests become durable in this order.
+    /// Sequence number of a disk request. Requests become durable in the order of these numbers.
     Seq
 }
 number! {
-    /// Number by which the driver recognises the result of a proposal, read or other request.
+    /// Number that the caller attaches to a proposal, a read or another request, in order to recognise the
+    /// result among the outputs.
     Token
 }
 
 number! {
-    /// Sequence number of the messages of a leader. A follower returns the stamp of the message that it
-    /// answers, which tells the leader when that message was sent. Stamps grow within a term; 0 means none.
+    /// Sequence number that a leader puts into each AppendEntries. The follower repeats the stamp in its
+    /// reply, which shows the leader when the acknowledged message was sent. Stamps increase within a term,
+    /// and 0 means "no stamp".
     Stamp
 }
 
-/// Role of a server in the cluster. The numbers are those of the log and of the Raft messages.
+/// Role of a server in the configuration. The numeric values are used in the log and in Raft messages; the
+/// client protocol numbers the roles differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// Replicates the log and does not vote.
+    /// Replicates the log, but does not vote.
     Standby = 0,
     /// Replicates the log, votes, and may become leader.
     Voter = 1,
-    /// Member of the configuration that neither replicates nor votes.
+    /// Is listed in the configuration, but neither replicates the log nor votes.
     Spare = 2,
 }
 
 impl Role {
-    /// Returns the name that error texts of the C library use.
+    /// Returns the name of the role as it appears in the error texts of C dqlite.
     pub fn name(self) -> &'static str {
         match self {
             Role::Standby => "stand-by",
@@ -78,7 +87,7 @@ impl Role {
         }
     }
 
-    /// Returns the number of steps by which this role is below that of a voter.
+    /// Returns how far this role ranks below a voter: 0 for a voter, 1 for a stand-by and 2 for a spare.
     pub(crate) fn steps_below_voter(self) -> u8 {
         match self {
             Role::Voter => 0,
@@ -88,25 +97,25 @@ impl Role {
     }
 }
 
-/// Kind of a log entry. The numbers are those of the log and of the Raft messages.
+/// Kind of a log entry. The numeric values are used in the log and in Raft messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum EntryKind {
-    /// A command for the databases.
+    /// A command that changes a database.
     Command = 1,
-    /// An entry without effect. When it is committed, all entries before it are.
+    /// A no-op entry. Its commit proves that all earlier entries are committed.
     Barrier = 2,
-    /// A configuration.
+    /// A new configuration of the cluster.
     Change = 3,
 }
 
-/// A log entry. A clone shares the payload.
+/// One entry of the Raft log. Cloning is cheap, because clones share the payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// Term of the leader that created the entry.
     pub term: Term,
-    /// Format of the payload.
+    /// Kind of the entry, which determines the format of the payload.
     pub kind: EntryKind,
-    /// Content, a multiple of 8 bytes long.
+    /// Content of the entry. Its length is a multiple of 8 bytes.
     pub payload: Bytes,
 }
 
