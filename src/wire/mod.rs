@@ -1,5 +1,13 @@
-//! Encoding and decoding of the protocol between servers ([`raft`], [`raft_decoder`]), beside the client
-//! protocol. This module uses no sockets, no clock and no SQL.
+//! Converts the messages of a node's two network protocols to and from bytes.
+//!
+//! A node speaks one protocol with its clients and another with the other Raft servers of its cluster. The
+//! client protocol is defined in the crate `dqlite-protocol`, which clients use too, and is re-exported here.
+//! For the protocol between servers, [`raft`] defines the byte layout of each message, and [`raft_decoder`]
+//! splits a received stream into messages.
+//!
+//! Nothing here uses sockets, a clock or SQL, so the formats can be tested and fuzzed on plain byte buffers.
+//! This file itself converts between the two enums for a server's role, because the two protocols number the
+//! roles differently.
 
 pub mod raft;
 pub mod raft_decoder;

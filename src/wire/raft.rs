@@ -1,47 +1,96 @@
-//! Encoding and decoding of the messages between servers, without sockets or clock. [`super::raft_decoder`]
-//! divides a stream into messages.
+//! Encodes and decodes the Raft messages that servers send each other.
+//!
+//! The format is that of C dqlite, Canonical's original C implementation, so that one cluster can mix both
+//! implementations. Our extensions use only bits that C dqlite ignores, or are sent only to servers that have
+//! announced support. This module works on byte buffers, without sockets or a clock. [`super::raft_decoder`]
+//! splits a stream into messages, and [`crate::raft::message`] explains the meaning of each field.
+//!
+//! # Framing
 //!
 //! ```text
-//! message         u64 type | u64 size of the header | header | payload
-//!                 type: 1 AppendEntries     2 AppendEntriesResult  3 RequestVote
-//!                       4 RequestVoteResult 5 InstallSnapshot      6 TimeoutNow
-//!                 only the low 16 bits of the type are significant; the others are sent as 0
-//!
-//! 1  0 term | 8 previous index | 16 previous term | 24 leader's commit index | 32 number of entries n |
-//!    40 n times { u64 term | u8 kind | 3 unused | u32 size } | 40+16n stamp
-//!    payload: the entries without gaps; every size is a multiple of 8
-//!    kind: 1 command, 2 barrier, 3 change of the configuration
-//!    stamp: bits 0 to 47 number; bits 48 to 63 are 0xd91e, or 0xd91f if entries after the message are
-//!    committed; 0.1.0 sends them as 0. Bit 53 is added for quick failover, if the receiver has it
-//! 2  0 term | 8 rejected index | 16 last index | 24 features, absent from old servers
-//!    features: 0 from C; bits 0 to 47 number of the stamp, 48 to 55 promised lease in milliseconds (0 from
-//!    0.1.0), 57 full disk, 58 avoids staging, 59 differences, 60 staging, 61 quick failover, 62 amnesia,
-//!    63 observes the rule for voters of leases
-//! 3  0 term | 8 candidate | 16 last index | 24 last term | 32 flags, absent from old servers
-//!    flags: bit 0 disrupt leader, 1 pre-vote; C sends the other bits as 0: bit 2 observes the rule for
-//!    voters of leases, 3 asks for the end of the log, with a nonce in bits 4 to 15; bits 16 and 17 make it
-//!    a part of a roll call: 1 question, 2 answer, 3 answer of a server with amnesia. Only an answer
-//!    goes on: 40 configuration, which is committed if bit 18 is set
-//! 4  0 term | 8 granted, not 0 for yes | 16 flags, absent from old servers
-//!    flags: bit 0 pre-vote; C sends the other bits as 0: bit 1 observes the rule for voters of leases,
-//!    2 the log of the candidate was lost, 3 returns the end of the log, with the nonce in bits 4 to 15
-//!    and the index in bits 16 to 63
-//! 5  0 term | 8 last index | 16 last term | 24 configuration's index | 32 size c of the configuration |
-//!    40 configuration, see [`crate::raft::configuration`] | 40+c u64 size of the payload | 48+c unused word
-//!    payload: the snapshot, not compressed
-//! 6  0 term | 8 last index | 16 last term
-//! 53759  Difference, only to servers with bit 59 in their features: the header of 5, with the size of the
-//!    snapshot. Instead of a payload, the dialogue of `net::difference` follows
+//! u64 type | u64 size of the header | header | payload
 //! ```
 //!
-//! cowsql has a version of the message in bits 16 to 23 of the type. It uses bits 0 to 31 of the features of
-//! message 2, and bits 16 to 47 of the flags of message 4, for its own features and its free disk space. Its
-//! stamp is 0.
+//! Integers are little-endian. Only the low 16 bits of the type are significant, and the other bits are sent
+//! as 0.
 //!
-//! C sends uninitialised memory in unused fields and in the stamp, and may omit the last word of
-//! AppendEntries and InstallSnapshot. This implementation sends unused fields as 0. Receivers ignore data
-//! after the fields of these two messages. The headers of the other types must have exactly one of the sizes
-//! above.
+//! # Headers
+//!
+//! In the layouts below, each field is preceded by its byte offset in the header, and is a u64 unless noted.
+//! "Old servers" are early releases of C dqlite. Four of our extensions appear in the flags:
+//!
+//! * A *stamp* is a sequence number in AppendEntries that the reply repeats. With the follower's promise not
+//!   to vote for some milliseconds, the stamp gives the leader a *lease* for reads.
+//! * *Amnesia* is the state of a server that may have lost data and must not vote. Such a server asks the
+//!   leader where its log ends, or polls all voters in a *roll call*.
+//! * *Staging* replicates one large transaction as several entries.
+//! * *Quick failover* replaces a silent leader before the election timeout.
+//!
+//! ```text
+//! type 1, AppendEntries
+//!     0 term | 8 previous index | 16 previous term | 24 leader's commit index | 32 number of entries n |
+//!     40 n times { u64 term | u8 kind | 3 unused bytes | u32 size } | 40+16n stamp
+//!     payload: the entries without gaps; every size is a multiple of 8
+//!     kind:    1 command, 2 barrier (no-op), 3 configuration
+//!     stamp:   bits 0 to 47   sequence number
+//!              bits 48 to 63  0xd91e, or 0xd91f if entries beyond the message are committed;
+//!                             release 0.1.0 sends 0
+//!              bit 53         is also set for quick failover, if the receiver supports that
+//!
+//! type 2, AppendEntriesResult
+//!     0 term | 8 rejected index | 16 last index | 24 features (absent from old servers; 0 from C dqlite)
+//!     features: bits 0 to 47   sequence number of the stamp
+//!               bits 48 to 55  promised lease in milliseconds (0 from release 0.1.0)
+//!               bit 57         the disk is nearly full
+//!               bit 58         asks leaders to avoid staging
+//!               bit 59         accepts type 53759
+//!               bit 60         supports staging
+//!               bit 61         supports quick failover
+//!               bit 62         has amnesia
+//!               bit 63         supports leases
+//!
+//! type 3, RequestVote
+//!     0 term | 8 candidate | 16 last index | 24 last term | 32 flags (absent from old servers) |
+//!     40 configuration (only in the reply to a roll call)
+//!     flags: bit 0          the leader has requested this election
+//!            bit 1          pre-vote; C dqlite sends all higher bits as 0
+//!            bit 2          supports leases
+//!            bit 3          asks for the end of the log, with a nonce in bits 4 to 15
+//!            bits 16, 17    roll call: 1 request, 2 reply, 3 reply of a server with amnesia
+//!            bit 18         the configuration in that reply is committed
+//!
+//! type 4, RequestVoteResult
+//!     0 term | 8 granted (nonzero for yes) | 16 flags (absent from old servers)
+//!     flags: bit 0          pre-vote; C dqlite sends all higher bits as 0
+//!            bit 1          supports leases
+//!            bit 2          the receiver has lost entries of its log
+//!            bit 3          reports the end of the log: nonce in bits 4 to 15, index in bits 16 to 63
+//!
+//! type 5, InstallSnapshot
+//!     0 term | 8 last index | 16 last term | 24 configuration's index | 32 size c of the configuration |
+//!     40 configuration | 40+c size of the payload | 48+c unused word
+//!     payload: the snapshot, not compressed
+//!
+//! type 6, TimeoutNow
+//!     0 term | 8 last index | 16 last term
+//!
+//! type 53759, Difference: offers a snapshot of which only the pages are sent that the receiver lacks
+//!     the header of type 5, with the size of the whole snapshot; sent only to servers with feature bit 59
+//!     no payload; the exchange described in `net::difference` follows instead
+//! ```
+//!
+//! [`crate::raft::configuration`] describes the encoding of a configuration.
+//!
+//! # Other implementations
+//!
+//! C dqlite sends uninitialised memory in unused fields and in the stamp, and may omit the last word of
+//! AppendEntries and InstallSnapshot. This implementation sends unused fields as 0. A receiver ignores extra
+//! data after the fields of these two messages. The headers of the other types must have exactly one of the
+//! sizes above.
+//!
+//! cowsql, a fork of C dqlite, puts a message version into bits 16 to 23 of the type. It uses bits 0 to 31 of
+//! the features of type 2, and bits 16 to 47 of the flags of type 4, for its own features and its free disk
+//! space. Its stamp is always 0.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -56,7 +105,8 @@ use crate::raft::message::{
 };
 use crate::raft::types::{Entry, EntryKind, Index, ServerId, Stamp, Term};
 
-/// Size of the type and the header size, which precede every header, in bytes.
+/// Size in bytes of the preamble, which precedes every header and holds the message type and the size of the
+/// header.
 pub const PREAMBLE_SIZE: usize = 16;
 
 const ENTRY_HEADER_SIZE: usize = 16;
@@ -79,7 +129,7 @@ const ROLL_CALL_ANSWER: u64 = 2;
 const ROLL_CALL_AMNESIAC_ANSWER: u64 = 3;
 const ROLL_CALL_COMMITTED: u64 = 1 << 2;
 
-/// Type of a message, with its number in the protocol.
+/// Type of a message. The discriminant is the number that the protocol uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MessageType {
     /// Message [`AppendEntries`].
@@ -94,7 +144,8 @@ pub enum MessageType {
     InstallSnapshot = 5,
     /// Message [`TimeoutNow`].
     TimeoutNow = 6,
-    /// Message [`InstallSnapshot`] whose content is sent as a difference. The number is far from those of C.
+    /// Message [`InstallSnapshot`] whose content follows as a difference: only the pages that the receiver
+    /// lacks. The number is far from the numbers that C dqlite uses.
     Difference = 53759,
 }
 
@@ -124,62 +175,64 @@ impl MessageType {
     }
 }
 
-/// Reason why received bytes are not a valid message. The rest of the stream cannot be decoded.
+/// Reason why received bytes are not a valid message. After such an error, the rest of the stream cannot be
+/// decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
-    /// Unknown message type.
+    /// The message type is unknown.
     #[error("message type {0} is unknown: the other server may have a newer release")]
     UnknownType(u64),
-    /// Header size that this message type cannot have.
+    /// The header has a size that this message type cannot have.
     #[error("header of {kind:?} announces {size} bytes")]
     HeaderSize {
         /// Message type.
         kind: MessageType,
-        /// Header size in the message, in bytes.
+        /// Size that the message announces for its header, in bytes.
         size: u64,
     },
-    /// Header that ends before its last field.
+    /// The header ends before its last field.
     #[error("header is {0}")]
     Truncated(#[from] Truncated),
-    /// Unknown kind of log entry.
+    /// A log entry has an unknown kind.
     #[error("entry has the unknown kind {0}")]
     EntryKind(u8),
-    /// Entry whose size is not a multiple of 8.
+    /// The size of a log entry is not a multiple of 8.
     #[error("entry of {0} bytes is not a whole number of words")]
     EntrySize(u32),
-    /// Payload that is larger than the receiver accepts.
+    /// The payload is larger than the receiver accepts.
     #[error("payload of {size} bytes is larger than the limit of {limit} bytes")]
     PayloadSize {
-        /// Payload size in the message, in bytes.
+        /// Size that the message announces for its payload, in bytes.
         size: u64,
         /// Largest size accepted, in bytes.
         limit: u64,
     },
-    /// Invalid configuration in a snapshot or a roll call.
+    /// The configuration in a snapshot or in a roll call reply is invalid.
     #[error(transparent)]
     Configuration(#[from] ConfigurationError),
 }
 
-/// Encoded message: the head, followed by either the payloads of log entries or a snapshot. The payloads are
-/// shared with the log and not copied.
+/// Encoded message, ready to be written to a socket: `head`, followed by either the payloads of log entries
+/// or a snapshot. The payloads are shared with the log, not copied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Encoded {
-    /// Preamble and header.
+    /// Preamble and header of the message.
     pub head: Bytes,
-    /// Payloads of the log entries. None of them is empty.
+    /// Payloads of the log entries, in order. Empty payloads are left out.
     pub payloads: Vec<Bytes>,
-    /// Snapshot, which is read from disk while it is sent.
+    /// Content of a snapshot, which is read from disk while it is being sent.
     pub snapshot: Option<SnapshotData>,
 }
 
 impl Encoded {
-    /// Returns the total size in bytes.
+    /// Returns the number of bytes that remain to be sent, including a snapshot.
     pub fn size(&self) -> u64 {
         let payloads = self.payloads.iter().map(Bytes::len).sum::<usize>();
         (self.head.len() + payloads) as u64 + self.snapshot.as_ref().map_or(0, SnapshotData::size)
     }
 
-    /// Removes the first `size` bytes, after they were sent. Does not remove parts of a snapshot.
+    /// Removes the first `size` bytes from `head` and `payloads`, after these bytes have been sent. Never
+    /// removes bytes of a snapshot.
     pub fn advance(&mut self, size: usize) {
         let mut left = size;
         for piece in std::iter::once(&mut self.head).chain(&mut self.payloads) {
@@ -191,11 +244,11 @@ impl Encoded {
     }
 }
 
-/// Encodes a message. A [`RequestVoteResult`] without `pre_vote` has the form of old servers, which do not
-/// support leases.
+/// Encodes a message. A [`RequestVoteResult`] whose `pre_vote` is `None` is encoded without flags, as old
+/// servers send it, and so announces no support for leases.
 ///
 /// # Panics
-/// If an entry is larger than 4 GiB, which a log segment cannot hold either.
+/// Panics if an entry is larger than 4 GiB, which a log segment cannot hold either.
 pub fn encode(message: Message) -> Encoded {
     let mut payloads = Vec::new();
     let mut snapshot = None;
@@ -299,14 +352,16 @@ fn decode_nonce(flags: u64) -> Nonce {
     Nonce((flags >> NONCE_SHIFT & (Nonce::COUNT - 1)) as u16)
 }
 
-/// Encodes the message that offers a snapshot of `size` bytes as a difference.
+/// Encodes the preamble and header that offer a snapshot as a difference. `size` is the size of the whole
+/// snapshot in bytes.
 pub fn encode_difference(offer: &InstallSnapshot, size: u64) -> Bytes {
     encode_install_snapshot(MessageType::Difference, offer, size)
 }
 
 fn encode_install_snapshot(kind: MessageType, message: &InstallSnapshot, size: u64) -> Bytes {
     let configuration = message.configuration.encode();
-    // Releases of C up to 1.18.6 send an unused word at the end, and no receiver is known to refuse it.
+    // C dqlite up to 1.18.6 sends an unused word at the end of this header. We send that word too, since no
+    // receiver is known to refuse it.
     let mut out = begin(kind, INSTALL_SNAPSHOT_SIZE_MIN + configuration.len() + 8);
     out.put_u64_le(message.term.0);
     out.put_u64_le(message.last_index.0);
@@ -319,7 +374,7 @@ fn encode_install_snapshot(kind: MessageType, message: &InstallSnapshot, size: u
     out.freeze()
 }
 
-/// Fields before a header. The type is known and may have a header of this size.
+/// Decoded first 16 bytes of a message. The type is known, and `header_size` is valid for that type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Preamble {
     /// Type of the message.
@@ -329,7 +384,7 @@ pub struct Preamble {
 }
 
 impl Preamble {
-    /// Decodes a preamble.
+    /// Decodes a preamble. Fails if the type is unknown, or if the header size is impossible for that type.
     pub fn decode(bytes: [u8; PREAMBLE_SIZE]) -> Result<Preamble, MessageError> {
         let mut bytes = &bytes[..];
         let word = bytes.get_u64_le();
@@ -344,18 +399,18 @@ impl Preamble {
     }
 }
 
-/// Message whose payload has not arrived yet.
+/// Message whose header has been decoded, and whose payload has not been attached yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Head {
     message: Message,
-    /// Sizes of the entries, in bytes. The payloads in `message` are still empty.
+    /// Payload sizes of the entries, in bytes. The entries in `message` still have empty payloads.
     entry_sizes: Vec<u32>,
     payload_size: u64,
     is_difference: bool,
 }
 
 impl Head {
-    /// Decodes the header of a message. The size of `header` must be the one in the preamble.
+    /// Decodes the header of a message. Fails unless `header` has the size that the preamble announces.
     pub fn decode(preamble: Preamble, header: Bytes) -> Result<Head, MessageError> {
         let size = header.len() as u64;
         if header.len() != preamble.header_size || !preamble.kind.allows_header_of(header.len()) {
@@ -374,27 +429,28 @@ impl Head {
         Ok(Head { message, entry_sizes: Vec::new(), payload_size: 0, is_difference: false })
     }
 
-    /// Returns the size of the payload, which follows the header, in bytes.
+    /// Returns the size of the payload that follows the header, in bytes.
     pub fn payload_size(&self) -> u64 {
         self.payload_size
     }
 
-    /// Returns the memory that the decoded header and the payload take together, in bytes.
+    /// Returns the memory that the decoded entries and their payloads will take together, in bytes.
     pub fn size_in_memory(&self) -> u64 {
         self.payload_size + (self.entry_sizes.len() * (size_of::<Entry>() + size_of::<u32>())) as u64
     }
 
-    /// Returns the message, in which the payload is still empty.
+    /// Returns the decoded message, whose entries or snapshot are still empty.
     pub fn message(&self) -> &Message {
         &self.message
     }
 
-    /// Whether the payload is a snapshot. Such a message is completed with [`Head::complete_with_snapshot`].
+    /// Whether the message is an InstallSnapshot. Complete such a message with
+    /// [`Head::complete_with_snapshot`].
     pub fn has_snapshot(&self) -> bool {
         matches!(self.message, Message::InstallSnapshot(_))
     }
 
-    /// Returns the message if its snapshot does not follow, but is offered as a difference.
+    /// Returns the message if it offers its snapshot as a difference, in which case no payload follows.
     pub fn offer(&self) -> Option<&InstallSnapshot> {
         match &self.message {
             Message::InstallSnapshot(offer) if self.is_difference => Some(offer),
@@ -402,17 +458,17 @@ impl Head {
         }
     }
 
-    /// Returns the message with its entries, which are slices of `payload`.
+    /// Attaches the payload and returns the complete message. The entries are normally slices of `payload`.
     ///
     /// # Panics
-    /// If `payload` does not have the announced size.
+    /// Panics if `payload` does not have the announced size.
     pub fn complete(self, payload: Bytes) -> Message {
         assert_eq!(payload.len() as u64, self.payload_size, "the payload must be complete");
         let mut message = self.message;
         let mut payload = Reader::new(payload);
         if let Message::AppendEntries(message) = &mut message {
-            // An entry keeps the whole payload in memory. Messages of this implementation are small, but a
-            // message of C may contain a whole log, so its entries are copied.
+            // A slice keeps the whole payload in memory. This implementation sends small messages, but a
+            // message from C dqlite may contain a whole log, so the entries of a large message are copied.
             let apart = self.payload_size > APPEND_BYTES_MAX as u64 && message.entries.len() > 1;
             for (entry, size) in message.entries.iter_mut().zip(self.entry_sizes) {
                 let slice = payload.take(size as usize).expect("the payload is the sum of all sizes");
@@ -422,7 +478,8 @@ impl Head {
         message
     }
 
-    /// Returns the message with a snapshot that was stored elsewhere.
+    /// Returns the complete InstallSnapshot message. `data` refers to the snapshot, which the caller has
+    /// received and stored separately.
     pub fn complete_with_snapshot(mut self, data: SnapshotData) -> Message {
         if let Message::InstallSnapshot(message) = &mut self.message {
             message.data = data;
@@ -448,8 +505,8 @@ fn decode_append_entries(header: &mut Reader) -> Result<Head, MessageError> {
     Ok(Head { message: Message::AppendEntries(message), entry_sizes, payload_size, is_difference: false })
 }
 
-/// Decodes the headers of the entries. Returns the entries without their payloads, and the sizes of the
-/// payloads.
+/// Decodes the entry headers of an AppendEntries. Returns the entries with empty payloads, and the size of
+/// each payload.
 fn decode_entry_headers(header: &mut Reader) -> Result<(Vec<Entry>, Vec<u32>), MessageError> {
     let offset = header.offset();
     let count = usize::try_from(header.u64()?).unwrap_or(usize::MAX);
@@ -559,7 +616,7 @@ fn decode_timeout_now(header: &mut Reader) -> Result<Message, MessageError> {
     Ok(Message::TimeoutNow(TimeoutNow { term, last_index, last_term }))
 }
 
-/// Decodes the last word of a header, which old servers omit.
+/// Decodes the last word of a header, or returns `None` if the sender is an old server that omits that word.
 fn optional_word(header: &mut Reader) -> Result<Option<u64>, Truncated> {
     if header.remaining() == 0 { Ok(None) } else { header.u64().map(Some) }
 }

@@ -1,16 +1,24 @@
-//! Decoder that divides the bytes of a connection between servers into messages. It reads no socket: its user
-//! passes the bytes.
+//! Splits the byte stream from another Raft server into messages.
+//!
+//! A socket delivers bytes in arbitrary chunks, so a read may end in the middle of a message.
+//! [`MessageDecoder`] buffers the bytes and returns each message once it is complete. The decoder does no I/O
+//! itself: its caller reads from the socket into [`MessageDecoder::space`], and then calls
+//! [`MessageDecoder::next_message`].
 //!
 //! ```text
 //! preamble (16 bytes) | header (up to RAFT_HEADER_SIZE_MAX) | payload (up to *_PAYLOAD_SIZE_MAX) | ...
 //! ```
 //!
-//! Memory grows with the bytes received, not with the sizes announced: above 1 MiB, both buffers at most
-//! double. A payload has its own buffer, so that log entries do not keep the bytes around them in memory.
-//! Payloads are read from the socket directly into this buffer, except for the first bytes, which may arrive
-//! together with the header.
+//! The preamble announces the size of the header, and the header announces the size of the payload. A faulty
+//! or hostile peer could announce 500 MiB and send nothing. So memory grows with the bytes that really
+//! arrive: beyond 1 MiB, a buffer at most doubles at each step.
 //!
-//! The decoder does not collect the payload of a snapshot. Its user reads it from the socket.
+//! Each payload gets a buffer of its own. Log entries are slices of that buffer and may stay in memory for
+//! long, so they must not keep unrelated bytes alive. The caller reads a payload from the socket directly
+//! into that buffer, except for the first bytes, which may arrive together with the header.
+//!
+//! A snapshot may be too large for memory, so the decoder returns only its header. The caller then reads the
+//! snapshot from the socket itself.
 
 use bytes::buf::Limit;
 use bytes::{Buf, BufMut, BytesMut};
@@ -19,26 +27,27 @@ use super::raft::{Head, MessageError, PREAMBLE_SIZE, Preamble};
 use crate::config::APPEND_BYTES_MAX;
 use crate::raft::message::Message;
 
-/// Smallest size of a read from another server's socket in bytes, and the buffer size of an idle connection.
+/// Smallest buffer space that is offered for a read of headers, in bytes. An idle connection keeps a buffer
+/// of this size.
 const PEER_READ_SIZE: usize = 16 << 10;
 
-/// Decoder of one connection.
+/// Incremental decoder for the messages on one connection.
 #[derive(Debug, Default)]
 pub struct MessageDecoder {
-    /// Received bytes that do not belong to the payload in `partial`.
+    /// Received bytes that have not been decoded yet, and that do not belong to the payload in `partial`.
     bytes: BytesMut,
-    /// Message whose payload has not arrived completely.
+    /// Message whose header is decoded, but whose payload has not arrived completely.
     partial: Option<Partial>,
 }
 
-/// Part of a decoded stream.
+/// Item that the decoder has extracted from the stream.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Decoded {
-    /// Complete message.
+    /// A complete message.
     Message(Message),
-    /// Start of a snapshot. The next [`Head::payload_size`] bytes of the stream are its payload.
-    /// [`MessageDecoder::take`] returns those that have arrived; the others must be read without this
-    /// decoder.
+    /// Header of a snapshot. Unless the snapshot is offered as a difference, the next [`Head::payload_size`]
+    /// bytes of the stream are its content. [`MessageDecoder::take`] returns the bytes that have already
+    /// arrived, and the caller must read the rest without this decoder.
     Snapshot(Head),
 }
 
@@ -53,21 +62,23 @@ impl Partial {
         self.head.payload_size() as usize - self.payload.len()
     }
 
-    /// Returns the number of bytes to reserve. A payload of at most [`APPEND_BYTES_MAX`], which is what
-    /// leaders of this implementation send, gets exactly the memory that it needs.
+    /// Returns the number of bytes to reserve next for the payload. A payload of at most
+    /// [`APPEND_BYTES_MAX`], as leaders of this implementation send, gets exactly the memory that it needs in
+    /// one allocation.
     fn room(&self) -> usize {
         self.missing().min(self.payload.len().max(APPEND_BYTES_MAX))
     }
 }
 
 impl MessageDecoder {
-    /// Creates a decoder. `bytes` were already read from the connection.
+    /// Creates a decoder. `bytes` are the first bytes of the stream, which the caller has already read from
+    /// the connection.
     pub fn new(bytes: BytesMut) -> MessageDecoder {
         MessageDecoder { bytes, partial: None }
     }
 
-    /// Returns the next message if it has arrived completely. After an error, the rest of the stream cannot
-    /// be decoded.
+    /// Returns the next message, or `None` if more bytes are needed. After an error, the rest of the stream
+    /// cannot be decoded.
     pub fn next_message(&mut self) -> Result<Option<Decoded>, MessageError> {
         let mut partial = match self.partial.take() {
             Some(partial) => partial,
@@ -90,7 +101,8 @@ impl MessageDecoder {
         Ok(Some(Decoded::Message(partial.head.complete(partial.payload.freeze()))))
     }
 
-    /// Returns the next header if it has arrived completely. Checks the preamble before the rest arrives.
+    /// Returns the next header, or `None` if more bytes are needed. An invalid preamble fails at once, before
+    /// the header has arrived.
     fn next_head(&mut self) -> Result<Option<Head>, MessageError> {
         let Some(preamble) = self.bytes.first_chunk() else { return Ok(None) };
         let preamble = Preamble::decode(*preamble)?;
@@ -101,19 +113,21 @@ impl MessageDecoder {
         self.bytes.advance(PREAMBLE_SIZE);
         let header = self.bytes.split_to(preamble.header_size).freeze();
         if size > PEER_READ_SIZE {
-            // Frees the memory of a large header, which the buffer would keep until the connection is closed.
+            // Move the remaining bytes to a new buffer. Otherwise the memory of this large header would be
+            // kept until the connection closes.
             self.bytes = BytesMut::from(&self.bytes[..]);
         }
         Head::decode(preamble, header).map(Some)
     }
 
-    /// Removes and returns the bytes that have arrived, at most `size_max`.
+    /// Removes and returns up to `size_max` of the buffered bytes, which are the start of a snapshot.
     pub fn take(&mut self, size_max: u64) -> BytesMut {
         let here = self.bytes.len().min(usize::try_from(size_max).unwrap_or(usize::MAX));
         self.bytes.split_to(here)
     }
 
-    /// Returns the buffer for the next bytes from the socket. It has room for at least one byte.
+    /// Returns the buffer into which the caller must read the next bytes from the socket. The buffer has room
+    /// for at least one byte.
     pub fn space(&mut self) -> Limit<&mut BytesMut> {
         let (buffer, room) = match &mut self.partial {
             Some(partial) => {
@@ -132,7 +146,8 @@ impl MessageDecoder {
         buffer.limit(room)
     }
 
-    /// Returns the memory that the arriving message needs as far as known, in bytes.
+    /// Returns the memory that the incomplete message will need, in bytes, as far as its preamble or header
+    /// has announced that.
     pub fn size_announced(&self) -> u64 {
         let header_size = |preamble: &[u8; PREAMBLE_SIZE]| {
             Preamble::decode(*preamble).map_or(0, |preamble| preamble.header_size as u64)
@@ -143,7 +158,8 @@ impl MessageDecoder {
         }
     }
 
-    /// Whether the stream ends between two messages, so that no message is incomplete.
+    /// Whether the bytes received so far end exactly between two messages, so that closing the connection now
+    /// would cut off no message.
     pub fn is_between_messages(&self) -> bool {
         self.partial.is_none() && self.bytes.is_empty()
     }
