@@ -1,19 +1,33 @@
-//! Refuses a SQLite that is too old before anything is compiled, gives the shared library its name, and
-//! computes the id of the build.
+//! Build script: checks the system's SQLite, sets the linker options of the shared library, and computes a
+//! build id.
 //!
-//! With `-z defs` a missing SQLite symbol is an error at build time, and not when a program starts.
-//! `-z nodelete` keeps the library loaded, because its threads may outlive `dlclose`. There is no version
-//! script: the symbols of the C library have no versions, and rustc exports only the functions marked for it.
+//! * **SQLite.** The library links the system's SQLite, which must be release 3.34 or newer. The script
+//!   checks that with pkg-config before anything is compiled, so that a missing or old SQLite gives a clear
+//!   message instead of a linker error. The library must share one copy of SQLite with the application that
+//!   embeds it, because each copy has its own locks, VFSes and settings. The feature `bundled-sqlite`
+//!   compiles a private copy instead. That feature is meant for self-contained programs, and never for
+//!   Debian's packages.
+//! * **Linker options.** The library replaces that of C dqlite, Canonical's original C implementation, so it
+//!   gets the same SONAME, `libdqlite.so.0`. With `-z defs`, a missing SQLite symbol is an error at build
+//!   time instead of at program start. `-z nodelete` keeps the library loaded after `dlclose`, because its
+//!   threads may still be running. There is no version script: the symbols of C dqlite have no versions, and
+//!   rustc exports only the functions that are marked for export.
+//! * **Build id.** `DQLITE_BUILD_ID` is a hash of the source files. The `dqlite` command and the status of a
+//!   node show this id, so that two builds with the same version number can be told apart.
 //!
-//! `Cargo.toml` accepts a range of `libsqlite3-sys`, and `src/sqlite/ffi.rs` declares what the older ones
-//! lack. `Cargo.lock` has 0.38, whose bindings need only SQLite 3.34. Those of later versions need 3.45, but
-//! the build does not fail with an older SQLite. Versions 0.38 and 0.39 need their default features.
+//! # Versions of `libsqlite3-sys`
+//!
+//! `Cargo.toml` accepts a range of versions of this crate, and `src/sqlite/ffi.rs` declares the items that
+//! the older versions lack. `Cargo.lock` pins 0.38, whose bindings need only SQLite 3.34. The bindings of
+//! later versions need SQLite 3.45, but the build does not fail with an older SQLite. Versions 0.38 and 0.39
+//! need their default features.
 
 use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Sources of the product. The crate alone has only some of them.
+/// Files and directories that the build id covers. If this crate is built outside of its workspace, only some
+/// of them exist.
 const SOURCES: &[&str] =
     &["Cargo.lock", "src", "protocol/src", "client/src", "extension", "mount/src", "cli/src"];
 
@@ -24,14 +38,15 @@ fn main() {
     require_system_sqlite();
     if env::var("CARGO_CFG_TARGET_OS").as_deref() == Ok("linux") {
         for argument in ["-soname,libdqlite.so.0", "-z,defs", "-z,nodelete"] {
-            // Not rustc-cdylib-link-arg, which cargo also applies to the libraries of dependent crates.
+            // `rustc-cdylib-link-arg` is not used, because cargo also applies it to the libraries of
+            // dependent crates.
             println!("cargo:rustc-link-arg=-Wl,{argument}");
         }
     }
 }
 
-/// Returns a hash of the sources, which is the same for all machines and needs no git. Debug builds have 0,
-/// so that a change of the program does not compile the node again.
+/// Returns an FNV-1a hash of the source files, which is the same on all machines and needs no git. Debug
+/// builds get 0, so that editing the `dqlite` command does not recompile this library.
 fn build_id() -> u32 {
     const FNV_OFFSET: u32 = 0x811c_9dc5;
     const FNV_PRIME: u32 = 0x0100_0193;
@@ -46,7 +61,8 @@ fn build_id() -> u32 {
     bytes.fold(FNV_OFFSET, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(FNV_PRIME))
 }
 
-/// Returns the files at or below a path in the order of their names, without those of tests and editors.
+/// Returns the Rust sources and lock files at or below `path`, sorted by name. Test files and the temporary
+/// files of editors are left out.
 fn source_files(path: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(path) else {
         let name = path.to_string_lossy();
@@ -58,12 +74,14 @@ fn source_files(path: &Path) -> Vec<PathBuf> {
     paths.iter().flat_map(|path| source_files(path)).collect()
 }
 
-/// Searches SQLite only; `libsqlite3-sys` emits the link lines.
+/// Exits with an explanation unless pkg-config finds a recent enough SQLite. This only checks;
+/// `libsqlite3-sys` emits the linker instructions.
 #[cfg(all(feature = "node", not(feature = "bundled-sqlite")))]
 fn require_system_sqlite() {
-    /// `sqlite3_txn_state` appeared in this release.
+    /// Oldest supported release, which is the first with `sqlite3_txn_state`.
     const SQLITE_VERSION_MIN: &str = "3.34";
-    // Another crate of the host has asked `libsqlite3-sys` for its private copy, which is new enough.
+    // Another crate of the application has made `libsqlite3-sys` build its bundled SQLite, which is recent
+    // enough.
     if env::var_os("DEP_SQLITE3_LIB_DIR").is_some() {
         return;
     }
@@ -72,7 +90,8 @@ fn require_system_sqlite() {
         .cargo_metadata(false)
         .env_metadata(true)
         .probe("sqlite3");
-    // With SQLITE3_NO_PKG_CONFIG the host brings its own SQLite, whose version is checked at run time.
+    // With `SQLITE3_NO_PKG_CONFIG`, the application provides its own SQLite, whose version is checked at run
+    // time.
     if let Err(pkg_config::Error::EnvNoPkgConfig(_)) = probe {
         return;
     }

@@ -1,31 +1,39 @@
-//! Histogram of durations. Any number of threads may add to it, each in a few nanoseconds and without a lock.
+//! Records the distribution of durations, such as the latency of requests or disk writes, for a node's status
+//! and metrics.
+//!
+//! Durations are recorded on hot paths and from many threads, so recording must not take a lock. A
+//! [`Histogram`] is therefore a fixed array of atomic counters, and adding a duration takes a few
+//! nanoseconds. Each counter is a bucket whose upper limit is twice that of the previous bucket, from 4
+//! microseconds to 16.8 seconds. The price is precision: a reported percentile can be up to twice the true
+//! value.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Number of limits. Each is twice the previous one: from 4 us to 16.8 s.
+/// Number of buckets with an upper limit. Each limit is twice the previous limit, from 4 microseconds to 16.8
+/// s.
 const LIMITS: usize = 23;
 const FIRST_LIMIT_US: u64 = 4;
 
-/// Histogram of durations.
+/// Lock-free histogram of durations, to which any number of threads may add.
 #[derive(Debug, Default)]
 pub struct Histogram {
-    // The first fields share a cache line, so that adding a short duration touches only one.
+    // The first fields share a cache line, so that adding a short duration touches only one cache line.
     total_ns: AtomicU64,
     longest_ns: AtomicU64,
-    /// Durations above the previous limit and up to that with the same number. The last count is that of
-    /// durations above all limits.
+    /// Number of durations in each bucket. Bucket n counts the durations above `limit(n - 1)` and up to
+    /// `limit(n)`. The last bucket counts the durations above all limits.
     counts: [AtomicU64; LIMITS + 1],
 }
 
-/// Content of a histogram at one moment.
+/// Copy of the counters of a [`Histogram`] at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Distribution {
-    /// Number of durations.
+    /// Number of recorded durations.
     pub count: u64,
-    /// Sum of the durations.
+    /// Sum of all recorded durations.
     pub total: Duration,
-    /// Longest duration.
+    /// Longest recorded duration.
     pub longest: Duration,
     counts: [u64; LIMITS + 1],
 }
@@ -35,20 +43,20 @@ fn limit(number: usize) -> Duration {
 }
 
 impl Histogram {
-    /// Adds a duration.
+    /// Records one duration.
     pub fn add(&self, duration: Duration) {
         let ns = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let quotient = ns.saturating_sub(1) / (FIRST_LIMIT_US * 1000);
         let number = (u64::BITS - quotient.leading_zeros()) as usize;
         self.counts[number.min(LIMITS)].fetch_add(1, Relaxed);
         self.total_ns.fetch_add(ns, Relaxed);
-        // Reading is cheaper than writing, and nearly always enough.
+        // A load is cheaper than an atomic update, and a new maximum is rare.
         if ns > self.longest_ns.load(Relaxed) {
             self.longest_ns.fetch_max(ns, Relaxed);
         }
     }
 
-    /// Returns the content.
+    /// Returns a copy of the current counters.
     pub fn distribution(&self) -> Distribution {
         let counts = self.counts.each_ref().map(|count| count.load(Relaxed));
         Distribution {
@@ -61,7 +69,8 @@ impl Histogram {
 }
 
 impl Distribution {
-    /// Returns the limits, each with the number of durations up to it.
+    /// Returns the cumulative buckets: each upper limit, with the number of durations that do not exceed that
+    /// limit.
     pub fn up_to(&self) -> impl Iterator<Item = (Duration, u64)> {
         let mut sum = 0;
         self.counts[..LIMITS].iter().enumerate().map(move |(number, count)| {
@@ -70,8 +79,9 @@ impl Distribution {
         })
     }
 
-    /// Returns a duration that so many percent of all durations do not exceed. It is at most twice as long as
-    /// the shortest such duration, because only the limits are known. `None` if there are no durations.
+    /// Returns a duration that `percent` percent of the recorded durations do not exceed, or `None` if
+    /// nothing was recorded. Only the limits of the buckets are known, so the result may be up to twice the
+    /// exact percentile.
     pub fn percentile(&self, percent: u64) -> Option<Duration> {
         let rank = (u128::from(self.count) * u128::from(percent)).div_ceil(100);
         let found = self.up_to().find(|(_, count)| u128::from(*count) >= rank);

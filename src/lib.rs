@@ -1,5 +1,9 @@
-//! Replicated SQLite inside your program. A transaction is acknowledged only when a majority of the servers
-//! has it on disk. If one of them fails, no data is lost, and the others continue.
+//! Embeds a replicated SQLite database in your program.
+//!
+//! A plain SQLite file is lost or unavailable when its machine fails. With this crate, several instances of
+//! your program form a cluster and replicate their databases with the Raft consensus algorithm. A transaction
+//! is acknowledged only when a majority of the servers has it on disk. If one of three servers fails, no data
+//! is lost, and the other two continue.
 //!
 //! ```no_run
 //! # #[cfg(feature = "node")]
@@ -16,19 +20,35 @@
 //! # }
 //! ```
 //!
-//! | begin with | for |
+//! | start with | in order to |
 //! |---|---|
-//! | `Node` | a server of a cluster, which runs inside this program |
-//! | [`Database`] | SQL, from a node or a client: statements, rows as Rust types, transactions |
-//! | [`Client`] | the databases of a cluster, from a program without a server |
-//! | [`blocking`] | programs without an async runtime |
-//!
-//! The feature `client` has everything except `Node`, and needs no SQLite. The feature `node` adds it. Both
-//! are on by default. The features `chrono`, `jiff`, `time`, `uuid` and `serde_json` make the types of these
-//! crates parameters and values of rows.
+//! | `Node` | run one server of a cluster inside this program |
+//! | [`Database`] | execute statements and transactions, and read rows as Rust types |
+//! | [`Client`] | connect to a cluster from a program that runs no server itself |
+//! | [`blocking`] | use the API in a program without an async runtime |
 //!
 //! The crate also builds a drop-in replacement for Canonical's `libdqlite.so.0`, with the same C API, client
 //! protocol and data directory. Programs in C, Go, Python and Rust can share one cluster.
+//!
+//! # Cargo features
+//!
+//! The feature `client` provides everything except `Node`, and needs no SQLite. The feature `node` adds
+//! `Node`. Both are on by default. The features `chrono`, `jiff`, `time`, `uuid` and `serde_json` let you use
+//! the types of those crates as SQL parameters and read them from rows.
+//!
+//! # Source layout
+//!
+//! All modules of the server are private. Each may use only the modules in the rows below it.
+//!
+//! | modules | job |
+//! |---|---|
+//! | `ffi`, `tooling` | the C API; the items that the `dqlite` command needs |
+//! | `member` | nodes that create or join their cluster by themselves, such as `Node` |
+//! | `node` | a running server, which connects Raft, storage, databases and sockets |
+//! | `net`, `db` | sockets; databases and the execution of SQL |
+//! | `wire`, `store`, `vfs` | message formats; the data directory; the VFS that captures changed pages |
+//! | `raft`, `sqlite`, `trace` | the Raft state machine; a safe wrapper of SQLite; log output |
+//! | `config`, `lock_order`, `histogram`, `memory_budget` | limits; ordered locks; metrics; memory limits |
 
 #![deny(unsafe_code)]
 
@@ -94,11 +114,11 @@ pub use member::app::{Event, Events, Node, NodeBuilder, NodeError};
 #[cfg(feature = "node")]
 pub use node::{Access, Rights};
 
-/// Modules of the library, for the tests and measurements of this repository only.
+/// Exposes the private modules to the tests and benchmarks of this repository. Not a public API.
 #[cfg(feature = "internals")]
 #[doc(hidden)]
 pub mod internals {
-    /// Opens private modules: their public items become accessible.
+    /// Re-exports the public items of each listed private module, in a public module of the same name.
     macro_rules! open {
         ($($module:ident)*) => {
             $(pub mod $module { pub use crate::$module::*; })*

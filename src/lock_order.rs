@@ -1,9 +1,21 @@
-//! Locks with a fixed order. A thread that holds one may take only locks of later levels, so that two threads
-//! never wait for each other. Debug builds check this at each lock, and panic before the thread could wait.
-//! Release builds contain only the lock itself.
+//! Prevents deadlocks between the threads of a node by giving the main locks a fixed order, and checks that
+//! order in debug builds.
 //!
-//! The locks of the life cycles of `server::Server` and `node::RawNode` come before all levels, in this
-//! order. Only calls of the application take them. A thread that holds any other lock takes no further one.
+//! Two threads deadlock if each holds a lock that the other wants. Such a bug needs unlucky timing, so tests
+//! rarely hit it. Each lock that can be nested is therefore wrapped in [`Ordered`] with a level, and a thread
+//! that holds a lock may take only locks of higher levels:
+//!
+//! ```text
+//! REGISTRY -> DATABASE -> CONNECTION -> OPEN_FILE -> PAGES -> HELD_MESSAGES -> OUTBOX
+//! ```
+//!
+//! A debug build records which levels each thread holds, and panics on a violation before the thread could
+//! block. So any test that merely executes a wrong order fails. In a release build, `Ordered` is only the
+//! lock itself.
+//!
+//! Two groups of locks have no level. The locks that guard starting and stopping a `server::Server` and a
+//! `node::RawNode` come before all levels, in this order, and only API calls of the application take them.
+//! Every other lock is a leaf: a thread that holds such a lock takes no further lock.
 
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
@@ -12,45 +24,49 @@ use parking_lot::{
     Mutex, MutexGuard, ReentrantMutex, ReentrantMutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard,
 };
 
-/// Level of `db::Registry`: the databases of a node by name.
+/// Level of the lock in `db::Registry`, which maps the names of a node's databases to the databases.
 pub const REGISTRY: usize = 0;
-/// Level of `db::ReplicatedDatabase`: the validity of speculative transactions.
+/// Level of the lock in `db::ReplicatedDatabase`, which tracks whether executed but uncommitted transactions
+/// are still valid.
 pub const DATABASE: usize = 1;
-/// Level of SQLite connections. A thread may lock the same connection several times.
+/// Level of the lock of an SQLite connection. A thread may lock the same connection several times. The lock
+/// is held while a statement runs, so the Raft thread must never take it.
 pub const CONNECTION: usize = 2;
-/// Level of the files that SQLite has open: `vfs/handle.rs`.
+/// Level of the lock of a file that SQLite has open; see `vfs/handle.rs`.
 pub const OPEN_FILE: usize = 3;
-/// Level of `vfs::VfsDatabase`: pages and WAL.
+/// Level of the lock in `vfs::VfsDatabase`, which guards the pages and the WAL of a database.
 pub const PAGES: usize = 4;
-/// Level of the messages that wait for the disk: `node/replica/held.rs`.
+/// Level of the lock on the Raft messages that wait for a disk write; see `node/replica/held.rs`.
 pub const HELD_MESSAGES: usize = 5;
-/// Level of the messages that wait for the socket of another server: `net/outbox.rs`.
+/// Level of the lock on the messages that wait to be sent to another server; see `net/outbox.rs`.
 pub const OUTBOX: usize = 6;
 
 const NAMES: [&str; 7] =
     ["registry", "database", "connection", "open file", "pages", "held messages", "outbox"];
 
 thread_local! {
-    /// Number of locks of each level that this thread holds. Used by debug builds only.
+    /// Number of locks that this thread holds, for each level. Used only in debug builds.
     static HELD: Cell<[u32; NAMES.len()]> = const { Cell::new([0; NAMES.len()]) };
 }
 
-/// Lock of one level.
+/// Wraps the lock `L`, and checks in debug builds that the lock is taken in the order of its `LEVEL`.
 #[derive(Debug, Default)]
 pub struct Ordered<L, const LEVEL: usize>(L);
 
-/// Guard of a lock of one level.
+/// Wraps the guard `G` of an [`Ordered`] lock. Dropping it releases the lock, and then the record that this
+/// thread holds the level.
 pub struct Guard<G, const LEVEL: usize> {
     guard: G,
-    /// Must be the last field, since fields are dropped in their order.
+    /// Must be the last field, so that it is dropped after the lock has been released.
     _held: Held<LEVEL>,
 }
 
-/// Record that this thread holds a lock. Has no size, and no effect in release builds.
+/// Record that this thread holds a lock of this level. Has no size, and has no effect in release builds.
 struct Held<const LEVEL: usize>;
 
 impl<const LEVEL: usize> Held<LEVEL> {
-    /// Records a lock. Panics if the thread holds one of the levels from `first_forbidden` on.
+    /// Records that this thread is about to take a lock. Panics if the thread holds a lock of the level
+    /// `first_forbidden` or higher.
     #[inline(always)]
     fn new(first_forbidden: usize) -> Held<LEVEL> {
         if cfg!(debug_assertions) {
@@ -77,14 +93,14 @@ impl<const LEVEL: usize> Drop for Held<LEVEL> {
 }
 
 impl<L, const LEVEL: usize> Ordered<L, LEVEL> {
-    /// Gives a lock its level.
+    /// Wraps `lock`, which gets the level `LEVEL`.
     pub const fn new(lock: L) -> Ordered<L, LEVEL> {
         Ordered(lock)
     }
 }
 
 impl<T, const LEVEL: usize> Ordered<Mutex<T>, LEVEL> {
-    /// See [`Mutex::lock`].
+    /// Checks the lock order, and then calls [`Mutex::lock`].
     #[inline]
     pub fn lock(&self) -> Guard<MutexGuard<'_, T>, LEVEL> {
         let _held = Held::new(LEVEL);
@@ -93,22 +109,23 @@ impl<T, const LEVEL: usize> Ordered<Mutex<T>, LEVEL> {
 }
 
 impl<T, const LEVEL: usize> Ordered<RwLock<T>, LEVEL> {
-    /// See [`RwLock::read`].
+    /// Checks the lock order, and then calls [`RwLock::read`].
     #[inline]
     pub fn read(&self) -> Guard<RwLockReadGuard<'_, T>, LEVEL> {
         let _held = Held::new(LEVEL);
         Guard { guard: self.0.read(), _held }
     }
 
-    /// See [`RwLock::write`].
+    /// Checks the lock order, and then calls [`RwLock::write`].
     #[inline]
     pub fn write(&self) -> Guard<RwLockWriteGuard<'_, T>, LEVEL> {
         let _held = Held::new(LEVEL);
         Guard { guard: self.0.write(), _held }
     }
 
-    /// Takes the lock although the thread may hold others of this level. At most one thread at a time may do
-    /// so.
+    /// Takes the write lock even if this thread holds other locks of the same level. At most one thread at a
+    /// time may do this, because two such threads could deadlock. Only the installation of a snapshot needs
+    /// it, to lock several databases at once.
     pub fn write_beside_others(&self) -> Guard<RwLockWriteGuard<'_, T>, LEVEL> {
         let _held = Held::new(LEVEL + 1);
         Guard { guard: self.0.write(), _held }
@@ -116,7 +133,8 @@ impl<T, const LEVEL: usize> Ordered<RwLock<T>, LEVEL> {
 }
 
 impl<T, const LEVEL: usize> Ordered<ReentrantMutex<T>, LEVEL> {
-    /// See [`ReentrantMutex::lock`].
+    /// Checks the lock order, and then calls [`ReentrantMutex::lock`]. The thread may already hold a lock of
+    /// the same level.
     #[inline]
     pub fn lock(&self) -> Guard<ReentrantMutexGuard<'_, T>, LEVEL> {
         let _held = Held::new(LEVEL + 1);

@@ -1,9 +1,23 @@
-//! Limits of the memory that the clients of a node can make it allocate, in two [`Pool`]s. Each session has
-//! an [`Account`], and the sessions of one *tenant* count together.
+//! Limits the memory that clients can make a node allocate, and makes the heaviest user bear the consequences
+//! of a shortage.
+//!
+//! A client can make a node allocate almost any amount of memory, for example with a huge sort or a huge
+//! transaction, until the process is killed. A plain global limit would prevent that, but would fail
+//! whichever client happens to allocate next, even a client that uses almost nothing.
+//!
+//! [`MemoryBudget`] therefore tracks who holds the memory. There are two [`Pool`]s, each with its own limit:
+//! SQLite's heap, and the node's buffers for requests, rows and transactions. Each session (client
+//! connection) has an [`Account`] of its share. Sessions are grouped into *tenants*, by their database or
+//! their TLS certificate, so that a client gains nothing by opening many connections.
 //!
 //! When a pool is full, only its *largest holder* is refused: the largest session of the largest tenant.
-//! Others may overdraw the pool by half, as long as both pools together are within their limits. If that
-//! lasts, the largest holders are evicted (`node/memory_pressure.rs`).
+//! Other sessions may overdraw the pool by half of its limit, as long as both pools together stay within the
+//! sum of their limits. If the overdraft persists, `node/memory_pressure.rs` takes memory back by evicting
+//! the largest holders.
+//!
+//! For example, the buffer pool has a limit of 100 MiB, of which session A holds 95 MiB and session B, of
+//! another tenant, holds 5 MiB. If A asks for one more MiB, A is refused. If B asks, B gets the memory, and A
+//! is evicted unless the usage soon falls below the limit.
 
 mod account;
 
@@ -17,30 +31,33 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Share of a limit that is small: a sixteenth. The largest holder must leave that much of the heap, which
-/// every statement needs, and a tenant that has less is never evicted.
+/// Divisor that defines a small share of a limit: a sixteenth. The largest holder must leave that much of the
+/// heap free, because every statement needs some heap. A tenant that holds no more than that share is never
+/// evicted.
 const SMALL_DIVISOR: u64 = 16;
 
-/// Kind of memory with a limit of its own.
+/// Kind of memory that has its own limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pool {
-    /// Heap of SQLite: temporary tables, statements, caches, sorters and values.
+    /// SQLite's heap: temporary tables, prepared statements, caches, sorters and values.
     Heap,
-    /// Large requests, rows and transactions, which are charged before they are kept.
+    /// The node's buffers for large requests, result rows and transactions. Such a buffer is charged to the
+    /// pool before it is kept.
     Buffers,
 }
 
 impl Pool {
-    /// Both pools.
+    /// Both pools, for iterating over them.
     pub const ALL: [Pool; 2] = [Pool::Heap, Pool::Buffers];
 }
 
-/// State of a pool, in bytes.
+/// Limit and current usage of one pool, in bytes.
 #[derive(Debug)]
 struct Level {
     limit: AtomicU64,
     used: AtomicU64,
-    /// Largest size that was refused to another session than the largest holder, since it was last taken.
+    /// Largest total that a session other than the largest holder wanted and was refused, since the last call
+    /// of `take_unmet`.
     unmet: AtomicU64,
 }
 
@@ -50,22 +67,23 @@ impl Default for Level {
     }
 }
 
-/// Pools and accounts of a node. There are no limits by default.
+/// Memory limits of a node, with the accounts of all its sessions. By default there are no limits.
 #[derive(Debug, Default)]
 pub struct MemoryBudget {
     levels: [Level; 2],
-    /// Accounts by their addresses. SQLite's allocator takes this lock, so its holder must not call SQLite.
+    /// All open accounts, keyed by their addresses. SQLite's allocator takes this lock, so a thread must not
+    /// call SQLite while it holds the lock.
     accounts: Mutex<HashMap<usize, Arc<Account>>>,
-    /// Turns the names of tenants into numbers.
+    /// Hashes the name of a tenant to the number by which accounts are grouped.
     tenant_hasher: RandomState,
     pressure: Notify,
-    /// Number of allocations that were refused.
+    /// Number of allocations that have been refused, for metrics.
     pub refusals: AtomicU64,
-    /// Number of sessions that were ended for their memory.
+    /// Number of sessions that have been evicted because of their memory use, for metrics.
     pub evictions: AtomicU64,
 }
 
-/// Part of [`Pool::Buffers`], which is free again when it is dropped.
+/// Reservation of bytes in [`Pool::Buffers`]. Dropping the reservation returns the bytes to the pool.
 #[derive(Debug)]
 pub struct Charge {
     budget: Arc<MemoryBudget>,
@@ -73,17 +91,19 @@ pub struct Charge {
     size: u64,
 }
 
-/// Returns the size up to which a pool with this limit can be overdrawn.
+/// Returns the usage up to which a pool with this limit can be overdrawn: one and a half times the limit.
 pub fn overdraft_limit(limit: u64) -> u64 {
     limit.saturating_add(limit / 2)
 }
 
-/// Returns the size from which a pool with this limit is under pressure, so that caches must shrink.
+/// Returns the usage above which a pool with this limit is under pressure, so that sessions should shrink
+/// their caches: three quarters of the limit.
 pub fn pressure_limit(limit: u64) -> u64 {
     limit / 4 * 3
 }
 
-/// Returns the position of the largest holder among accounts with their sizes, and the size of its tenant.
+/// Finds the largest session of the largest tenant. `holders` lists accounts with their sizes. Returns the
+/// position of that session in `holders`, and the total size of its tenant.
 fn largest_holder(holders: &[(Arc<Account>, u64)]) -> Option<(usize, u64)> {
     let mut tenants = HashMap::new();
     for (account, size) in holders {
@@ -97,12 +117,13 @@ fn largest_holder(holders: &[(Arc<Account>, u64)]) -> Option<(usize, u64)> {
 }
 
 impl MemoryBudget {
-    /// Sets the limit of [`Pool::Buffers`] in bytes. Existing charges stay.
+    /// Sets the limit of [`Pool::Buffers`] in bytes. Existing charges remain, even if they exceed the new
+    /// limit.
     pub fn set_limit(&self, limit: u64) {
         self.level(Pool::Buffers).limit.store(limit, Relaxed);
     }
 
-    /// Returns that limit.
+    /// Returns the limit of [`Pool::Buffers`] in bytes.
     pub fn limit(&self) -> u64 {
         self.limit_of(Pool::Buffers)
     }
@@ -117,13 +138,13 @@ impl MemoryBudget {
         self.level(pool).limit.load(Relaxed)
     }
 
-    /// Returns how many bytes of a pool are used.
+    /// Returns the number of bytes that are currently used in a pool.
     pub fn used(&self, pool: Pool) -> u64 {
         self.level(pool).used.load(Relaxed)
     }
 
-    /// Makes `charge` cover at least `size` bytes, for the session that this thread runs. Returns false
-    /// without a change if there is no room.
+    /// Creates or grows `charge` so that it reserves at least `size` bytes. A new charge is booked to the
+    /// session that this thread is running. Returns false, and changes nothing, if the budget has no room.
     pub fn charge(self: &Arc<MemoryBudget>, charge: &mut Option<Charge>, size: usize) -> bool {
         let more = (size as u64).saturating_sub(charge.as_ref().map_or(0, |charge| charge.size));
         let account = charge.as_ref().map_or_else(Account::current, |charge| charge.account.clone());
@@ -134,30 +155,33 @@ impl MemoryBudget {
         fits
     }
 
-    /// Waits until a pool grows under pressure, or refuses to.
+    /// Waits until a pool that is under pressure grows, or until an allocation is refused.
     pub async fn pressure(&self) {
         self.pressure.notified().await;
     }
 
-    /// Returns all accounts with their sizes in a pool.
+    /// Returns every open account, with the number of bytes that it holds in `pool`.
     pub fn holders(&self, pool: Pool) -> Vec<(Arc<Account>, u64)> {
         self.accounts.lock().values().map(|account| (account.clone(), account.size(pool))).collect()
     }
 
-    /// Returns the largest size that a session was refused for the memory of others, since the last call.
+    /// Returns and resets the largest total that a session wanted in `pool`, but was refused because other
+    /// sessions hold the memory.
     pub fn take_unmet(&self, pool: Pool) -> u64 {
         self.level(pool).unmet.swap(0, Relaxed)
     }
 
-    /// Returns up to `count` largest holders without which a pool would have `room` bytes left.
+    /// Selects the sessions to evict so that `pool` would have `room` bytes free. Returns at most `count`
+    /// accounts, starting with the largest holder.
     pub fn excess_holders(&self, pool: Pool, room: u64, count: usize) -> Vec<Arc<Account>> {
         let limit = self.limit_of(pool);
         let mut holders = self.holders(pool);
-        // Of equal holders, each call must choose the same ones.
+        // Sort the accounts, so that repeated calls choose the same sessions among holders of equal size.
         holders.sort_unstable_by_key(|(account, _)| Arc::as_ptr(account));
         let mut wanted = room + holders.iter().map(|(_, size)| size).sum::<u64>();
         let mut excess = Vec::new();
-        // Some more goes, so that the next small statement does not overdraw the pool again.
+        // Free somewhat more than necessary, so that the next small statement does not overdraw the pool
+        // again.
         let target = if wanted > limit { limit - limit / SMALL_DIVISOR } else { limit };
         while wanted > target && excess.len() < count {
             let largest =
@@ -174,7 +198,7 @@ impl MemoryBudget {
         &self.levels[pool as usize]
     }
 
-    /// Adds bytes to a pool and an account, if there is room for them.
+    /// Adds `more` bytes to a pool and to an account. Returns false, and adds nothing, if there is no room.
     fn try_add(&self, pool: Pool, account: Option<&Arc<Account>>, more: u64) -> bool {
         let limit = self.limit_of(pool);
         let reserve = if pool == Pool::Heap { limit / SMALL_DIVISOR } else { 0 };
@@ -190,12 +214,13 @@ impl MemoryBudget {
         fits
     }
 
-    /// Adds bytes to a full pool, unless they make this account its largest holder.
+    /// Adds bytes to a pool that is already full. Refuses if the bytes would make `own` the largest holder,
+    /// or would exceed the overdraft.
     fn overdraw(&self, pool: Pool, own: &Arc<Account>, more: u64) -> bool {
         let own_size = own.size(pool).saturating_add(more);
         let mut holders = self.holders(pool);
         holders.retain(|(account, _)| !Arc::ptr_eq(account, own));
-        // The last of equal holders counts as the largest.
+        // `own` goes last, because the last of several equal holders counts as the largest.
         holders.push((own.clone(), own_size));
         let largest = largest_holder(&holders).map_or(own, |(position, _)| &holders[position].0);
         if Arc::ptr_eq(largest, own) {
@@ -209,7 +234,7 @@ impl MemoryBudget {
         fits
     }
 
-    /// Returns the size that a pool must not exceed for anybody.
+    /// Returns the usage that a pool must never exceed, not even by an overdraft.
     fn ceiling(&self, pool: Pool) -> u64 {
         let other = if pool == Pool::Heap { Pool::Buffers } else { Pool::Heap };
         let limit = self.limit_of(pool);
@@ -217,7 +242,8 @@ impl MemoryBudget {
             .min(limit.saturating_add(self.limit_of(other)).saturating_sub(self.used(other)))
     }
 
-    /// Adds bytes to a pool unless it would exceed `ceiling`.
+    /// Adds `more` bytes to a pool, unless the usage would then exceed `ceiling`. Returns whether the bytes
+    /// were added.
     fn add_within(&self, pool: Pool, more: u64, ceiling: u64) -> bool {
         let add = |used: u64| used.checked_add(more).filter(|sum| *sum <= ceiling);
         let added = self.level(pool).used.fetch_update(Relaxed, Relaxed, add);

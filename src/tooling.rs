@@ -1,9 +1,14 @@
-//! Parts of the library that the program `dqlite` needs. Not a public API: they change without notice.
+//! Exposes the internals of this library that the `dqlite` command-line tool needs.
+//!
+//! The tool is a separate crate, but must read data directories, assign roles and parse SQL with exactly the
+//! same code as a running node. Making those modules public would turn them into a stable API. This hidden
+//! module instead re-exports only the needed items, grouped by subject. Other programs must not use these
+//! items, because they change without notice.
 
-/// Hash of the sources, which tells the builds of one version apart.
+/// Hash of the source files, which distinguishes two builds with the same version number. 0 in debug builds.
 pub const BUILD_ID: &str = env!("DQLITE_BUILD_ID");
 
-/// Data directories.
+/// Inspection, repair and recovery of a node's data directory.
 pub mod data_directory {
     pub use crate::client::server_list::files::FileError;
     pub use crate::client::server_list::yaml::read_configuration;
@@ -16,23 +21,23 @@ pub mod data_directory {
         Recovered, RepairPlan, RepairStep, give_to_owner,
     };
 
-    /// Inspects a directory as a start would read it.
+    /// Reads a data directory in the same way as a starting node would, and reports what it finds.
     pub fn inspect(path: &std::path::Path) -> Result<Inspection, Error> {
         Inspection::with(path, crate::node::verify_snapshot)
     }
 
-    /// Plans the repair of a directory.
+    /// Works out the steps that would repair a damaged data directory, without carrying them out.
     pub fn plan_repair(path: &std::path::Path) -> Result<RepairPlan, Error> {
         RepairPlan::with(path, crate::node::verify_snapshot)
     }
 
-    /// Files that say which server a directory belongs to.
+    /// Files that record which server a data directory belongs to.
     pub mod identity {
         pub use crate::member::identity::*;
     }
 }
 
-/// Sorting of servers into clusters.
+/// Grouping of servers by the cluster that they belong to.
 pub mod census {
     pub use crate::client::census::{Cluster, Electorate, ServerClaim, clusters, entries, server_in, weight};
     pub use crate::client::certificate;
@@ -40,43 +45,44 @@ pub mod census {
     pub use crate::member::WAITS;
 }
 
-/// Certificates and keys in files.
+/// Reading and parsing of TLS certificates and keys.
 #[cfg(feature = "tls")]
 pub mod certificates {
     pub use crate::net::tls::credentials::read;
     pub use crate::net::tls::x509::{Certificate, Element, elements};
 }
 
-/// Digests of databases.
+/// Digests, which are checksums of a database's content, and their comparison between servers.
 pub mod digests {
     pub use crate::digest::digest_part;
     pub use crate::node::comparison::{Comparison, Period, Periods, compare_all};
 }
 
-/// Loadable extensions of SQLite.
+/// Loading of SQLite extensions.
 pub mod extensions {
     pub use crate::sqlite::load_extension;
 }
 
-/// Link files, and the page client that checks their cluster.
+/// Link files, which stand in place of an SQLite file and name a database in a cluster, and the page client
+/// with which the command checks that cluster.
 pub mod link_files {
     pub use crate::client::link_file::*;
     pub use crate::client::pages::{LINGER, Options, Program, Session};
 }
 
-/// Log lines on standard error.
+/// Setup of log output on standard error.
 pub mod log_lines {
     pub use crate::trace::install_for_program;
 }
 
-/// Defaults and ranges of the settings of a node.
+/// Defaults and allowed ranges of a node's settings.
 pub mod node_settings {
     pub use crate::config::{
         CLIENT_THREADS_MAX, NETWORK_LATENCY_MAX_MS, SNAPSHOT_THRESHOLD, SNAPSHOT_TRAILING,
     };
 }
 
-/// Copies of files, page by page.
+/// Copying of an SQLite file into a cluster, page by page.
 pub mod page_copy {
     pub use crate::client::page_copy::{CommitError, PageCopy};
     pub use crate::config::{PAGE_SIZE, STATEMENT_STACK_SIZE, TRANSACTION_PAGES_MAX};
@@ -85,62 +91,63 @@ pub mod page_copy {
     pub use crate::wire::pages::{Current, LOCK_BYTE_PAGE, Version};
 }
 
-/// Readiness of a node.
+/// Readiness check, which shows whether a node can serve clients.
 pub mod readiness {
-    /// Returns why the node is not ready, if there is a reason.
+    /// Returns why the node is not ready, or `None` if the node is ready.
     pub fn why_not_ready(node: &crate::member::app::Node) -> Option<String> {
         node.why_not_ready()
     }
 }
 
-/// Result codes of SQLite.
+/// SQLite's result codes as constants.
 pub mod result_codes {
     pub use crate::client::main_file::codes::*;
 }
 
-/// Databases that hold the locks of `dqlite run`.
+/// Layout of the databases in which `dqlite run` stores its locks.
 pub use dqlite_protocol::lock_database;
-/// Fencing tokens of their holders.
+/// Fencing tokens, which let the cluster refuse writes from a former holder of such a lock.
 pub use dqlite_protocol::wire::token;
 
-/// Rights of clients, and their file.
+/// Access rights of clients, and the file that lists these rights.
 pub mod rights {
     pub use crate::net::grants::{read_rights, rights_digest, rights_path};
     pub use crate::node::{Pattern, Right, parse_named};
 }
 
-/// Rules of role management.
+/// Rules by which the leader assigns the roles of voter, stand-by and spare.
 pub mod role_management {
     pub use crate::node::roles::rules::{Member, Metadata, RoleChange, Targets, next_change, successors};
 }
 
-/// Size limits of databases.
+/// Name of the database that stores the size limits of other databases.
 pub mod size_limits {
     pub use crate::config::LIMITS_DATABASE;
 }
 
-/// Statements in typed text.
+/// Splitting and classification of SQL text that a user types.
 pub mod sql_text {
     pub use crate::client::sql::{Outline, first_words, outline};
     pub use crate::sql_tokens::{Token, next_token};
     pub use crate::sqlite::is_complete;
 }
 
-/// Text for terminals.
+/// Escaping of untrusted text before it is printed on a terminal.
 pub mod terminal {
     pub use crate::terminal::{is_active, printable};
 }
 
-/// Durations and sizes as people type them.
+/// Parsing of durations and sizes with units, as users type them.
 pub use dqlite_protocol::units;
 
-/// Start of `dqlite serve`.
+/// Startup of the node that `dqlite serve` runs.
 pub mod starting {
     use crate::member::app::{Node, NodeBuilder, NodeError};
     pub use crate::node::Obstacle;
     pub use crate::store::CLAIM_MARK;
 
-    /// Starts a node. A failure comes with its reason, if that is a common one.
+    /// Starts a node. If the start fails for a common reason, the error comes with an [`Obstacle`] that
+    /// identifies the reason.
     pub async fn start(builder: NodeBuilder) -> Result<Node, (NodeError, Option<Obstacle>)> {
         builder.start_explained().await
     }

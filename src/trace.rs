@@ -1,8 +1,19 @@
-//! Log lines for programs that use the C library: on standard error if `LIBDQLITE_TRACE` is set, and to a
-//! function of the program.
+//! Delivers the library's log lines to standard error or to a callback, for applications that do not use
+//! Rust's `tracing`.
 //!
-//! The C API calls [`install_from_environment`] when a node starts. The Rust API does not, because a Rust
-//! program installs its own subscriber. The subscriber is global and stays until the process ends.
+//! The library logs through the `tracing` crate, whose events are discarded unless the process has installed
+//! a subscriber. A Rust application installs its own subscriber, but an application that uses the C API
+//! cannot. So this module provides a subscriber with two destinations. Lines go to standard error if the
+//! environment variable `LIBDQLITE_TRACE` is set, and to the application's log callback if it has registered
+//! one.
+//!
+//! The C API calls [`install_from_environment`] when a node starts, and the `dqlite` command calls
+//! [`install_for_program`]. The Rust API installs nothing. The subscriber is global and stays until the
+//! process exits.
+//!
+//! Writing to standard error never waits for a slow reader, because a full pipe would otherwise stall the
+//! thread that runs Raft. Lines are dropped instead. Each line is plain text or, with
+//! `LIBDQLITE_TRACE_FORMAT=json`, a JSON object:
 //!
 //! ```text
 //! LIBDQLITE[030528] 2026-11-22T05:05:08.971195Z dqlite/raft DEBUG src/raft/election.rs:159 campaign term=3
@@ -24,32 +35,33 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-/// Largest part of a log line that is written at once, in bytes. If the kernel reports room in a pipe, a
-/// write of this size does not wait.
+/// Largest part of a log line that is written with one system call, in bytes. If `poll` reports that a pipe
+/// is writable, a write of this size does not block.
 const LOG_PIECE_SIZE: usize = 4096;
 
-/// Environment variable that switches log lines on.
+/// Environment variable that turns on log lines on standard error, and selects their level.
 pub const VARIABLE: &str = "LIBDQLITE_TRACE";
 /// Environment variable whose value `json` makes each line a JSON object.
 const FORMAT_VARIABLE: &str = "LIBDQLITE_TRACE_FORMAT";
 
-/// Line of the log, before it is formatted.
+/// One log event, before it is formatted as text or JSON.
 #[derive(Debug)]
 pub struct LogLine {
-    /// Severity.
+    /// Severity of the event.
     pub level: Level,
-    /// Module that has written the line, such as `dqlite::store::writer`.
+    /// Module that logged the event, such as `dqlite::store::writer`.
     pub target: &'static str,
-    /// Sentence that says what has happened.
+    /// Description of what has happened.
     pub message: String,
-    /// Names and values of the details.
+    /// Names and values of the event's other fields.
     pub fields: Vec<(&'static str, String)>,
 }
 
-/// Function that gets log lines, with the least severe level that it wants. It must neither wait nor log.
+/// Callback that receives log lines, together with the least severe level that it wants. The callback runs on
+/// the thread that logs, so it must neither block nor log.
 pub type LogReceiver = (LevelFilter, Box<dyn Fn(LogLine) + Send + Sync>);
 
-/// Settings of the lines on standard error.
+/// Settings for the log lines that go to standard error.
 struct StandardError {
     level: LevelFilter,
     is_json: bool,
@@ -59,16 +71,17 @@ struct StandardError {
 static STANDARD_ERROR: OnceLock<StandardError> = OnceLock::new();
 static RECEIVER: RwLock<Option<LogReceiver>> = RwLock::new(None);
 
-/// Writes lines to standard error if `LIBDQLITE_TRACE` is set, and sets `switch`, once in a process. Clearing
-/// `switch` later stops these lines. Returns whether the variable is set.
+/// Starts logging to standard error if `LIBDQLITE_TRACE` is set, and returns whether the variable is set.
+/// Only the first such call in a process has an effect. That call sets `switch`, and clearing `switch` later
+/// stops the output.
 pub fn install_from_environment(switch: &'static AtomicBool) -> bool {
     let Some(value) = std::env::var_os(VARIABLE) else { return false };
     write_to_standard_error(level_of(&value.to_string_lossy()), false, switch);
     true
 }
 
-/// Writes lines to standard error in a program that only runs a node: warnings, unless `LIBDQLITE_TRACE` is
-/// set.
+/// Starts logging to standard error in the `dqlite` command, whose only job is to run a node. Logs warnings
+/// and errors, unless `LIBDQLITE_TRACE` selects another level.
 pub fn install_for_program(is_json: bool) {
     static SWITCH: AtomicBool = AtomicBool::new(false);
     let level = std::env::var_os(VARIABLE).map(|value| level_of(&value.to_string_lossy()));
@@ -83,23 +96,26 @@ fn write_to_standard_error(level: LevelFilter, is_json: bool, switch: &'static A
     }
 }
 
-/// Replaces the receiver of log lines. The previous one is dropped before this function returns.
+/// Replaces or removes the callback that receives log lines. The previous callback is dropped before this
+/// function returns.
 pub fn set_receiver(receiver: Option<LogReceiver>) {
     *RECEIVER.write() = receiver;
     subscribe();
 }
 
-/// Installs the subscriber, and makes `tracing` ask it again which lines are wanted.
+/// Installs the global subscriber if necessary, and makes `tracing` ask the subscriber again which levels are
+/// wanted.
 fn subscribe() {
     static INSTALL: Once = Once::new();
     INSTALL.call_once(|| {
-        // A host program written in Rust may have installed a subscriber already, which is kept.
+        // A host application written in Rust may have installed its own subscriber already, which is then
+        // kept.
         let _ = tracing::subscriber::set_global_default(tracing_subscriber::registry().with(Destinations));
     });
     tracing::callsite::rebuild_interest_cache();
 }
 
-/// Subscriber that passes the events of this library to standard error and to the receiver.
+/// Subscriber layer that passes the events of this library to standard error and to the registered callback.
 struct Destinations;
 
 impl<S: Subscriber> Layer<S> for Destinations {
@@ -117,7 +133,7 @@ impl<S: Subscriber> Layer<S> for Destinations {
         let is_wanted = |to: &&StandardError| line.level <= to.level && to.switch.load(Ordering::Relaxed);
         if let Some(StandardError { is_json, .. }) = STANDARD_ERROR.get().filter(is_wanted) {
             let text = if *is_json { line.json() } else { line.text(event.metadata()) };
-            // This output accepts everything.
+            // `LogOutput` never fails; it drops what it cannot write.
             let _ = LogOutput(io::stderr()).write_all(text.as_bytes());
         }
         if let Some((_, receive)) = RECEIVER.read().as_ref().filter(|(level, _)| line.level <= *level) {
@@ -127,8 +143,9 @@ impl<S: Subscriber> Layer<S> for Destinations {
 }
 
 impl Visit for LogLine {
-    /// Adds a field. Control characters become blanks: texts of clients and strangers could forge lines with
-    /// them, or change the terminal that shows the log.
+    /// Records one field of an event. Control characters are replaced by spaces, because text from clients or
+    /// unknown peers could otherwise forge log lines, or send escape sequences to the terminal that shows the
+    /// log.
     fn record_str(&mut self, field: &Field, value: &str) {
         let value = value.replace(char::is_control, " ");
         match field.name() {
@@ -143,7 +160,7 @@ impl Visit for LogLine {
 }
 
 impl LogLine {
-    /// Collects the parts of an event.
+    /// Collects the level, the message and the fields of a `tracing` event.
     fn of(event: &Event<'_>) -> LogLine {
         let level = *event.metadata().level();
         let target = event.metadata().target();
@@ -184,13 +201,14 @@ fn thread_name() -> String {
     std::thread::current().name().unwrap_or("unnamed").into()
 }
 
-/// Output for log lines that never waits for its reader. If a pipe is full because nobody reads it, lines are
-/// lost. Otherwise the first thread to write would wait for ever, and that may be the Raft thread.
+/// Writer for log lines that never waits for its reader. If the output is a pipe that is full because nobody
+/// reads it, lines are dropped. Otherwise the next thread to log would block for ever, and that may be the
+/// Raft thread.
 struct LogOutput<T>(T);
 
 impl<T: AsFd> Write for LogOutput<T> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        // Another thread must not fill the pipe between the check and the write.
+        // The lock keeps another thread from filling the pipe between the check for room and the write.
         static TURN: Mutex<()> = Mutex::new(());
         let _turn = TURN.lock();
         let mut rest = line;
@@ -208,21 +226,21 @@ impl<T: AsFd> Write for LogOutput<T> {
     }
 }
 
-/// Whether a file accepts [`LOG_PIECE_SIZE`] bytes without waiting.
+/// Whether [`LOG_PIECE_SIZE`] bytes can be written to `file` without blocking.
 fn has_room(file: impl AsFd) -> bool {
     let mut polled = [PollFd::new(&file, PollFlags::OUT)];
     let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
     event::poll(&mut polled, Some(&at_once)).is_ok() && polled[0].revents() == PollFlags::OUT
 }
 
-/// Writes a line to standard error, whether or not log lines are switched on. Reserved for messages without
-/// which a user of the host program could not explain its behaviour.
+/// Writes a line to standard error, even if logging is turned off. Reserved for messages without which a user
+/// could not explain the behaviour of the host application.
 pub fn tell(text: &str) {
     // If standard error cannot be written, the message is lost.
     let _ = LogOutput(io::stderr()).write_all(format!("dqlite: {text}\n").as_bytes());
 }
 
-/// Returns the current time in UTC, as in the log lines.
+/// Returns the current time in UTC, in the format of the log lines.
 pub fn timestamp() -> String {
     let mut text = String::new();
     // Writing to a `String` cannot fail.
@@ -230,8 +248,8 @@ pub fn timestamp() -> String {
     text
 }
 
-/// Returns the lowest level that a value of the variable shows: 1 debug, 2 info, 3 warnings, 4 and 5 errors.
-/// Every other value shows everything, as in the C library.
+/// Returns the least severe level that a value of `LIBDQLITE_TRACE` selects: 1 is debug, 2 is info, 3 is
+/// warnings, and 4 and 5 are errors. Every other value selects all levels, as in C dqlite.
 fn level_of(value: &str) -> LevelFilter {
     let value = value.trim_start();
     let digits = value.strip_prefix('+').unwrap_or(value);

@@ -1,5 +1,17 @@
-//! Memory of one session. Whatever a thread allocates or frees while it runs the task of the session counts
-//! for it. Small changes of the heap add up in the thread, so that most cost no atomic operation.
+//! Attributes memory to the client session that uses it, so that a node that runs short of memory knows which
+//! session to refuse or evict.
+//!
+//! SQLite's allocator is global, and does not know on whose behalf it allocates. Each session therefore runs
+//! inside [`Account::run`], which stores the session's [`Account`] in a thread-local variable whenever the
+//! session's task is polled. Everything that SQLite allocates or frees on that thread during the poll is
+//! booked to that account.
+//!
+//! SQLite allocates very often, so updating shared counters each time would be slow. Small changes therefore
+//! accumulate in a thread-local sum. The sum is booked, and checked against the node's limit, when it reaches
+//! 64 KiB. The remainder is booked when the poll ends.
+//!
+//! An account also carries commands in the other direction. When memory is short, the node leaves an
+//! [`Order`] in the account, which tells the session to shrink its caches or to close its databases.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -11,36 +23,39 @@ use std::task::{Poll, Waker};
 
 use super::{MemoryBudget, Pool};
 
-/// Change of the heap at which a thread asks the budget, in bytes.
+/// Accumulated change of the heap, in bytes, at which a thread books the change in the budget.
 const STEP_BYTES: i64 = 64 << 10;
 
 thread_local! {
-    /// Account of the session that this thread runs.
+    /// Account of the session that this thread is currently running.
     static CURRENT: RefCell<Option<Arc<Account>>> = const { RefCell::new(None) };
-    /// Change of its heap that it does not know yet, in bytes.
+    /// Change of that session's heap, in bytes, that has not been booked to its account yet.
     static UNSETTLED: Cell<i64> = const { Cell::new(0) };
 }
 
-/// Order to a session, which carries it out when it waits for a request.
+/// Command to a session to release memory. The session carries out the command while it waits for its next
+/// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// Free what can be read again.
+    /// Free cached data that can be read again.
     ShrinkCaches,
-    /// Close the databases.
+    /// Close the session's databases, which frees all memory that SQLite holds for the session.
     Evict,
 }
 
-/// Memory that one session holds.
+/// Record of the memory that one session holds in each pool of the [`MemoryBudget`].
 pub struct Account {
     budget: Arc<MemoryBudget>,
-    /// Bytes in each pool. Only the session changes those of the heap.
+    /// Bytes that the session holds, indexed by [`Pool`]. Only the session itself changes the value for the
+    /// heap.
     pub(super) sizes: [AtomicU64; 2],
     tenant: AtomicU64,
     must_shrink: AtomicBool,
-    /// Size in bytes for which the session is to be evicted, or 0.
+    /// Total size of the session in bytes at the time when its eviction was requested; 0 if no eviction is
+    /// pending.
     evicted_size: AtomicU64,
     is_eviction_noted: AtomicBool,
-    /// Waker of the task of the session.
+    /// Wakes the session's task when a command arrives.
     waker: OnceLock<Waker>,
 }
 
@@ -50,7 +65,8 @@ impl std::fmt::Debug for Account {
     }
 }
 
-/// Counts an allocation in SQLite's heap. Returns false without a change if it must be refused.
+/// Books an allocation of `bytes` in SQLite's heap to the session that this thread is running. Returns false,
+/// and books nothing, if the allocation must be refused.
 #[inline]
 pub fn count_allocation(bytes: i64) -> bool {
     let change = UNSETTLED.get() + bytes;
@@ -70,7 +86,7 @@ fn ask_budget(more: u64) -> bool {
     fits
 }
 
-/// Counts a change of SQLite's heap that cannot be refused. It is negative for freed memory.
+/// Books a change of SQLite's heap that cannot be refused. `bytes` is negative for freed memory.
 #[inline]
 pub fn count_regardless(bytes: i64) {
     let change = UNSETTLED.get() + bytes;
@@ -87,7 +103,8 @@ fn settle(account: Option<Arc<Account>>) {
     }
 }
 
-/// Ends the turn of a session on this thread when it is dropped.
+/// Guard for one poll of a session. When dropped, it books the remaining change of the heap and clears this
+/// thread's current account.
 struct Charging;
 
 impl Drop for Charging {
@@ -97,7 +114,7 @@ impl Drop for Charging {
 }
 
 impl Account {
-    /// Adds an account to a budget, until [`Account::close`].
+    /// Creates an account and registers it with `budget`, where it stays until [`Account::close`].
     pub fn open(budget: &Arc<MemoryBudget>) -> Arc<Account> {
         let account = Arc::new(Account {
             budget: budget.clone(),
@@ -112,19 +129,22 @@ impl Account {
         account
     }
 
-    /// Removes the account, whose session has closed its databases. Its charges last until they are dropped.
+    /// Unregisters the account, after its session has closed its databases. Reservations in [`Pool::Buffers`]
+    /// remain until they are dropped.
     pub fn close(&self) {
         self.set_heap_size(0);
         self.budget.accounts.lock().remove(&std::ptr::from_ref(self).addr());
     }
 
-    /// Returns the account of the session that this thread runs.
+    /// Returns the account of the session that this thread is currently running, if any.
     pub(super) fn current() -> Option<Arc<Account>> {
-        // The host may use SQLite while its thread ends.
+        // The host application may call SQLite while one of its threads exits and thread-local variables are
+        // already destroyed.
         CURRENT.try_with(|current| current.borrow().clone()).ok()?
     }
 
-    /// Runs the session of this account, which must stay in one task.
+    /// Runs the future of a session, and books the memory that each poll allocates or frees to this account.
+    /// The session must stay in one task, because only the first waker is stored.
     pub async fn run<F: Future>(self: &Arc<Account>, mut session: Pin<&mut F>) -> F::Output {
         poll_fn(|context| {
             self.waker.get_or_init(|| context.waker().clone());
@@ -136,7 +156,7 @@ impl Account {
         .await
     }
 
-    /// Returns how many bytes of a pool the session holds.
+    /// Returns the number of bytes that the session holds in `pool`.
     pub fn size(&self, pool: Pool) -> u64 {
         self.sizes[pool as usize].load(Relaxed)
     }
@@ -145,7 +165,8 @@ impl Account {
         self.size(Pool::Heap) + self.size(Pool::Buffers)
     }
 
-    /// Sets how many bytes of the heap the session holds. Only the session may call this.
+    /// Sets the number of bytes that the session holds in SQLite's heap, regardless of the limit. Only the
+    /// session itself may call this.
     pub fn set_heap_size(&self, size: u64) {
         let before = self.sizes[Pool::Heap as usize].swap(size, Relaxed);
         if size > before {
@@ -155,7 +176,8 @@ impl Account {
         }
     }
 
-    /// Lets the session count together with all others that have this tenant.
+    /// Assigns the session to a tenant. The memory of all sessions with an equal `tenant` is added up when
+    /// the largest holder is chosen.
     pub fn set_tenant(&self, tenant: impl Hash) {
         self.tenant.store(self.budget.tenant_hasher.hash_one(tenant), Relaxed);
     }
@@ -164,7 +186,7 @@ impl Account {
         self.tenant.load(Relaxed)
     }
 
-    /// Leaves an order for the session.
+    /// Leaves a command for the session, and wakes its task.
     pub fn give_order(&self, order: Order) {
         match order {
             Order::ShrinkCaches => self.must_shrink.store(true, Relaxed),
@@ -173,13 +195,14 @@ impl Account {
         self.waker.get().into_iter().for_each(Waker::wake_by_ref);
     }
 
-    /// Takes [`Order::Evict`] back.
+    /// Withdraws a pending [`Order::Evict`].
     pub fn cancel_eviction(&self) {
         self.evicted_size.store(0, Relaxed);
     }
 
-    /// Waits for an order, within [`Account::run`]. An eviction lapses if the session has freed half of its
-    /// memory meanwhile, as at the end of a large request.
+    /// Waits for the next command. Must be awaited inside [`Account::run`]. An eviction does not take effect
+    /// if the session has freed at least half of its memory since the request, as happens at the end of a
+    /// large request.
     pub async fn order(&self) -> Order {
         poll_fn(|_| {
             if self.must_shrink.load(Relaxed) {
@@ -196,7 +219,8 @@ impl Account {
         .await
     }
 
-    /// Counts the eviction of the session. Returns false if it was counted before.
+    /// Counts this session in [`MemoryBudget::evictions`]. Returns false if the session has been counted
+    /// before.
     pub fn note_eviction(&self) -> bool {
         let is_first = !self.is_eviction_noted.swap(true, Relaxed);
         self.budget.evictions.fetch_add(is_first.into(), Relaxed);
