@@ -1,19 +1,39 @@
-//! Client of a cluster. Finds the leader, sends SQL to it, and finds the next one if it changes. Programs use
-//! it through the crate `dqlite`, which exports the public API. The rest changes without notice.
+//! Connects an application to a dqlite cluster, which replicates SQLite databases with Raft.
 //!
-//! A folder imports only from those below it:
+//! Only the Raft leader accepts writes, and the leader can change at any time. The client hides this from the
+//! application: it finds the leader, sends SQL to it, and moves on to the next leader after a failover. A
+//! failed call is retried only if the call has certainly committed nothing.
+//!
+//! Applications use this crate through the crate `dqlite`, which re-exports the public API. Everything that
+//! `dqlite` does not re-export may change without notice.
+//!
+//! # The SQL client
+//!
+//! The SQL client sends statements, which a server executes. It consists of layers, and each layer imports
+//! only from the layers below it:
 //!
 //! ```text
-//! api         Client, Database, Transaction, Connection, the C client: thin users of `execution`
-//! execution   the one path of a statement: run it, retry it, settle a lost commit
-//! routing     which server gets it: leader, follower reads, pool
-//! transport   connection to one server, on the async runtime of the caller
-//! rules       framing, backoff, silence and outcomes, without input and output
-//! values      values, rows, errors, SQL text
+//! api         what applications call: Client, Database, Transaction, Connection; the base of the C API
+//! execution   runs a statement, retries it, and finds out whether a commit without a response has succeeded
+//! routing     chooses the server (the leader, or a follower for reads) and pools the connections
+//! transport   talks to one server, on the async runtime of the caller
+//! rules       decides about framing, backoff, unresponsive servers and lost commits, without any I/O
+//! values      defines values, rows and errors, and classifies SQL text
 //! ```
 //!
-//! `pages` is the client for programs with their own SQLite. It stands beside `execution`, and has blocking
-//! sockets of its own.
+//! `blocking` wraps the SQL client for applications without an async runtime, and `config` has its defaults
+//! and limits.
+//!
+//! # The page client
+//!
+//! A page client runs its own SQLite and exchanges database pages, not SQL, with the cluster. This lets an
+//! unmodified SQLite application use a cluster.
+//!
+//! * `pages` fetches, caches and commits the pages. It shares `rules` and the search for the leader with the
+//!   SQL client, but has blocking sockets of its own.
+//! * `main_file` presents these pages to SQLite as a database file with a write-ahead log.
+//! * `link_file` parses the small text files that stand in place of an SQLite file and name a database in a
+//!   cluster.
 
 #![forbid(unsafe_code)]
 
@@ -57,7 +77,7 @@ pub use values::{
 pub use wire::changes::{Change, Position};
 pub use wire::role::Role;
 
-// For the node, the C API and the program.
+// The items below are not public API. The node, the C API and the `dqlite` command use them.
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub use api::page_copy;

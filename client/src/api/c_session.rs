@@ -1,11 +1,14 @@
-//! Use of a database by one thread that waits for each result, in the manner of SQLite's C API. The C client
-//! is a layer above it.
+//! Implements the blocking, SQLite-style calls (prepare, bind, step, reset) behind the client's C API.
 //!
-//! The thread of the caller runs everything, on a runtime of the session, so an idle session costs no thread.
-//! Only the lookup of a host name and a connect function of the application get a thread for a moment.
+//! The Rust client is async, but a C program expects each call to block until it has a result. So every
+//! [`CSession`] owns a single-threaded tokio runtime, and the calling thread drives that runtime for the
+//! duration of a call. An idle session therefore costs no thread. Only two things briefly get a thread of
+//! their own: the lookup of a host name, and a connect callback that the application has installed.
 //!
-//! A socket carries the rows of one statement at a time. If another statement needs it before they are all
-//! read, the rest of them is set aside: see `set_rows_aside`.
+//! SQLite also lets a program interleave statements, for example to run an UPDATE for each row of a SELECT.
+//! But a socket carries the rows of only one statement at a time. So if another statement needs the socket
+//! while rows are still arriving, the session first sets those rows aside: it buffers them in memory, or it
+//! leaves the socket to the unfinished statement and opens a new socket. `set_rows_aside` makes this choice.
 
 use std::io;
 use std::pin::pin;
@@ -29,37 +32,41 @@ use crate::values::{
     Want,
 };
 
-/// Longest time that closing a C client waits for a connect function, in milliseconds.
+/// Longest time for which closing a session waits for a running connect callback, in milliseconds.
 const CLOSE_TIMEOUT_MS: u64 = 10_000;
 
-/// Size in bytes of unread rows, and time to receive them, beyond which a second socket is cheaper.
+/// Limits for buffering the unread rows of a result: their size in bytes, and the time to receive them.
+/// Beyond either limit, opening a second socket is cheaper.
 const SET_ASIDE_SIZE: usize = 1 << 20;
 const SET_ASIDE_TIME: Duration = Duration::from_millis(100);
 
-/// Interrupter of the calls of a session, for other threads.
+/// Lets other threads interrupt the calls of a [`CSession`].
 #[derive(Default)]
 pub struct Interrupter {
     count: AtomicUsize,
     notify: Notify,
 }
 
-/// Interruption of one call. It is created when the call begins and serves all its parts, so that it also
-/// notices what happens between them.
+/// Tells one call whether it has been interrupted.
+///
+/// The value is created when the call starts and is passed to every step of the call. So the call also
+/// notices an interruption that arrives between two steps.
 #[derive(Clone, Copy)]
 pub struct Interruption<'a> {
     interrupter: &'a Interrupter,
-    /// Number of interruptions before the call.
+    /// Value of the interrupter's counter when the call started.
     before: usize,
 }
 
 impl Interrupter {
-    /// Interrupts the call that is under way, if any.
+    /// Interrupts the running call. Has no effect if no call is running.
     pub fn interrupt(&self) {
         self.count.fetch_add(1, Ordering::SeqCst);
         self.notify.notify_waiters();
     }
 
-    /// Returns the interruption of a call that begins now.
+    /// Returns the [`Interruption`] for a call that is about to start. Earlier interruptions do not affect
+    /// that call.
     pub fn next(&self) -> Interruption<'_> {
         Interruption { interrupter: self, before: self.count.load(Ordering::SeqCst) }
     }
@@ -71,7 +78,8 @@ impl Interruption<'_> {
     }
 
     async fn wait(self) {
-        // It also notices what happens before it is polled.
+        // The future is created before the check, and sees every notification from its creation on, even
+        // before its first poll. So no interruption is missed.
         let notified = self.interrupter.notify.notified();
         if !self.has_happened() {
             notified.await;
@@ -79,33 +87,37 @@ impl Interruption<'_> {
     }
 }
 
-/// Connection to a database, with any number of statements.
+/// Blocking connection to a database, on which any number of prepared statements can be in progress.
 pub struct CSession {
-    /// Database, with the time limit of the current call or transaction.
+    /// The database, with the timeout of the current call or transaction.
     database: Database,
     session: Session,
-    /// Time limit of each call from the end of the open transaction on.
+    /// Timeout that the application has set. It takes effect as soon as no transaction is open.
     timeout: Duration,
-    /// Result whose further rows arrive on the socket of the connection.
+    /// The unfinished result whose remaining rows are arriving on the session's socket.
     streaming: Option<Weak<ResultId>>,
     set_aside: Vec<SetAside>,
     watch: Watch,
-    /// Runtime of all sockets. It is taken out only when the session is dropped.
+    /// Runtime that drives all sockets of the session. It is `None` only while the session is being dropped.
     runtime: Option<Runtime>,
 }
 
-/// Identity of an incomplete result. It belongs to the statement, which may be freed without the session.
+/// Identifies an unfinished result by the address of its allocation.
+///
+/// The statement owns the id, and the session holds only weak references. This is because the application may
+/// free a statement without involving the session.
 struct ResultId;
 
-/// Further rows of a result that had to leave the connection to another statement.
+/// Remaining rows of a result that had to make room for another statement on the session's socket.
 struct SetAside {
     id: Weak<ResultId>,
     batch: RowBatch,
-    /// Socket on which the rest arrives, or the error that follows the batch. `None` if that is complete.
+    /// Continuation after the buffered rows in `batch`: the socket on which more rows arrive, or an error.
+    /// `None` if `batch` completes the result.
     rest: Option<Result<PooledConnection, Error>>,
 }
 
-/// Statement with its parameters and, while it is executed, its rows.
+/// Prepared statement with its bound parameters and, during its execution, its rows.
 pub struct PreparedStatement {
     sql: String,
     outline: Outline,
@@ -114,13 +126,13 @@ pub struct PreparedStatement {
 }
 
 enum Rows {
-    /// The statement was not executed since the last reset.
+    /// The statement has not been executed since its last reset.
     None,
-    /// Received rows, with an id if more follow.
+    /// The rows received so far. The id is present if more rows follow.
     Open(RowBatch, Option<Arc<ResultId>>),
-    /// The statement is committed with a batch whose answer was lost.
+    /// The statement was committed as part of a batch, but the response with its rows was lost.
     Lost,
-    /// The statement has ended, and must be reset before it is executed again.
+    /// The statement has finished, and must be reset before it is executed again.
     Ended,
 }
 
@@ -129,8 +141,9 @@ fn is_for(id: &Weak<ResultId>, own: &Arc<ResultId>) -> bool {
 }
 
 impl CSession {
-    /// Opens a session. Connects when the first call needs it. `prepare_thread` runs at the beginning of each
-    /// further thread.
+    /// Creates a session, which connects when its first call needs a connection.
+    ///
+    /// `prepare_thread` runs at the start of each helper thread that the session's runtime spawns.
     pub fn new(
         database: Database,
         prepare_thread: impl Fn() + Send + Sync + 'static,
@@ -152,12 +165,12 @@ impl CSession {
         })
     }
 
-    /// Returns the database, with the time limit of later calls.
+    /// Returns a handle of the database, with the timeout that was set last.
     pub fn database(&self) -> Database {
         self.database.with_timeout(self.timeout)
     }
 
-    /// Sets the time limit of each call. An open transaction keeps its own.
+    /// Sets the timeout of each call. An open transaction keeps the timeout with which it started.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
         self.apply_timeout();
@@ -169,12 +182,14 @@ impl CSession {
         }
     }
 
-    /// Returns the row id of the last INSERT, and the count of the last statement that changed rows.
+    /// Returns the row id of the last INSERT, and the number of rows that the last INSERT, UPDATE or DELETE
+    /// changed.
     pub fn executed(&self) -> Executed {
         self.session.memory.counters.into()
     }
 
-    /// Waits until something is committed that no earlier call has reported. Returns false after `limit`.
+    /// Waits for a commit that no earlier call of this function has reported. Returns `false` if there is no
+    /// such commit within `limit`.
     pub fn wait(&mut self, limit: Duration, interruption: Interruption<'_>) -> Result<bool, Error> {
         if self.session.is_in_transaction() {
             let text = "a transaction sees no later commits: end it with COMMIT or ROLLBACK before you wait";
@@ -184,7 +199,7 @@ impl CSession {
         run(&self.runtime, interruption, waiting).unwrap_or(Err(Error::NotCommitted(Cause::Interrupted)))
     }
 
-    /// Executes a text of any number of statements, and drops their rows.
+    /// Executes SQL text with any number of statements, and discards their rows.
     pub fn execute(&mut self, sql: &str, interruption: Interruption<'_>) -> Result<(), Error> {
         let text = Statement::new(sql, &[], Want::Nothing);
         if text.outline.statements == 1 {
@@ -197,7 +212,8 @@ impl CSession {
         result
     }
 
-    /// Executes one statement. BEGIN, COMMIT and ROLLBACK have the rules that `dqlite_client_exec` describes.
+    /// Executes one statement, with the rules that `dqlite_client_exec` documents: a plain BEGIN takes the
+    /// write lock, and COMMIT and ROLLBACK end the transaction even if they fail.
     fn statement(
         &mut self,
         mut statement: Statement<'_>,
@@ -229,13 +245,15 @@ impl CSession {
         result
     }
 
-    /// Prepares a statement, so that the server checks its text and counts its parameters.
+    /// Prepares a statement. The server checks the SQL text and counts its parameters.
     pub fn prepare(&mut self, sql: &str, interruption: Interruption<'_>) -> Result<PreparedStatement, Error> {
         let outline = Statement::new(sql, &[], Want::Nothing).single()?.outline;
         let parameters = match outline.kind {
-            // C servers would change the setting already, which then would not be restored.
+            // C dqlite would change the setting as soon as the PRAGMA is prepared. The session would not
+            // record that change, and so would not restore it after a reconnect.
             Kind::Setting => 0,
-            // They must also end a transaction that is lost, for which there is no server to ask.
+            // These statements must also be able to end a lost transaction, when there may be no server to
+            // ask.
             Kind::Commit | Kind::Rollback if self.session.is_in_transaction() => 0,
             Kind::Begin if self.session.transaction == TransactionState::Aborted => 0,
             _ => self.call(interruption, async |call| call.parameters(sql).await)?,
@@ -244,8 +262,12 @@ impl CSession {
         Ok(PreparedStatement { sql: sql.to_owned(), outline, parameters, rows: Rows::None })
     }
 
-    /// Executes statements, each perhaps with its expected changes, as one transaction. Each then has its
-    /// rows. Returns their counters, unless the answer was lost.
+    /// Executes the statements as one transaction. Each statement may come with the number of rows that it
+    /// must change.
+    ///
+    /// Afterwards, [`CSession::step`] returns the rows of each statement. The result has the row id and the
+    /// change count of each statement. It is `None` if the transaction is committed but the response was
+    /// lost.
     pub fn commit(
         &mut self,
         statements: &mut [(&mut PreparedStatement, Option<u64>)],
@@ -272,7 +294,7 @@ impl CSession {
         Ok(Some(counters))
     }
 
-    /// Executes a statement, or continues it. Returns the next row, or `None` at the end.
+    /// Starts or continues the execution of a statement. Returns the next row, or `None` after the last row.
     pub fn step(
         &mut self,
         statement: &mut PreparedStatement,
@@ -321,7 +343,8 @@ impl CSession {
         }
     }
 
-    /// Gets further rows of a result whose `batch` is read.
+    /// Refills `batch`, whose rows have all been read, with the next rows of the result `id`. The rows come
+    /// from the session's socket, or from the place where they were set aside.
     fn receive(
         &mut self,
         id: &Arc<ResultId>,
@@ -341,7 +364,8 @@ impl CSession {
             Some(aside) => return Err(aside.rest.take().and_then(Result::err).unwrap_or_else(rows_lost)),
         };
         let socket = socket.ok_or_else(rows_lost)?;
-        // The next rows may be there already, so that nothing would wait for the interruption.
+        // Check for an interruption first. If the next rows have already arrived, `run` completes without
+        // waiting and would never notice the interruption.
         let frame = match interruption.has_happened() {
             true => None,
             false => run(&self.runtime, interruption, socket.next_frame(deadline)),
@@ -354,17 +378,18 @@ impl CSession {
         Ok(())
     }
 
-    /// Ends the execution of a statement, whose parameters stay.
+    /// Stops the execution of a statement, so that it can be executed again. Its parameters stay bound.
     pub fn reset(&mut self, statement: &mut PreparedStatement, interruption: Interruption<'_>) {
         let Rows::Open(_, Some(id)) = std::mem::replace(&mut statement.rows, Rows::None) else { return };
-        // Closing a socket stops its statement.
+        // If the result has a socket of its own, this closes the socket, which stops the statement on the
+        // server.
         self.set_aside.retain(|aside| !is_for(&aside.id, &id));
         if self.streaming.take_if(|streaming| is_for(streaming, &id)).is_some() {
             let _ = self.call(interruption, async |call| call.review().await);
         }
     }
 
-    /// Runs a call of the connection in this thread until it ends or is interrupted.
+    /// Runs `work` as one call of the session, on the calling thread, until it completes or is interrupted.
     fn call<T>(
         &mut self,
         interruption: Interruption<'_>,
@@ -383,14 +408,16 @@ impl CSession {
         })
     }
 
-    /// Frees the connection from a result that is not read to its end. A short rest is kept in memory. A long
-    /// one keeps the socket, unless a transaction or temporary tables depend on it: then it is kept in
-    /// memory, too.
+    /// Frees the session's socket from a result that has not been read to its end.
+    ///
+    /// If few rows remain, they are buffered in memory. Otherwise the result keeps the socket, and the
+    /// session connects again for its next statement. That is impossible while a transaction or a temporary
+    /// table depends on the socket. In that case all remaining rows are buffered, up to `COLLECTED_SIZE_MAX`.
     fn set_rows_aside(&mut self, id: Weak<ResultId>, interruption: Interruption<'_>) -> Result<(), Error> {
         let deadline = deadline_after(self.database.timeout);
         let is_replaceable = self.session.is_replaceable();
         let mut batch = RowBatch::default();
-        // The statement has the last rows already.
+        // If the socket is ready for a request, the statement has already received its last rows.
         let Some(socket) = self.session.socket.as_mut().filter(|socket| !socket.is_ready()) else {
             return Ok(());
         };
@@ -424,8 +451,8 @@ impl CSession {
     }
 }
 
-/// Adds the further rows of a result to `batch`, until they end or have more than `size_max` bytes. If the
-/// future is dropped, no row is lost.
+/// Appends the remaining rows of a result to `batch`, until the result ends or `batch` exceeds `size_max`
+/// bytes. Cancellation safe: dropping the future loses no row.
 async fn receive(
     socket: &mut PooledConnection,
     batch: &mut RowBatch,
@@ -454,7 +481,7 @@ impl Drop for CSession {
 }
 
 impl PreparedStatement {
-    /// Sets a parameter, whose number begins at 1.
+    /// Binds a value to a parameter. As in SQLite, the first parameter has the number 1.
     pub fn bind(&mut self, number: i32, value: Value) -> Result<(), Error> {
         if !matches!(self.rows, Rows::None) {
             return Err(Error::Misuse("the statement is executed: reset it before you bind".into()));
@@ -468,7 +495,7 @@ impl PreparedStatement {
     }
 }
 
-/// Runs a future in this thread until it ends. Returns `None` if it is interrupted.
+/// Runs a future to completion on the calling thread. Returns `None` if the call is interrupted first.
 fn run<T>(
     runtime: &Option<Runtime>,
     interruption: Interruption<'_>,
@@ -481,7 +508,7 @@ fn run<T>(
         work.as_mut().poll(&mut Context::from_waker(Waker::noop()))
     };
     match first {
-        // This is the usual case, because the connection itself waits for the answer.
+        // This is the usual case, because a `WaitingStream` blocks for the response inside its poll.
         Poll::Ready(result) => Some(result),
         Poll::Pending => runtime.block_on(async {
             tokio::select! {

@@ -1,4 +1,8 @@
-//! Client of a cluster, and its settings.
+//! Defines [`Client`], the entry point of the SQL client, and the builder that configures it.
+//!
+//! An application creates one client for each cluster, from the addresses of one or more servers. The client
+//! owns the connection pool and remembers which server is the leader. Its clones and all [`Database`] handles
+//! that it returns share this state, so the search for the leader is not repeated for each of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,9 +13,9 @@ use crate::routing::server_list::store::ServerStore;
 use crate::routing::{Database, Locator, Pool};
 use crate::transport::Dialer;
 
-/// Client of a cluster.
+/// Client of a dqlite cluster. It finds the leader, pools connections, and returns handles of databases.
 ///
-/// Copies are cheap and share their connections, which belong to the async runtime that opened them.
+/// Clones are cheap and share their connections. Each connection belongs to the async runtime that opened it.
 ///
 /// ```no_run
 /// use dqlite::{Client, params};
@@ -25,10 +29,12 @@ use crate::transport::Dialer;
 /// ```
 ///
 /// # Administration
-/// The methods that change the cluster return [`Sql`](crate::Error::Sql) if the leader refuses the change,
-/// and [`NotCommitted`](crate::Error::NotCommitted) if no leader responds within the time limit. They return
-/// [`Unknown`](crate::Error::Unknown) if the leadership ends meanwhile: [`Client::servers`] then shows
-/// whether the change was made.
+/// The methods that change the cluster can fail in three ways:
+///
+/// * [`Sql`](crate::Error::Sql): the leader refused the change.
+/// * [`NotCommitted`](crate::Error::NotCommitted): no leader responded within the timeout.
+/// * [`Unknown`](crate::Error::Unknown): the leader lost its leadership while it was making the change. Call
+///   [`Client::servers`] to see whether the change was made.
 #[derive(Clone)]
 pub struct Client {
     pub(super) pool: Arc<Pool>,
@@ -36,7 +42,7 @@ pub struct Client {
     pub(super) lookup_timeout: Duration,
 }
 
-/// Settings of a [`Client`].
+/// Configures and creates a [`Client`]. See [`Client::builder`].
 pub struct ClientBuilder {
     addresses: Vec<String>,
     dialer: Dialer,
@@ -48,13 +54,16 @@ pub struct ClientBuilder {
 }
 
 impl Client {
-    /// Returns a client for the cluster of these servers. One address is enough if that server is reachable:
-    /// the client learns the others. Connects when the first call needs it.
+    /// Creates a client with default settings for the cluster that these servers belong to.
+    ///
+    /// One address is enough if that server is reachable, because the client learns the other addresses from
+    /// the cluster. The client does not connect until the first call needs a connection.
     pub fn new<A: Into<String>>(addresses: impl IntoIterator<Item = A>) -> Client {
         Client::builder(addresses).build()
     }
 
-    /// Returns the settings of a client, with their default values.
+    /// Returns a builder for a client of the cluster that these servers belong to. All settings start with
+    /// their default values.
     ///
     /// ```
     /// use std::time::Duration;
@@ -74,26 +83,30 @@ impl Client {
         }
     }
 
-    /// Returns the same client with another time limit for each call.
+    /// Returns a clone of the client with a different timeout for each call. The clone shares the connections
+    /// of the original.
     pub fn with_timeout(&self, timeout: Duration) -> Client {
         Client { timeout, ..self.clone() }
     }
 
-    /// Returns a database of the cluster.
+    /// Returns a handle of the database with this name. This sends no request, and the database does not need
+    /// to exist yet.
     pub fn database(&self, name: &str) -> Database {
         Database { pool: self.pool.clone(), name: name.into(), timeout: self.timeout, max_staleness_ms: None }
     }
 }
 
 impl ClientBuilder {
-    /// Sets the method of connecting to servers. The default is [`Dialer::tcp`].
+    /// Sets how the client connects to servers, for example with TLS. The default is [`Dialer::tcp`].
     pub fn dialer(mut self, dialer: Dialer) -> ClientBuilder {
         self.dialer = dialer;
         self
     }
 
-    /// Sets the store for the list of servers. Without one, the client keeps the list in memory, and asks the
-    /// given addresses first after a restart.
+    /// Sets where the client saves the list of servers that it learns from the cluster.
+    ///
+    /// Without a store, the list is kept only in memory. After a restart of the application, the client then
+    /// knows only the addresses that were passed to the builder.
     ///
     /// ```
     /// use dqlite::{Client, YamlStore};
@@ -105,35 +118,39 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the time limit of each call, which includes the search for the leader and all retries. The
-    /// default is 20 seconds, enough for an election in every cluster.
+    /// Sets the timeout of each call, which includes the search for the leader and all retries. The default
+    /// is 20 seconds, which is enough for an election in every cluster.
     pub fn timeout(mut self, timeout: Duration) -> ClientBuilder {
         self.timeout = timeout;
         self
     }
 
-    /// Sets the largest number of connections that are used at a time, at least 1. Further calls wait. The
-    /// default is 16. Those of [`Database::connection`] do not count.
+    /// Sets the maximum number of pooled connections that are in use at the same time. Further calls wait for
+    /// a free connection.
+    ///
+    /// The default is 16, and the minimum is 1. Connections from [`Database::connection`] do not count toward
+    /// this limit.
     pub fn pool_size(mut self, connections: usize) -> ClientBuilder {
         self.pool_size = connections.max(1);
         self
     }
 
-    /// Sets SQL text that each new connection executes first, for settings such as
-    /// `PRAGMA foreign_keys = OFF`. Its rows are dropped.
+    /// Sets SQL text that every new connection executes first, for settings such as
+    /// `PRAGMA foreign_keys = OFF`. Any rows that the text returns are discarded.
     pub fn setup(mut self, sql: &str) -> ClientBuilder {
         self.setup = Some(sql.to_owned());
         self
     }
 
-    /// Sets the cluster to which the client keeps, instead of the first one that it meets.
+    /// Pins the client to the cluster with this id. With `None`, the client stays with the first cluster that
+    /// it reaches.
     #[doc(hidden)]
     pub fn cluster(mut self, cluster: Option<ClusterId>) -> ClientBuilder {
         self.cluster = cluster;
         self
     }
 
-    /// Returns the client.
+    /// Creates the client. It does not connect until the first call needs a connection.
     pub fn build(self) -> Client {
         let locator = Locator::new(self.dialer, self.store, self.addresses, self.cluster);
         let pool = Pool::new(locator, self.pool_size, self.setup);

@@ -1,4 +1,9 @@
-//! Administration of a cluster: its servers and their roles.
+//! Implements the administrative methods of [`Client`], which inspect a cluster and change its membership.
+//!
+//! Requests that change the cluster, such as adding a server or transferring the leadership, go to the
+//! leader. They are retried until the timeout, but only while it is certain that they have had no effect.
+//! Requests about a single server go to the address that the caller names, so they also work while the
+//! cluster has no leader.
 
 use std::time::Duration;
 
@@ -16,24 +21,25 @@ use crate::wire::request::{self, Request};
 use crate::wire::response::Response;
 use crate::wire::role::Role;
 
-/// Data with which role management compares servers.
+/// Properties of a server that the leader considers when it assigns roles. See [`Client::describe`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Metadata {
-    /// Number of the failure domain, for instance of a building. Voters are spread over different domains.
+    /// Number of the server's failure domain, such as its rack or building. The leader spreads the voters
+    /// over different domains.
     pub failure_domain: u64,
-    /// Weight of the server. Those with lower weights become voters first.
+    /// Weight of the server. Servers with a lower weight are preferred as voters.
     pub weight: u64,
 }
 
-/// Knowledge of a single server about its cluster, from [`Client::view_of`].
+/// A single server's view of its cluster, as returned by [`Client::view_of`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerView {
-    /// Leader that the server knows. Only voters name one.
+    /// The leader, as far as this server knows. Only voters report a leader.
     pub leader: Option<Server>,
-    /// Servers of the cluster with their roles. The list of a spare may be old, because the leader sends it
-    /// no changes.
+    /// The servers of the cluster with their roles. On a spare this list may be out of date, because the
+    /// leader replicates nothing to spares.
     pub servers: Vec<Server>,
-    /// Data of the server itself.
+    /// Failure domain and weight of this server.
     pub metadata: Metadata,
 }
 
@@ -55,12 +61,16 @@ fn metadata(response: Response) -> Result<Metadata, CallError> {
     }
 }
 
-/// Administration. All methods send their request to the leader, unless they name a server.
+/// Administration of the cluster. A method that takes the address of the server to ask sends its request
+/// there. All other methods send their request to the leader.
 impl Client {
-    /// Returns the digest that a database had on the server with this address after the log entry `index`.
-    /// Returns `None` if the database has not changed since, in which case the table `dqlite_digests` has the
-    /// digest, or if the server does not know it. A server knows those of the last 16,384 entries, as far as
-    /// it has applied them since its start.
+    /// Returns the digest (a checksum of the content) that `database` had after the log entry `index`, as
+    /// recorded by the server at `address`.
+    ///
+    /// Returns `None` in two cases. If the database has not changed since `index`, its current digest
+    /// applies, which is in the table `dqlite_digests`. Or the server does not know the digest: a server
+    /// remembers the digests of the last 16,384 entries, and only of entries that it has applied since it
+    /// started.
     ///
     /// # Errors
     /// [`Error::NotCommitted`] if the server does not respond.
@@ -78,35 +88,38 @@ impl Client {
         self.in_time(asking).await.map_err(CallError::for_read)
     }
 
-    /// Returns the servers of the cluster.
+    /// Returns the servers of the cluster with their roles, as the leader knows them.
     ///
     /// # Errors
-    /// [`Error::NotCommitted`] if no leader responds within the time limit.
+    /// [`Error::NotCommitted`] if no leader responds within the timeout.
     pub async fn servers(&self) -> Result<Vec<Server>, Error> {
         let response = self.ask_leader(Request::Cluster { format: 1 }).await?;
         servers(response).map_err(CallError::for_read)
     }
 
-    /// Returns the leader of the cluster.
+    /// Returns the id and the address of the current leader.
     ///
     /// # Errors
-    /// [`Error::NotCommitted`] if no leader responds within the time limit.
+    /// [`Error::NotCommitted`] if no leader responds within the timeout.
     pub async fn leader(&self) -> Result<Server, Error> {
         let stepped_down = || Error::NotCommitted(Cause::NoLeader("the leader has just stepped down".into()));
         let leader = leader_in(self.ask_leader(Request::Leader).await?).map_err(CallError::for_read)?;
         leader.ok_or_else(stepped_down)
     }
 
-    /// Adds a server to the cluster, as a spare. [`Client::assign`] gives it another role.
+    /// Adds a server to the cluster as a spare, which neither replicates nor votes. Use [`Client::assign`] to
+    /// give it another role.
     ///
     /// # Errors
-    /// See [Administration](Client#administration). The id or the address may belong to a server already.
+    /// See [Administration](Client#administration). The leader refuses an id or an address that already
+    /// belongs to a server.
     pub async fn add(&self, id: u64, address: &str) -> Result<(), Error> {
         let address = Bytes::copy_from_slice(address.as_bytes());
         self.ask_leader(Request::Add(request::Server { id, address })).await.and_then(done)
     }
 
-    /// Gives a server another role. For a new voter, this waits until it has received all data.
+    /// Changes the role of a server. When the server is promoted to voter, the call waits until the server
+    /// has received all data.
     ///
     /// # Errors
     /// See [Administration](Client#administration).
@@ -122,26 +135,32 @@ impl Client {
         self.ask_leader(Request::Remove { id }).await.and_then(done)
     }
 
-    /// Gives a server another address, without any check of the nodes there. A node of this library that is
-    /// started at another address needs no such call.
+    /// Changes the address of a server in the cluster's configuration. Nothing checks which nodes run at the
+    /// old and the new address.
+    ///
+    /// A node of this library does not need this call: when it is started at a new address, it has the
+    /// configuration updated by itself.
     ///
     /// # Errors
-    /// See [Administration](Client#administration). The address may belong to another server. Leaders of C
-    /// dqlite and of early 0.1.0 refuse the request.
+    /// See [Administration](Client#administration). The leader refuses an address that belongs to another
+    /// server. A leader that runs C dqlite or early 0.1.0 does not support the request.
     pub async fn move_server(&self, id: u64, address: &str) -> Result<(), Error> {
         self.ask_leader(about_move(MoveAction::Move, id, address)).await.and_then(done)
     }
 
-    /// Makes the node at `node` accept a server at another address, without a leader, as `dqlite move`
-    /// does when a majority has moved.
+    /// Makes the node that listens at `node` accept the server `id` at the new address `address`.
+    ///
+    /// This needs no leader. `dqlite move` uses it when a majority of the servers have changed their
+    /// addresses, so that they cannot elect one.
     ///
     /// # Errors
-    /// Fails if that node does not answer or refuses.
+    /// Fails if the node does not respond, or refuses the request.
     pub async fn admit(&self, node: &str, id: u64, address: &str) -> Result<(), Error> {
         self.ask(node, about_move(MoveAction::Admit, id, address)).await.and_then(done)
     }
 
-    /// Transfers the leadership to a voter, or to any voter that is up to date.
+    /// Transfers the leadership to the voter with the id `to`. With `None`, the leader chooses a voter that
+    /// is up to date.
     ///
     /// # Errors
     /// See [Administration](Client#administration).
@@ -153,8 +172,8 @@ impl Client {
         transferred.and_then(done)
     }
 
-    /// Returns what the server with this address knows about its cluster. This works without a leader.
-    /// Servers that cannot reach one another may know different leaders.
+    /// Returns what the server at `address` knows about its cluster. This works without a leader. Servers
+    /// that cannot reach one another may report different leaders.
     ///
     /// # Errors
     /// [`Error::NotCommitted`] if the server does not respond.
@@ -170,20 +189,23 @@ impl Client {
         self.in_time(view).await.map_err(CallError::for_read)
     }
 
-    /// Returns one of the tables that a server has about itself, for instance `dqlite_status`. This works
-    /// without a leader. docs/status.md describes the tables. Ids of servers are the 64 bits of an `i64`
-    /// here, and unsigned numbers in the columns `id_text` and `leader_id_text`.
+    /// Reads a status table, such as `dqlite_status`, from the server at `address`. This works without a
+    /// leader.
+    ///
+    /// docs/status.md describes the tables. SQLite has no unsigned integers, so the 64 bits of a server id
+    /// appear as an `i64`, which may be negative. The columns `id_text` and `leader_id_text` show the ids as
+    /// unsigned numbers.
     ///
     /// # Errors
-    /// [`Error::Sql`] if the server has no such table, as C dqlite. [`Error::NotCommitted`] if it does not
-    /// respond.
+    /// [`Error::Sql`] if the server has no such table, which is the case with C dqlite.
+    /// [`Error::NotCommitted`] if the server does not respond.
     pub async fn status_of(&self, address: &str, table: &str) -> Result<Vec<Row>, Error> {
         table_request(table).map_err(CallError::for_read)?;
         let reading = async { table_of(&mut self.dial(address).await?, table).await };
         self.in_time(reading).await.map_err(CallError::for_read)
     }
 
-    /// Returns the metadata of the server with this address.
+    /// Returns the failure domain and the weight of the server at `address`.
     ///
     /// # Errors
     /// [`Error::NotCommitted`] if the server does not respond.
@@ -191,23 +213,25 @@ impl Client {
         metadata(self.ask(address, Request::Describe { format: 0 }).await?).map_err(CallError::for_read)
     }
 
-    /// Sets the weight of the server with this address, until it stops.
+    /// Sets the [weight](Metadata::weight) of the server at `address`. The new weight lasts until that server
+    /// stops.
     ///
     /// # Errors
-    /// [`Error::NotCommitted`] if the server cannot be reached, [`Error::Unknown`] if it does not respond.
+    /// [`Error::NotCommitted`] if the server cannot be reached. [`Error::Unknown`] if the request was sent
+    /// but the server does not respond.
     pub async fn set_weight(&self, address: &str, weight: u64) -> Result<(), Error> {
         self.ask(address, Request::Weight { weight }).await.and_then(done)
     }
 
-    /// Rolls back a transaction of the table `dqlite_blockers` of the server with this address. For the
-    /// program.
+    /// Rolls back a transaction that blocks other writers on the server at `address`. `id` comes from that
+    /// server's table `dqlite_blockers`. Used by the `dqlite` command.
     #[doc(hidden)]
     pub async fn end_transaction(&self, address: &str, id: u64) -> Result<(), Error> {
         self.ask(address, Request::EndTransaction { id }).await.and_then(done)
     }
 
-    /// Tells the leader that a backup has stored everything that was committed to a database until `age` ago.
-    /// For the program.
+    /// Reports to the leader that a backup contains everything that was committed to `database` up to `age`
+    /// ago. Used by the `dqlite` command.
     #[doc(hidden)]
     pub async fn note_backup(&self, database: &str, age: Duration) -> Result<(), Error> {
         let name = Bytes::copy_from_slice(database.as_bytes());
@@ -215,33 +239,40 @@ impl Client {
         self.ask_leader(Request::BackupStored { age_ms, name }).await.and_then(done)
     }
 
-    /// Returns the id of the cluster that the client keeps to, once a server has told it. For the program.
+    /// Returns the id of the cluster that the client is pinned to, or `None` if no server has reported an id
+    /// yet. Used by the `dqlite` command.
     #[doc(hidden)]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.pool.router.locator.cluster()
     }
 
-    /// Makes the client keep to this cluster. Fails if it has met another one already. For the program.
+    /// Pins the client to this cluster. Fails if the client has already reached a different cluster. Used by
+    /// the `dqlite` command.
     #[doc(hidden)]
     pub fn keep_to(&self, cluster: ClusterId) -> Result<(), Error> {
         self.pool.router.locator.keep_to(cluster).map_err(Error::NotCommitted)
     }
 
-    /// Returns the ids of the cluster of the server with this address, if it tells them. For the program.
+    /// Returns the current and former cluster ids of the server at `address`, or `None` if the server does
+    /// not report them. Used by the `dqlite` command.
     #[doc(hidden)]
     pub async fn lineage_of(&self, address: &str) -> Option<Lineage> {
         let asking = async { listing_of(&mut self.dial(address).await?).await };
         self.in_time(asking).await.ok()?.lineage
     }
 
-    /// Waits until the name in an address, if there is one, was looked up once. Has the time limit with which
-    /// the client was built. For the program, which gives each server less time for its answer.
+    /// Waits until the host name in `address`, if it has one, has been resolved once.
+    ///
+    /// This uses the timeout with which the client was built, not that of [`Client::with_timeout`]. The
+    /// `dqlite` command gives each server a shorter timeout for its response, and calls this first so that a
+    /// slow lookup does not use up that time.
     #[doc(hidden)]
     pub async fn await_name(&self, address: &str) -> Result<(), Error> {
         self.pool.router.locator.await_name(address, self.lookup_timeout).await.map_err(CallError::for_read)
     }
 
-    /// Finds the leader, and returns its address. A call that follows at once uses the same connection.
+    /// Finds the leader, connects to it, and returns its address. A call that follows immediately reuses the
+    /// connection.
     #[doc(hidden)]
     pub async fn connect_ahead(&self) -> Result<String, Error> {
         let mut retry = Retry::new(self.timeout);
@@ -272,12 +303,13 @@ impl Client {
             .map_err(CallError::for_write)
     }
 
-    /// Runs a request to one server within the time limit.
+    /// Runs a request to a single server, and fails it when the client's timeout expires.
     async fn in_time<T>(&self, work: impl Future<Output = Result<T, CallError>>) -> Result<T, CallError> {
         timeout_at(deadline_after(self.timeout), work).await.unwrap_or(Err(CallError::Lost(Cause::Timeout)))
     }
 
-    /// Connects to a server for a call that is not retried, so a slow lookup may take most of its time.
+    /// Connects to a server for a call that is not retried. Because there is no second attempt, a slow host
+    /// name lookup may use most of the timeout.
     async fn dial(&self, address: &str) -> Result<ServerConnection, CallError> {
         let locator = &self.pool.router.locator;
         locator.await_name(address, self.timeout - answer_margin(self.timeout)).await?;

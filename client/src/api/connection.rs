@@ -1,4 +1,9 @@
-//! Connection that one user has for itself.
+//! Provides [`Connection`], a dedicated connection to a database that behaves like one SQLite connection.
+//!
+//! Each call on a [`Database`] may use a different pooled connection, so state such as a PRAGMA setting or a
+//! temporary table would not carry over to the next call. A `Connection` has a socket of its own and keeps
+//! that state. When the leader changes, it reconnects and restores what it can. State that cannot be
+//! restored, such as an open transaction, causes an error rather than a silently wrong result.
 
 use std::time::Duration;
 
@@ -9,8 +14,10 @@ use crate::execution::{Call, Session, User};
 use crate::routing::Database;
 use crate::values::{CallError, Error, Executed, Params, Row, RowBatch, Statement, Want, at_most_one};
 
-/// Connection to a database that behaves like one SQLite connection: settings and temporary tables last,
-/// transactions and savepoints are SQL statements, and row id and changes are those of its own statements.
+/// Dedicated connection to a database that behaves like one SQLite connection.
+///
+/// Settings and temporary tables last from one call to the next. Transactions and savepoints are controlled
+/// with SQL statements. The last row id and the change count refer to this connection's own statements.
 ///
 /// ```
 /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
@@ -27,66 +34,71 @@ use crate::values::{CallError, Error, Executed, Params, Row, RowBatch, Statement
 /// ```
 ///
 /// # When the leader changes
-/// The next call connects again, and restores the settings and the row id. The rest cannot be restored:
+/// The next call reconnects, and restores the settings and the last row id. Other state cannot be restored:
 ///
-/// * An open transaction is lost. Every statement returns [`Error::NotCommitted`] until `ROLLBACK`.
-/// * If there were temporary tables, views or triggers, or attached databases, the next statement returns
-///   [`Error::Sql`]. So does every later one that would reach a table which a temporary one had hidden, until
-///   that name is created or dropped again.
-/// * The SQL function `changes()` returns [`Error::Sql`] until the next INSERT, UPDATE or DELETE, and
-///   `total_changes()` begins at 0.
+/// * An open transaction is lost. Every statement returns [`Error::NotCommitted`] until you execute
+///   `ROLLBACK`.
+/// * Temporary tables, views and triggers and attached databases are lost. If there were any, the next
+///   statement returns [`Error::Sql`].
+/// * A lost temporary table may have shadowed a table of the same name in the database. Every later statement
+///   that would reach the shadowed table also returns [`Error::Sql`], until you create or drop the temporary
+///   table again.
+/// * The SQL function `changes()` returns [`Error::Sql`] until the next INSERT, UPDATE or DELETE.
+///   `total_changes()` restarts at 0.
 ///
-/// Dropping the future of a call closes the socket, which stops the statement and has the same consequences.
-/// Dropping the connection rolls an open transaction back.
+/// # Cancellation
+/// Dropping the future of a call closes the socket. This stops the statement, and has the same consequences
+/// as a change of the leader. Dropping the connection rolls back an open transaction.
 pub struct Connection {
     database: Database,
     session: Session,
 }
 
 impl Database {
-    /// Returns a connection of its own that behaves like one SQLite connection. It connects when the first
-    /// call needs it.
+    /// Returns a dedicated [`Connection`] to this database, which behaves like one SQLite connection. Its
+    /// socket is opened by the first call that needs it.
     pub fn connection(&self) -> Connection {
         Connection { database: self.clone(), session: Session::new(User::Connection) }
     }
 }
 
 impl Connection {
-    /// Returns the database.
+    /// Returns the database that this connection belongs to.
     pub fn database(&self) -> &Database {
         &self.database
     }
 
-    /// Sets the time limit of each call.
+    /// Sets the timeout of each later call, which includes the search for the leader and all retries.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.database.timeout = timeout;
     }
 
-    /// Whether a transaction was begun and has not ended. A lost one counts until `ROLLBACK`.
+    /// Returns whether a transaction is open. A lost transaction counts as open until you execute `ROLLBACK`.
     pub fn is_in_transaction(&self) -> bool {
         self.session.is_in_transaction()
     }
 
-    /// Whether the transaction is lost, so that all statements fail until `ROLLBACK`.
+    /// Returns whether the open transaction is lost, for example because the leader has changed. All
+    /// statements then fail until you execute `ROLLBACK`.
     pub fn is_transaction_lost(&self) -> bool {
         self.session.is_transaction_lost()
     }
 
-    /// Returns the row id of the last INSERT, or 0.
+    /// Returns the row id of the last INSERT on this connection, or 0 if there was none.
     pub fn last_insert_id(&self) -> i64 {
         self.session.memory.counters.last_insert_id
     }
 
-    /// Returns the number of rows that the last INSERT, UPDATE or DELETE changed.
+    /// Returns the number of rows that the last INSERT, UPDATE or DELETE on this connection changed.
     pub fn changes(&self) -> u64 {
         self.session.memory.counters.rows_affected
     }
 
-    /// Executes one statement of any kind, and drops its rows.
+    /// Executes one statement of any kind, and discards its rows.
     ///
     /// # Errors
-    /// See [`Error`]. As in SQLite, a transaction stays open after most errors, also after a COMMIT that a
-    /// deferred constraint refuses: see [`Connection::is_in_transaction`].
+    /// See [`Error`]. As in SQLite, a transaction stays open after most errors, even after a COMMIT that
+    /// fails on a deferred constraint. Use [`Connection::is_in_transaction`] to check.
     pub async fn execute(&mut self, sql: &str, params: impl Params) -> Result<Executed, Error> {
         self.statement(Statement::new(sql, &params.values(sql)?, Want::Nothing)).await?;
         Ok(self.session.memory.counters.into())
@@ -101,7 +113,7 @@ impl Connection {
         rows.into_rows().map_err(CallError::for_write)
     }
 
-    /// Executes one statement and converts its rows, see [`Row::to`].
+    /// Executes one statement, and converts each row to a `T` with [`Row::to`].
     ///
     /// # Errors
     /// As for [`Connection::execute`].
@@ -113,10 +125,11 @@ impl Connection {
         self.query(sql, params).await?.iter().map(Row::to).collect()
     }
 
-    /// Executes one statement and converts its only row, see [`Row::to`].
+    /// Executes a statement that must return exactly one row, and converts that row to a `T` with
+    /// [`Row::to`].
     ///
     /// # Errors
-    /// [`Error::NoRows`] if there is none; otherwise as for [`Self::query_optional`].
+    /// [`Error::NoRows`] if the result is empty; otherwise as for [`Self::query_optional`].
     pub async fn query_one<T: DeserializeOwned>(
         &mut self,
         sql: &str,
@@ -125,7 +138,8 @@ impl Connection {
         self.query_optional(sql, params).await?.ok_or(Error::NoRows)
     }
 
-    /// Executes one statement and converts its row if it has one, see [`Row::to`].
+    /// Executes a statement that must return at most one row, and converts that row to a `T` with
+    /// [`Row::to`]. Returns `None` if the result is empty.
     ///
     /// # Errors
     /// [`Error::Decode`] if there are several rows; otherwise as for [`Self::query`].
@@ -137,9 +151,11 @@ impl Connection {
         at_most_one(&self.query(sql, params).await?)
     }
 
-    /// Executes one statement of any kind, and returns its rows as a stream. A statement that writes is
-    /// complete before its first row, so its rows are kept in memory. A stream that is dropped before its end
-    /// is interrupted by the next call.
+    /// Executes one statement of any kind, and returns its rows as a stream.
+    ///
+    /// A statement that writes runs to completion before the stream returns its first row, so all its rows
+    /// are held in memory. If you drop the stream before its end, the next call on this connection interrupts
+    /// the statement.
     ///
     /// # Errors
     /// As for [`Connection::execute`].
@@ -149,11 +165,14 @@ impl Connection {
         Ok(RowStream::new(self.session.socket.as_mut().map(Holder::Borrowed), rows, self.database.timeout))
     }
 
-    /// Executes a text of any number of statements, and drops their rows. Outside of a transaction, it does
-    /// the same as [`Database::execute_batch`], but settings last and a transaction may stay open.
+    /// Executes SQL text with any number of statements, and discards their rows.
+    ///
+    /// Outside a transaction, this works like [`Database::execute_batch`], except that settings last beyond
+    /// the call and the text may leave a transaction open.
     ///
     /// # Errors
-    /// As for [`Connection::execute`]. In a transaction, the statements before the one that fails stay.
+    /// As for [`Connection::execute`]. Inside a transaction, the statements before the failing one keep their
+    /// effect.
     pub async fn execute_batch(&mut self, sql: &str) -> Result<(), Error> {
         Call::new(&self.database, &mut self.session).batch(sql).await
     }

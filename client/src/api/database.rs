@@ -1,4 +1,9 @@
-//! SQL on a [`Database`]: each call takes a connection of the pool, and is a transaction of its own.
+//! Implements the SQL methods of [`Database`], such as `execute`, `query` and `transaction`.
+//!
+//! Each call borrows a connection from the client's pool and is a transaction of its own, unless it
+//! explicitly starts a longer transaction. The next call may get a different connection. So this module
+//! refuses statements whose effect would be tied to one connection, such as BEGIN, CREATE TEMP TABLE, or a
+//! PRAGMA that changes a setting. Otherwise they would appear to succeed and then be forgotten.
 
 use serde::de::DeserializeOwned;
 
@@ -25,7 +30,8 @@ impl Database {
     /// ```
     ///
     /// # Errors
-    /// See [`Error`]. Statements that begin or end a transaction are refused: use [`Database::begin`].
+    /// See [`Error`]. Statements that begin or end a transaction are refused: use [`Database::begin`]
+    /// instead.
     pub async fn execute(&self, sql: &str, params: impl Params) -> Result<Executed, Error> {
         let values = params.values(sql)?;
         let statement = alone(sql, &values, Want::Nothing)?;
@@ -39,8 +45,11 @@ impl Database {
         Ok(session.last_result.into())
     }
 
-    /// Executes PRAGMA statements, and refuses one that changes a setting. Many programs begin by setting
-    /// values that every connection has already. Returns the rows of the last one.
+    /// Executes PRAGMA statements, and fails if one of them actually changes a setting. Returns the rows of
+    /// the last statement that sets a value.
+    ///
+    /// Many applications start by setting values that every connection already has. That is harmless, so this
+    /// function compares each value before and after the statement instead of refusing all such statements.
     async fn confirm_settings(&self, statements: &[Statement<'_>]) -> Result<RowBatch, Error> {
         let confirming = async {
             let mut session = Session::new(User::Batch);
@@ -59,7 +68,8 @@ impl Database {
                 let value = |mut rows: RowBatch| rows.next().ok().flatten().and_then(|row| row.get(0).ok());
                 let before: Option<Value> = value(call.statement(&query).await?);
                 last = call.statement(statement).await?;
-                // This mode is stored in the database at once if it can be. Otherwise it waits for a VACUUM.
+                // SQLite stores an `auto_vacuum` mode in the database immediately if it can, so that change
+                // is not forgotten. Otherwise the mode would only take effect at a VACUUM on this connection.
                 let expected = pragma.auto_vacuum().map(Value::Integer).or(before);
                 if value(call.statement(&query).await?) != expected {
                     return Err(would_be_forgotten(&format!("the setting {}", pragma.setting())));
@@ -70,12 +80,14 @@ impl Database {
         Box::pin(confirming).await
     }
 
-    /// Executes one statement and returns all its rows. It may write, as with `INSERT … RETURNING`, for which
-    /// the client begins and commits a transaction.
+    /// Executes one statement and returns all its rows.
+    ///
+    /// The statement may write, as in `INSERT … RETURNING`. The client then wraps it in a transaction and
+    /// commits it.
     ///
     /// # Errors
-    /// See [`Error`]. A statement that only reads never fails because the leader changes, unless no leader
-    /// responds within the time limit.
+    /// See [`Error`]. A read-only statement never fails because of a change of the leader, unless no leader
+    /// responds within the timeout.
     pub async fn query(&self, sql: &str, params: impl Params) -> Result<Vec<Row>, Error> {
         let values = params.values(sql)?;
         let statement = alone(sql, &values, Want::Everything)?;
@@ -89,7 +101,7 @@ impl Database {
         rows.into_rows().map_err(if only_reads { CallError::for_read } else { CallError::for_write })
     }
 
-    /// Executes one statement and converts its rows into structs, tuples or single values, see [`Row::to`].
+    /// Executes one statement, and converts each row to a struct, a tuple or a single value with [`Row::to`].
     ///
     /// ```
     /// #[derive(serde::Deserialize)]
@@ -114,15 +126,17 @@ impl Database {
         self.query(sql, params).await?.iter().map(Row::to).collect()
     }
 
-    /// Executes one statement and converts its only row, see [`Row::to`].
+    /// Executes a statement that must return exactly one row, and converts that row to a `T` with
+    /// [`Row::to`].
     ///
     /// # Errors
-    /// [`Error::NoRows`] if there is none; otherwise as for [`Self::query_optional`].
+    /// [`Error::NoRows`] if the result is empty; otherwise as for [`Self::query_optional`].
     pub async fn query_one<T: DeserializeOwned>(&self, sql: &str, params: impl Params) -> Result<T, Error> {
         self.query_optional(sql, params).await?.ok_or(Error::NoRows)
     }
 
-    /// Executes one statement and converts its row if it has one, see [`Row::to`].
+    /// Executes a statement that must return at most one row, and converts that row to a `T` with
+    /// [`Row::to`]. Returns `None` if the result is empty.
     ///
     /// # Errors
     /// [`Error::Decode`] if there are several rows; otherwise as for [`Self::query`].
@@ -134,7 +148,8 @@ impl Database {
         at_most_one(&self.query(sql, params).await?)
     }
 
-    /// Executes one statement and returns its rows as a stream, for results of any size.
+    /// Executes one read-only statement and returns its rows as a stream. Use this for results that are too
+    /// large to hold in memory.
     ///
     /// ```
     /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
@@ -152,7 +167,8 @@ impl Database {
         let values = params.values(sql)?;
         let statement = alone(sql, &values, Want::FirstFrame)?;
         if !statement.outline.only_reads {
-            // A statement that writes commits at its end, which a stream may never reach.
+            // A statement that writes commits only after its last row, which the reader of a stream may never
+            // reach.
             return Err(Error::Misuse("a stream cannot write: use `query`, or a transaction".into()));
         }
         let mut session = Session::new(User::Statement);
@@ -161,15 +177,18 @@ impl Database {
         Ok(RowStream::new(socket, rows, self.timeout))
     }
 
-    /// Executes a text of any number of statements on one connection, for instance a schema, and drops their
-    /// rows. A PRAGMA acts as in a script of sqlite3, until the end of the text.
+    /// Executes SQL text with any number of statements, such as a schema, on one connection, and discards
+    /// their rows. As in a script of the `sqlite3` shell, a PRAGMA stays in effect until the end of the text.
     ///
-    /// The text is one transaction, with two exceptions. If it has its own BEGIN and COMMIT, it runs exactly
-    /// as written. And statements that cannot act in a transaction, such as `PRAGMA foreign_keys` and VACUUM,
-    /// run outside: in the middle of the text, they commit what is before them.
+    /// The whole text runs as one transaction, with two exceptions:
+    ///
+    /// * A text with its own BEGIN and COMMIT runs exactly as written.
+    /// * Statements that have no effect or fail inside a transaction, such as `PRAGMA foreign_keys` and
+    ///   VACUUM, run outside of it. In the middle of the text, such a statement commits the statements before
+    ///   it.
     ///
     /// # Errors
-    /// See [`Error`]. If a statement fails, nothing of its transaction has an effect.
+    /// See [`Error`]. If a statement fails, the transaction that contains it is rolled back.
     pub async fn execute_batch(&self, sql: &str) -> Result<(), Error> {
         let is_idle = |kind| matches!(kind, Kind::Setting | Kind::Read);
         if statements(sql).all(|(sql, outline)| is_idle(outline.kind) && Pragma::parse(sql).is_some()) {
@@ -182,12 +201,14 @@ impl Database {
         Call::new(self, &mut Session::new(User::Batch)).batch(sql).await
     }
 
-    /// Executes the statements of a batch as one transaction, in one round trip. Other writers wait only
-    /// while the leader executes them, so this is the fastest form of a transaction. A leader that runs C
-    /// dqlite or a release up to 0.1.2 gets the statements one by one, with the same result.
+    /// Executes the statements of a [`Batch`] as one transaction, in one round trip.
     ///
-    /// Returns the result of each statement. `None` means that the transaction is committed, but that its
-    /// answer was lost with the leader or the connection.
+    /// Other writers wait only while the leader executes the statements, and never for the network. So this
+    /// is the fastest way to run a transaction. If the leader runs C dqlite or a release up to 0.1.2, the
+    /// client sends the statements one by one, with the same result.
+    ///
+    /// Returns the result of each statement. `None` means that the transaction is committed, but that the
+    /// results were lost because the leader changed or the connection failed.
     ///
     /// ```
     /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
@@ -203,16 +224,18 @@ impl Database {
     /// ```
     ///
     /// # Errors
-    /// The error names the statement that has failed, if any. Nothing is committed, except perhaps after
-    /// [`Error::Unknown`].
+    /// The error names the statement that failed, if the failure belongs to one statement. Nothing is
+    /// committed, except possibly after [`Error::Unknown`].
     pub async fn commit(&self, batch: &Batch) -> Result<Option<Vec<BatchResult>>, BatchError> {
         let received = Call::new(self, &mut Session::new(User::Batch)).commit(batch).await?;
         received.map(|received| batch.results(received)).transpose()
     }
 
-    /// Runs a function as a transaction that may write, and commits it if the function succeeds. If the
-    /// transaction is lost without being committed, because the leader changes, it runs the function again,
-    /// until the time limit. The function must therefore have no other effects that cannot be retried.
+    /// Runs `body` in a write transaction, and commits the transaction if `body` succeeds.
+    ///
+    /// If the transaction is lost without being committed, for example because the leader changes, `body`
+    /// runs again in a new transaction, until the timeout. So `body` must not have side effects that are
+    /// unsafe to repeat.
     ///
     /// ```
     /// # async fn example(db: dqlite::Database, id: i64) -> Result<(), dqlite::Error> {
@@ -229,8 +252,9 @@ impl Database {
     /// ```
     ///
     /// # Errors
-    /// The error of the function, after which the transaction is rolled back. [`Error::Unknown`] if no
-    /// leader can tell the outcome of the commit: the transaction is not retried then.
+    /// If `body` returns an error, the transaction is rolled back and that error is returned.
+    /// [`Error::Unknown`] means that no leader could determine whether the commit succeeded. The transaction
+    /// is not retried in that case.
     pub async fn transaction<T, E, F>(&self, mut body: impl FnMut(Transaction) -> F) -> Result<T, E>
     where
         E: From<Error>,
@@ -241,7 +265,7 @@ impl Database {
         loop {
             let outcome = body(Transaction::begin(self, BEGIN, &mut retry).await?.lend(&owner)).await;
             let returned = owner.lock().take();
-            // The function has ended the transaction itself.
+            // `body` has committed or rolled back the transaction itself.
             let Some(tx) = returned else { return outcome };
             if let Some(result) = tx.conclude(outcome, &mut retry).await {
                 return result;
@@ -249,8 +273,8 @@ impl Database {
         }
     }
 
-    /// Begins a transaction that may write. It holds the write lock of the database: other writers wait until
-    /// it ends, or fail.
+    /// Begins a write transaction. The transaction holds the write lock of the database, so other writers
+    /// wait until it ends, or fail at their timeout.
     ///
     /// ```
     /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
@@ -264,16 +288,17 @@ impl Database {
     /// ```
     ///
     /// # Errors
-    /// [`Error::NotCommitted`] if no leader responds or the database stays locked until the time limit.
+    /// [`Error::NotCommitted`] if no leader responds within the timeout, or if the database stays locked for
+    /// that long.
     pub async fn begin(&self) -> Result<Transaction, Error> {
         Transaction::begin(self, BEGIN, &mut Retry::new(self.timeout)).await
     }
 
-    /// Begins a transaction that only reads. All its statements see the same state of the database, and it
-    /// delays no writer.
+    /// Begins a read transaction. All its statements see the same state of the database, and it blocks no
+    /// writer.
     ///
     /// # Errors
-    /// [`Error::NotCommitted`] if no leader responds until the time limit.
+    /// [`Error::NotCommitted`] if no leader responds within the timeout.
     pub async fn begin_read(&self) -> Result<Transaction, Error> {
         Transaction::begin(self, "BEGIN", &mut Retry::new(self.timeout)).await
     }
@@ -288,7 +313,8 @@ fn would_be_forgotten(what: &str) -> Error {
     ))
 }
 
-/// Returns a text that must be one statement, and make sense without others on its connection.
+/// Builds the [`Statement`] for a call on a pooled connection. Fails unless `sql` is exactly one statement
+/// that makes sense without later statements on the same connection.
 fn alone<'a>(sql: &'a str, params: &'a [Value], want: Want) -> Result<Statement<'a>, Error> {
     let statement = Statement::new(sql, params, want).single()?;
     if statement.outline.control != Control::None {

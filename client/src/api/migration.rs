@@ -1,6 +1,13 @@
-//! Numbered migrations of a schema. A table of the database has those that are applied. Each migration is
-//! one transaction, which takes the write lock, reads that table, and adds its row. So any number of programs
-//! may start at once, and an attempt with an unknown outcome can be retried.
+//! Applies numbered schema migrations to a database, each exactly once.
+//!
+//! Several instances of an application often start at the same time, and all of them try to upgrade the
+//! schema. In addition, a failover can hide whether a migration was committed. In both cases a naive
+//! implementation would apply a migration twice.
+//!
+//! The table `_dqlite_migrations` therefore records each applied migration with its number and its SQL text.
+//! A migration runs as one transaction, which takes the write lock, reads that table again, executes the SQL
+//! text, and inserts its own row. An instance that loses the race, or that retries after an unknown outcome,
+//! finds the row and skips the migration.
 
 use super::connection::Connection;
 use crate::routing::Database;
@@ -11,19 +18,21 @@ use crate::wire::result_code::int::CONSTRAINT_FOREIGNKEY;
 
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS main._dqlite_migrations \
     (version INTEGER PRIMARY KEY, sql TEXT NOT NULL, applied_at TEXT NOT NULL)";
-/// Number of attempts for one migration. Each may wait for the write lock for the time limit of a call.
+/// Maximum number of attempts for one migration. Each attempt may wait for the write lock for the full
+/// timeout of a call.
 const ATTEMPTS_MAX: u32 = 5;
 
-/// Migration that is ready to run.
+/// Migration that has been checked and is ready to run.
 #[derive(Default)]
 struct Migration<'a> {
     version: i64,
     text: &'a str,
-    /// Statements without those that the transaction of the migration replaces.
+    /// The statements of `text` without BEGIN, COMMIT and `PRAGMA foreign_keys`. The code that runs the
+    /// migration takes care of those.
     body: String,
-    /// Whether foreign keys are checked at the end instead of being enforced.
+    /// Whether foreign keys are turned off during the migration and checked once at its end.
     suspends_foreign_keys: bool,
-    /// Whether the text asks for foreign keys, which the setup of the client may have turned off.
+    /// Whether the text turns foreign keys on. This matters if the client's setup SQL has turned them off.
     wants_foreign_keys: bool,
 }
 
@@ -43,7 +52,8 @@ impl<'a> Migration<'a> {
                 let sql = sql.trim();
                 return refuse(&format!("is one transaction, so this must be executed by itself: {sql}"));
             } else if !matches!(outline.kind, Kind::Begin | Kind::Commit) {
-                // With foreign keys, DROP TABLE first deletes all rows, and with them those that cascade.
+                // While foreign keys are on, DROP TABLE first deletes all rows of the table, and ON DELETE
+                // CASCADE would delete rows of other tables with them.
                 migration.suspends_foreign_keys |= outline.kind == Kind::Drop && is_about_table(sql);
                 migration.body += sql;
             }
@@ -51,7 +61,7 @@ impl<'a> Migration<'a> {
         Ok(migration)
     }
 
-    /// Executes the migration in the open transaction, and records it.
+    /// Executes the migration in the open transaction, records it in `_dqlite_migrations`, and commits.
     async fn apply(&self, connection: &mut Connection, checks_foreign_keys: bool) -> Result<(), Error> {
         connection.execute(CREATE, []).await?;
         connection.execute_batch(&self.body).await?;
@@ -88,7 +98,8 @@ fn is_about_table(sql: &str) -> bool {
     words.nth(1).is_some_and(|word| word.text().eq_ignore_ascii_case(b"TABLE"))
 }
 
-/// Returns how many of the migrations are applied.
+/// Returns how many migrations the database has applied. Fails unless those are exactly the first migrations
+/// of `all`.
 async fn count_applied(connection: &mut Connection, all: &[Migration<'_>]) -> Result<usize, Error> {
     let sql = "SELECT count(*) FROM main.sqlite_master WHERE name = '_dqlite_migrations'";
     if connection.query_one::<i64>(sql, []).await? == 0 {
@@ -101,7 +112,8 @@ async fn count_applied(connection: &mut Connection, all: &[Migration<'_>]) -> Re
             None => MigrationError::Newer(*version),
             Some(own) if own.version > *version => MigrationError::Unknown(*version),
             Some(own) if own.version < *version => MigrationError::Skipped(own.version),
-            // Line ends depend on the system on which the program was built.
+            // Compare line by line, because line endings depend on the system on which the application was
+            // built.
             Some(own) if !own.text.lines().eq(text.lines()) => MigrationError::Changed(*version),
             Some(_) => continue,
         };
@@ -111,9 +123,12 @@ async fn count_applied(connection: &mut Connection, all: &[Migration<'_>]) -> Re
 }
 
 impl Database {
-    /// Applies those migrations that the database lacks, and returns how many this call has applied. Each has
-    /// a number and SQL text; the numbers must ascend. Several programs may call this at the same time: each
-    /// migration is applied exactly once, as one transaction.
+    /// Applies the migrations that the database does not have yet, and returns how many this call has
+    /// applied.
+    ///
+    /// Each migration is a pair of a number and SQL text, and the numbers must be in ascending order. Several
+    /// applications may call this method at the same time: each migration is applied exactly once, as one
+    /// transaction.
     ///
     /// ```
     /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
@@ -126,16 +141,21 @@ impl Database {
     /// # }
     /// ```
     ///
-    /// The table `_dqlite_migrations` records them. BEGIN and COMMIT in a text are ignored. A migration with
-    /// DROP TABLE or `PRAGMA foreign_keys = OFF` runs without foreign keys, which are checked before its
-    /// commit. So a table can be rebuilt without losing the rows that refer to it.
+    /// The table `_dqlite_migrations` records the applied migrations. BEGIN and COMMIT in the text of a
+    /// migration are ignored.
     ///
-    /// The time limit applies to each statement, and five times to the wait for the migration of another
-    /// program. For long ones, use [`Database::with_timeout`].
+    /// A migration that contains DROP TABLE or `PRAGMA foreign_keys = OFF` runs with foreign keys turned off,
+    /// and the foreign keys are checked once before the commit. So you can rebuild a table without losing the
+    /// rows that refer to it.
+    ///
+    /// The timeout applies to each statement. The call waits up to five times the timeout for a migration
+    /// that another application is running. For long migrations, raise the timeout with
+    /// [`Database::with_timeout`].
     ///
     /// # Errors
-    /// [`Error::Migration`] if the applied migrations are not the first ones of the list. If a migration
-    /// fails, nothing of it has an effect, and those before it stay. The call can always be retried.
+    /// [`Error::Migration`] if the applied migrations are not the first entries of `migrations`. A migration
+    /// that fails has no effect, and the migrations before it stay applied. It is always safe to call this
+    /// method again.
     pub async fn migrate<S: AsRef<str>>(&self, migrations: &[(i64, S)]) -> Result<usize, Error> {
         let all = migrations.iter().map(|(version, text)| Migration::new(*version, text.as_ref()));
         let all: Vec<Migration> = all.collect::<Result<_, _>>()?;
@@ -162,8 +182,11 @@ impl Database {
         }
     }
 
-    /// Applies the first missing migration, on a new connection so that its settings end with it. Returns
-    /// `None` if none is missing, and false if another program has been faster.
+    /// Applies the first missing migration. This uses a new connection, so that the settings of the migration
+    /// do not outlive it.
+    ///
+    /// Returns `None` if no migration is missing, `Some(true)` if this call applied the migration, and
+    /// `Some(false)` if another application applied it first.
     async fn migrate_next(&self, all: &[Migration<'_>]) -> Result<Option<bool>, Error> {
         let mut connection = self.connection();
         let position = count_applied(&mut connection, all).await?;

@@ -1,5 +1,14 @@
-//! Requests by which the program `dqlite` copies the pages of a file into a database. Unlike the page client,
-//! it keeps no pages: those of a commit go from the file to the socket, however many they are.
+//! Uploads the pages of an SQLite file into a database of the cluster, as one transaction.
+//!
+//! The `dqlite` command uses this to import or restore a file without replaying it as SQL. The caller takes
+//! the write lock of the database with [`PageCopy::lock`], and then commits the pages with
+//! [`PageCopy::commit`].
+//!
+//! The module `pages` sends the same requests on behalf of an application's SQLite, but it holds all pages of
+//! a transaction in memory. A file can be larger than memory, so this module streams the pages from the file
+//! to the socket, and reads them again if it has to retry. A retry is safe because it carries the same commit
+//! id and the same base version of the database, so the cluster applies at most one attempt (see
+//! `rules::page_commit`).
 
 use std::io;
 use std::time::Duration;
@@ -18,39 +27,42 @@ use crate::wire::pages::{Checksum, Commit, Committed, Current, Operation, PageRe
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
-/// Number of pages that are sent together, within one time limit.
+/// Number of pages that are written to the socket together. The timeout applies to each such group.
 const SENT_PAGES: usize = 256;
-/// Number of pages for each of which a cluster gets one more second for a commit: 4 MiB.
+/// The timeout of a commit grows by one second for each this many pages (4 MiB).
 const PAGES_PER_SECOND_MIN: usize = 1024;
 
-/// Connection for the pages of one database.
+/// Connection to the leader for uploading pages into one database.
 pub struct PageCopy {
     database: Database,
     connection: Option<ServerConnection>,
 }
 
-/// Reason why a commit has not succeeded.
+/// Reason why [`PageCopy::commit`] failed.
 #[derive(Debug)]
 pub enum CommitError {
-    /// The database has changed or may have. Nothing is committed.
+    /// The database has changed since the base version, or may have. Nothing was committed.
     Conflict,
-    /// The pages cannot be read. Nothing is committed.
+    /// The pages could not be read from their source. Nothing was committed.
     Unreadable(io::Error),
-    /// Any other reason. [`Error::Unknown`] if it may be committed.
+    /// Any other failure. The error is [`Error::Unknown`] if the commit may have succeeded.
     Client(Error),
 }
 
 impl PageCopy {
-    /// Creates the object. Connects later.
+    /// Prepares an upload into `database`. The first request opens the connection.
     pub fn new(database: &Database) -> PageCopy {
         PageCopy { database: database.clone(), connection: None }
     }
 
-    /// Takes the write lock, which ends with the next commit or with this object. Returns the newest version
-    /// and its page 1, or `None` if the leader serves no pages or does not let this client write them.
+    /// Takes the write lock of the database. The lock is released by the next commit, or when this object is
+    /// dropped.
+    ///
+    /// Returns the newest version of the database and its page 1. Returns `None` if the leader does not
+    /// support page requests, or does not allow this client to write pages.
     ///
     /// # Errors
-    /// [`Error::NotCommitted`] if there is no leader or no lock within the time limit.
+    /// [`Error::NotCommitted`] if the client finds no leader or does not get the lock within the timeout.
     pub async fn lock(&mut self) -> Result<Option<(Current, [u8; PAGE_SIZE])>, Error> {
         let mut retry = Retry::new(self.database.timeout);
         loop {
@@ -89,8 +101,11 @@ impl PageCopy {
         Ok(locked)
     }
 
-    /// Commits the pages with these ascending numbers on the version `base`, which gives the database `size`
-    /// pages. `read` fills in the image of a page, again for each retry after a failure.
+    /// Commits pages on top of the version `base`. `numbers` lists the pages in ascending order, and `size`
+    /// is the size of the database in pages after the commit.
+    ///
+    /// `read` must fill in the content of the page with the given number. If the commit is retried, `read` is
+    /// called again for the same pages.
     ///
     /// # Errors
     /// See [`CommitError`].
@@ -115,7 +130,8 @@ impl PageCopy {
                 Err(error) => return Err(CommitError::Unreadable(error)),
             };
             let serves_no_pages = error.is_unknown_format() || matches!(error, CallError::Misuse(_));
-            // The time limit begins with the first failure, which may have taken as long itself.
+            // The time for retries starts at the first failure, because the first attempt alone may have
+            // taken the whole timeout.
             let retry = retry.get_or_insert_with(|| Retry::new(self.database.timeout));
             match copies.decide(Attempt::from(&error)) {
                 Decision::Conflict => return Err(CommitError::Conflict),
@@ -127,7 +143,8 @@ impl PageCopy {
         }
     }
 
-    /// Sends one copy of a commit, and waits for its answer at most for `limit`.
+    /// Makes one attempt to send a commit, and waits at most `limit` for the response. The outer error is
+    /// that of `read`.
     async fn try_commit(
         &mut self,
         commit: &Commit,
@@ -169,7 +186,7 @@ impl PageCopy {
         }))
     }
 
-    /// Sends the head of a request and then the pages of its `commit`, and returns the answer.
+    /// Sends an encoded request head followed by the pages of `commit`, and returns the response.
     async fn call(
         &self,
         connection: &mut ServerConnection,

@@ -1,24 +1,34 @@
-//! Follower reads: handles of a database that read on any node.
+//! Lets an application send its reads to any node that replicates the database, not only to the leader.
+//!
+//! By default the leader executes every statement, so read traffic competes with writes and may have to cross
+//! a slow network. [`Database::with_read_mode`] returns a read-only handle whose statements run on a
+//! follower's copy instead. A follower can lag behind the leader, so the [`ReadMode`] states how stale a
+//! result may be.
 
 use std::time::Duration;
 
 use crate::routing::Database;
 use crate::wire::reads::ANY_AGE;
 
-/// Place where a [`Database`] reads, and how old the result may be. See [`Database::with_read_mode`].
+/// Selects which node serves the reads of a [`Database`], and how stale their results may be. See
+/// [`Database::with_read_mode`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum ReadMode {
-    /// The leader executes everything. A read sees every commit that was acknowledged before it.
+    /// The leader executes every statement. A read sees every commit that was acknowledged before the read
+    /// started.
     #[default]
     Leader,
-    /// Any node reads its own copy, with the same guarantee. Each read waits for a round trip from that node
-    /// to the leader, but takes no processor time of the leader.
+    /// Any node reads its own copy, and still sees every commit that was acknowledged before the read
+    /// started. Each read waits for a round trip from that node to the leader, but the leader spends no CPU
+    /// time on executing it.
     Linearizable,
-    /// Any node reads its own copy, which has every commit that was acknowledged at least this long ago. The
-    /// node keeps its copy fresh while there are such reads, so they wait for no other node.
+    /// Any node reads its own copy, which includes every commit that was acknowledged at least this long ago.
+    /// While it serves such reads, the node keeps its copy fresh in the background, so the reads wait for no
+    /// other node.
     MaxAge(Duration),
-    /// Any node reads its own copy, however old it is. This also works without a leader or a majority.
+    /// Any node reads its own copy, however stale that copy is. This works even if the cluster has no leader
+    /// or no quorum.
     AnyAge,
 }
 
@@ -34,12 +44,15 @@ impl ReadMode {
 }
 
 impl Database {
-    /// Returns the same database with another place to read. The result is cheap, and shares connections.
+    /// Returns a handle of the same database with a different read mode. The new handle is cheap to create
+    /// and shares the client's connections.
     ///
-    /// In every mode but [`ReadMode::Leader`], the first of the client's addresses answers if it can, and
-    /// another server otherwise. For the database of a `Node` this is the node itself. Such a handle refuses
-    /// writes, and fails if the database does not exist. It never reads an older state than any handle of the
-    /// same client has read or written.
+    /// In every mode except [`ReadMode::Leader`], the server at the client's first address serves the reads
+    /// if it can, and another server does otherwise. For a database handle from a `Node`, the first address
+    /// is that node itself. Such a handle refuses writes, and fails if the database does not exist.
+    ///
+    /// Reads never go back in time: the handle never reads a state that is older than what any handle of the
+    /// same client has already read or written.
     ///
     /// ```
     /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {

@@ -1,4 +1,9 @@
-//! Results that are read row by row, for any size.
+//! Provides [`RowStream`], which reads the result of a query row by row.
+//!
+//! Collecting a result in a `Vec` needs memory for all of its rows. A stream instead receives the next
+//! message with rows from the server only when the application has consumed the previous message, so a result
+//! can have any size. In exchange, the stream occupies its connection until the last row, and cannot be
+//! retried after a failover.
 
 use std::time::Duration;
 
@@ -6,22 +11,22 @@ use crate::routing::PooledConnection;
 use crate::transport::deadline_after;
 use crate::values::{CallError, Error, Row, RowBatch};
 
-/// Result that the server sends while it is read. It takes the memory of one row, or of a few kilobytes if
-/// the rows are small.
+/// Result of a query that is received from the server while the application reads it. The stream holds one
+/// row in memory, or a few kilobytes of rows if the rows are small.
 ///
-/// Dropping it before the end stops the statement. This closes the connection, which costs more than
-/// [`RowStream::stop`].
+/// Dropping the stream before its end stops the statement by closing the connection. [`RowStream::stop`] is
+/// cheaper, because it keeps the connection.
 pub struct RowStream<'a> {
-    /// Connection on which further rows arrive.
+    /// Connection on which the remaining rows arrive.
     socket: Option<Holder<'a>>,
     rows: RowBatch,
     timeout: Duration,
 }
 
-/// Connection of a stream.
+/// Connection of a stream, which the stream either owns or borrows.
 pub(super) enum Holder<'a> {
     Own(Box<PooledConnection>),
-    /// Connection of a transaction or of a [`Connection`](crate::Connection).
+    /// The connection belongs to a transaction or to a [`Connection`](crate::Connection).
     Borrowed(&'a mut PooledConnection),
 }
 
@@ -30,7 +35,7 @@ impl<'a> RowStream<'a> {
         RowStream { socket, rows, timeout }
     }
 
-    /// Returns the connection, unless all rows have arrived.
+    /// Returns the connection, or `None` if all rows have arrived.
     fn source(&mut self) -> Option<&mut PooledConnection> {
         match self.socket.as_mut()? {
             _ if self.rows.is_complete() => None,
@@ -39,17 +44,19 @@ impl<'a> RowStream<'a> {
         }
     }
 
-    /// Returns the names of the columns, also of a result without rows.
+    /// Returns the names of the columns. They are available even if the result has no rows.
     pub fn columns(&self) -> impl Iterator<Item = std::borrow::Cow<'_, str>> {
         self.rows.names().iter().map(|name| String::from_utf8_lossy(name))
     }
 
-    /// Returns the next row, or `None` at the end. Each call has the time limit of the database. If the
-    /// future is dropped, no row is lost.
+    /// Returns the next row, or `None` after the last row.
+    ///
+    /// Each call has the timeout of the database handle. This method is cancellation safe: dropping the
+    /// future loses no row.
     ///
     /// # Errors
-    /// [`Error::NotCommitted`] if the connection or the leadership ends: the rows so far are valid, and the
-    /// others are missing. [`Error::Sql`] if the statement fails.
+    /// [`Error::NotCommitted`] if the connection fails or the leader changes. The rows returned so far are
+    /// valid, but the result is incomplete. [`Error::Sql`] if the statement fails.
     pub async fn next(&mut self) -> Result<Option<Row>, Error> {
         loop {
             if let Some(row) = self.rows.next().map_err(CallError::for_read)? {
@@ -61,7 +68,7 @@ impl<'a> RowStream<'a> {
         }
     }
 
-    /// Interrupts the statement and keeps the connection for others.
+    /// Interrupts the statement, and keeps the connection open for later calls.
     pub async fn stop(mut self) {
         let deadline = deadline_after(self.timeout);
         if let Some(socket) = self.source().filter(|socket| socket.is_sending_rows()) {

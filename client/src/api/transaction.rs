@@ -1,4 +1,9 @@
-//! Transactions over several calls.
+//! Provides [`Transaction`], a transaction that stays open across several calls.
+//!
+//! An open transaction lives in one SQLite connection on the server, so a `Transaction` keeps its pooled
+//! socket until it commits or rolls back. If that socket or the leader fails, the server discards the
+//! transaction. All later statements then fail, instead of running on a new socket outside the transaction,
+//! and the application must start again. [`Database::transaction`] does that automatically.
 
 use std::sync::Arc;
 
@@ -14,20 +19,20 @@ use crate::values::{
     CallError, Error, Executed, Params, Row, RowBatch, Statement, Want, at_most_one, refuse_nul,
 };
 
-/// Open transaction. Dropping it rolls it back, by closing its connection.
+/// Open transaction. Dropping it closes its connection, which rolls it back.
 ///
-/// Until `commit`, nothing of it is committed. Its methods therefore never return [`Error::Unknown`], except
-/// [`Transaction::commit`]. After [`Error::NotCommitted`], the transaction is lost as a whole and must be
-/// retried from its beginning. If the future of a call is dropped before it is complete, the transaction is
-/// lost too.
+/// Nothing is committed before [`Transaction::commit`], so only that method can return [`Error::Unknown`].
+/// After [`Error::NotCommitted`], the whole transaction is lost and must be retried from its beginning. The
+/// transaction is also lost if you drop the future of a call before it completes.
 pub struct Transaction {
     database: Database,
     session: Session,
-    /// Place to which the transaction returns when it is dropped, instead of being rolled back.
+    /// If set, dropping the transaction moves it into this slot instead of rolling it back.
     owner: Option<Owner>,
 }
 
-/// Place for a transaction that a function borrows by value.
+/// Slot through which `Database::transaction` gets back the transaction that it has passed by value to the
+/// application's closure.
 pub(super) type Owner = Arc<Mutex<Option<Transaction>>>;
 
 impl Drop for Transaction {
@@ -40,7 +45,7 @@ impl Drop for Transaction {
 }
 
 impl Transaction {
-    /// Begins a transaction with this statement, within the time and the backoff of `retry`.
+    /// Begins a transaction with the statement `sql`, using the deadline and the backoff of `retry`.
     pub(crate) async fn begin(
         database: &Database,
         sql: &str,
@@ -55,7 +60,8 @@ impl Transaction {
         Ok(Transaction { database: database.clone(), session, owner: None })
     }
 
-    /// Lends the transaction by value. It returns to the owner when it is dropped before its end.
+    /// Prepares the transaction for being passed by value to a closure. If the closure drops the transaction
+    /// without ending it, the transaction moves into `owner`.
     pub(super) fn lend(mut self, owner: &Owner) -> Transaction {
         self.owner = Some(owner.clone());
         self
@@ -64,8 +70,8 @@ impl Transaction {
     /// Executes one statement that returns no rows.
     ///
     /// # Errors
-    /// [`Error::Sql`] if SQLite refuses the statement; the transaction continues without it, unless SQLite
-    /// has rolled it back. [`Error::NotCommitted`] if the transaction is lost.
+    /// [`Error::Sql`] if SQLite refuses the statement. The transaction then continues without that statement,
+    /// unless SQLite has rolled the transaction back. [`Error::NotCommitted`] if the transaction is lost.
     pub async fn execute(&mut self, sql: &str, params: impl Params) -> Result<Executed, Error> {
         let values = params.values(sql)?;
         self.statement(Statement::new(sql, &values, Want::Nothing).for_counters()?).await?;
@@ -82,7 +88,7 @@ impl Transaction {
         rows.into_rows().map_err(CallError::for_read)
     }
 
-    /// Executes one statement and converts its rows, see [`Row::to`].
+    /// Executes one statement, and converts each row to a `T` with [`Row::to`].
     ///
     /// # Errors
     /// As for [`Transaction::execute`].
@@ -94,10 +100,11 @@ impl Transaction {
         self.query(sql, params).await?.iter().map(Row::to).collect()
     }
 
-    /// Executes one statement and converts its only row, see [`Row::to`].
+    /// Executes a statement that must return exactly one row, and converts that row to a `T` with
+    /// [`Row::to`].
     ///
     /// # Errors
-    /// [`Error::NoRows`] if there is none; otherwise as for [`Self::query_optional`].
+    /// [`Error::NoRows`] if the result is empty; otherwise as for [`Self::query_optional`].
     pub async fn query_one<T: DeserializeOwned>(
         &mut self,
         sql: &str,
@@ -106,7 +113,8 @@ impl Transaction {
         self.query_optional(sql, params).await?.ok_or(Error::NoRows)
     }
 
-    /// Executes one statement and converts its row if it has one, see [`Row::to`].
+    /// Executes a statement that must return at most one row, and converts that row to a `T` with
+    /// [`Row::to`]. Returns `None` if the result is empty.
     ///
     /// # Errors
     /// [`Error::Decode`] if there are several rows; otherwise as for [`Self::query`].
@@ -118,8 +126,8 @@ impl Transaction {
         at_most_one(&self.query(sql, params).await?)
     }
 
-    /// Executes one statement and returns its rows as a stream. A stream that is dropped before its end is
-    /// interrupted by the next call.
+    /// Executes one statement and returns its rows as a stream. If you drop the stream before its end, the
+    /// next call on this transaction interrupts the statement.
     ///
     /// # Errors
     /// As for [`Transaction::execute`].
@@ -129,8 +137,8 @@ impl Transaction {
         Ok(RowStream::new(self.session.socket.as_mut().map(Holder::Borrowed), rows, self.database.timeout))
     }
 
-    /// Executes a text of any number of statements, and drops their rows. If one fails, those before it stay
-    /// in the transaction.
+    /// Executes SQL text with any number of statements, and discards their rows. If a statement fails, the
+    /// statements before it remain part of the transaction.
     ///
     /// # Errors
     /// As for [`Transaction::execute`].
@@ -149,20 +157,21 @@ impl Transaction {
     ///
     /// # Errors
     /// [`Error::NotCommitted`] and [`Error::Sql`] mean that nothing was committed. [`Error::Unknown`] means
-    /// that the answer was lost and no leader could tell the outcome: look at the data to find out.
+    /// that the response was lost and no leader could determine the outcome. In that case, query the data to
+    /// find out whether the transaction was committed.
     pub async fn commit(mut self) -> Result<(), Error> {
         self.end("COMMIT").await
     }
 
-    /// Rolls the transaction back and keeps its connection for others. A transaction that is dropped is
-    /// rolled back too, but its connection is closed.
+    /// Rolls the transaction back, and returns its connection to the pool. Dropping the transaction also
+    /// rolls it back, but closes the connection.
     pub async fn rollback(mut self) {
-        // After a failure the connection is closed, which has the same effect.
+        // If ROLLBACK fails, the connection is closed, which also rolls the transaction back.
         let _ = self.end("ROLLBACK").await;
     }
 
-    /// Ends the transaction of a function according to its outcome. Returns `None`, after a backoff, if the
-    /// function must run again.
+    /// Commits or rolls back the transaction according to the `outcome` of the application's closure. Returns
+    /// `None`, after a backoff, if the transaction was lost and the closure must run again.
     pub(crate) async fn conclude<T, E: From<Error>>(
         self,
         outcome: Result<T, E>,
@@ -181,7 +190,8 @@ impl Transaction {
         }
     }
 
-    /// Whether no further statement can succeed, because the connection or the leadership has ended.
+    /// Whether the connection has failed or the server has lost its leadership, so that no further statement
+    /// can succeed.
     fn is_lost(&self) -> bool {
         self.session.socket.as_ref().is_none_or(|socket| !socket.is_ready() && !socket.is_sending_rows())
     }
@@ -195,7 +205,7 @@ impl Transaction {
         self.call(&statement.single()?.outline)?.statement(&statement).await
     }
 
-    /// Begins a call with a text that leaves the transaction open.
+    /// Starts a call for SQL text with this outline. Refuses text that would begin or end a transaction.
     fn call(&mut self, outline: &Outline) -> Result<Call<'_>, Error> {
         if outline.control == Control::Boundary {
             return Err(Error::Misuse("use `commit` or `rollback` to end the transaction".into()));

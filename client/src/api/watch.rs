@@ -1,5 +1,13 @@
-//! Waiting for the next commit, with `PRAGMA dqlite_wait`. A leader that does not know it is polled with
-//! `PRAGMA data_version`, whose values can be compared only on one connection.
+//! Lets an application wait for the next commit to a database instead of polling its tables.
+//!
+//! A [`Watch`] remembers the Raft log index of the last change that the application has seen.
+//! [`Database::changed`] sends that index to the leader with `PRAGMA dqlite_wait`, and the leader responds as
+//! soon as the database has changed again. A log index means the same on every server, so no commit is missed
+//! during a failover.
+//!
+//! Some leaders do not know this PRAGMA, such as C dqlite (Canonical's original implementation). The client
+//! then polls `PRAGMA data_version` instead. The values of that PRAGMA are comparable only within one
+//! connection, so after a reconnect the watch reports a change to be safe.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -13,15 +21,17 @@ use crate::rules::retry::Retry;
 use crate::transport::ServerConnection;
 use crate::values::{CallError, Cause, Error, RowBatch};
 
-/// Time between two questions to a leader that cannot wait.
+/// Interval at which the client polls a leader that does not support `PRAGMA dqlite_wait`.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 
-/// State of a database that one waiter has seen, for [`Database::changed`]. A new one has seen nothing.
+/// Remembers which state of a database the caller of [`Database::changed`] has seen. A new watch has seen
+/// nothing.
 ///
-/// It has a connection of its own, which does not count for the size of the pool. Dropping it closes that.
+/// A watch has a connection of its own, which does not count toward the size of the pool. Dropping the watch
+/// closes that connection.
 #[derive(Default)]
 pub struct Watch {
-    /// Client and name of the database that the other fields are about.
+    /// The client and the database name that the other fields refer to.
     subject: Option<(Weak<Pool>, Arc<str>)>,
     seen: Option<Seen>,
     waiter: Option<Waiter>,
@@ -29,31 +39,34 @@ pub struct Watch {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Seen {
-    /// Index of the last change, which means the same on all servers.
+    /// Log index of the last change to the database. It means the same on all servers.
     Index(i64),
+    /// Value of `PRAGMA data_version`, which is meaningful only on the current connection.
     DataVersion(i64),
 }
 
-/// Connection to the leader.
+/// Connection of a watch to the leader. `can_wait` says whether the leader supports `PRAGMA dqlite_wait`.
 struct Waiter {
     connection: ServerConnection,
     can_wait: bool,
 }
 
 impl Watch {
-    /// Returns a watch that has seen nothing.
+    /// Creates a watch that has seen nothing, so that the first wait with it returns immediately.
     pub fn new() -> Watch {
         Watch::default()
     }
 
-    /// Returns the present state. If that is the one seen, waits for another, at most for `max_wait`.
+    /// Returns the current state of the database. If the watch has already seen that state, first waits up to
+    /// `max_wait` for a change.
     async fn look(
         &mut self,
         db: &Database,
         max_wait: Duration,
         deadline: Instant,
     ) -> Result<Seen, CallError> {
-        // While it is taken out, an error or a dropped future closes it, which ends the server's wait.
+        // The connection is moved out of the watch during the request. So an error or a dropped future closes
+        // the connection, which also ends the wait on the server.
         let mut waiter = match self.waiter.take() {
             Some(waiter) => waiter,
             None => {
@@ -101,8 +114,8 @@ impl Waiter {
         Ok(waiter)
     }
 
-    /// Returns the number that a statement returns, if any. The server may take `wait` for it: that time is
-    /// added to the deadline, and does not count as silence of the leader.
+    /// Runs a query and returns the integer in its first row, if there is one. The server may hold the query
+    /// for `wait`. That time is added to the deadline, and does not count as the leader being unresponsive.
     async fn number(
         &mut self,
         router: &Router,
@@ -118,8 +131,8 @@ impl Waiter {
 }
 
 impl Database {
-    /// Waits until something is committed that `watch` has not seen. With a new one it returns at once. So a
-    /// loop that waits and then reads misses no commit, also if the leader changes:
+    /// Waits for a commit that `watch` has not seen yet. With a new watch, this returns immediately. So a
+    /// loop that first waits and then reads misses no commit, even if the leader changes:
     ///
     /// ```
     /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
@@ -132,23 +145,26 @@ impl Database {
     /// # }
     /// ```
     ///
-    /// One return may stand for several commits, and after a change of the leader for none. The future may be
-    /// dropped at any time: the next call reports what was committed meanwhile. A leader that runs C dqlite
-    /// or early 0.1.0 is asked ten times a second. With any read mode, the wait needs the leader,
-    /// and the next read includes the commit.
+    /// One return can stand for several commits. After a change of the leader, the method may also return
+    /// although nothing was committed. It is cancellation safe: if you drop the future, the next call reports
+    /// what was committed in the meantime.
+    ///
+    /// A leader that runs C dqlite or early 0.1.0 is polled ten times a second. The wait always needs the
+    /// leader, whatever the read mode of this handle is, and the next read is guaranteed to include the
+    /// commit.
     ///
     /// # Errors
-    /// The wait has no time limit. [`Error::NotCommitted`] means that no leader has responded for as long as
-    /// the time limit of a call; `watch` can be used again.
+    /// The wait itself has no timeout. [`Error::NotCommitted`] means that no leader has responded for as long
+    /// as the timeout of a call. You can keep using `watch` after that error.
     pub async fn changed(&self, watch: &mut Watch) -> Result<(), Error> {
         self.changed_within(watch, Duration::MAX).await.map(drop)
     }
 
-    /// Does the same as [`Database::changed`], but returns false if nothing is committed within `limit`. With
-    /// zero it only looks.
+    /// Works like [`Database::changed`], but returns `false` if nothing is committed within `limit`. With a
+    /// `limit` of zero, the method checks for a change without waiting.
     ///
     /// # Errors
-    /// The errors are those of [`Database::changed`].
+    /// As for [`Database::changed`].
     pub async fn changed_within(&self, watch: &mut Watch, limit: Duration) -> Result<bool, Error> {
         let pool = Arc::downgrade(&self.pool);
         if !watch.subject.as_ref().is_some_and(|(own, name)| own.ptr_eq(&pool) && *name == self.name) {
@@ -158,14 +174,16 @@ impl Database {
         let longest = Duration::from_millis(COMMIT_WAIT_MAX_MS);
         let mut retry = Retry::new(self.timeout);
         let mut is_retrying = false;
-        // A first wait has the same text in each call of a loop, so the server keeps it prepared.
+        // The first wait does not subtract the elapsed time. So its SQL text is the same each time that a
+        // loop calls this method, and the prepared statement is reused.
         let mut max_wait = limit.min(longest);
         loop {
-            // After an error, the new leader must answer at once: that shows that the cluster works again.
+            // After an error, ask without waiting. An immediate response shows that the cluster works again.
             let wait = if is_retrying { Duration::ZERO } else { max_wait };
             match Box::pin(watch.look(self, wait, retry.deadline)).await {
                 Ok(state) if watch.seen.replace(state) != Some(state) => {
-                    // A handle that reads on another node must not read an older state next.
+                    // Record the change, so that a follower read of this client cannot return an older state
+                    // next.
                     match state {
                         Seen::Index(index) => self.note_seen(Some(index as u64)),
                         Seen::DataVersion(_) => self.note_seen(None),
@@ -178,7 +196,8 @@ impl Database {
                     is_retrying = false;
                 }
                 Err(error) => {
-                    // The time limit counts from the end of a wait, unless no leader was found for it.
+                    // The time spent waiting for a commit does not count toward the timeout, so restart the
+                    // timeout. The exception is an attempt that found no leader, and so never waited.
                     let has_waited = !wait.is_zero()
                         && watch.seen.is_some()
                         && !matches!(error, CallError::NotSent(Cause::NoLeader(_) | Cause::Timeout));

@@ -1,4 +1,12 @@
-//! Statements that are committed together in one request, and their results.
+//! Defines [`Batch`], a list of statements that the cluster executes as one transaction in one round trip,
+//! and its results.
+//!
+//! A transaction that sends one request for each statement holds the database's write lock during every round
+//! trip. A batch avoids this, but the application cannot look at intermediate results. So a statement can
+//! declare how many rows it must change, and the whole batch is rolled back if that number differs.
+//!
+//! Adding a statement never fails, so that calls can be chained. The batch remembers the first invalid
+//! statement, and reports it when the batch is committed.
 
 use super::error::{CallError, Error, SqlError};
 use super::params::Params;
@@ -8,12 +16,12 @@ use super::statement::{BEGIN, Origin, Statement, Want, refuse_nul};
 use super::value::Value;
 use crate::wire::response::ExecResult;
 
-/// Statements with their parameters, which [`Database::commit`](crate::Database::commit) executes as one
-/// transaction, in one round trip.
+/// List of statements with their parameters. [`Database::commit`](crate::Database::commit) executes them as
+/// one transaction, in one round trip.
 #[derive(Debug, Default)]
 pub struct Batch {
     entries: Vec<Entry>,
-    /// First statement that cannot be sent, and why.
+    /// Position of the first invalid statement, and the reason why it is invalid.
     mistake: Option<(usize, String)>,
 }
 
@@ -29,22 +37,23 @@ struct Entry {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct BatchResult {
-    /// Rows that it has returned.
+    /// Rows that the statement returned.
     pub rows: Vec<Row>,
-    /// Number of rows that it has changed: 0 unless it is an INSERT, UPDATE or DELETE.
+    /// Number of rows that the statement changed. This is 0 unless it is an INSERT, UPDATE or DELETE.
     pub rows_affected: u64,
-    /// Row id of the last INSERT on the connection after it.
+    /// Row id of the last INSERT on the connection, as of the end of this statement.
     pub last_insert_id: i64,
 }
 
-/// Failure of a [`Batch`].
+/// Error from committing a [`Batch`], with the statement that caused it.
 #[derive(Debug, thiserror::Error)]
 #[error("{}{error}", statement.map(prefix).unwrap_or_default())]
 #[non_exhaustive]
 pub struct BatchError {
-    /// Position of the statement that has failed, from 0. `None` if the cause is not one statement.
+    /// Position of the statement that failed, counted from 0. `None` if the failure does not belong to one
+    /// statement.
     pub statement: Option<usize>,
-    /// Cause, which also tells whether the batch may be committed.
+    /// The underlying error, whose variant also says whether the batch may have been committed.
     pub error: Error,
 }
 
@@ -53,7 +62,7 @@ fn prefix(statement: usize) -> String {
 }
 
 impl From<BatchError> for Error {
-    /// Puts the position of the statement into the text.
+    /// Converts the error, and adds the position of the failed statement to its message.
     fn from(BatchError { statement, error }: BatchError) -> Error {
         let prefix = statement.map(prefix).unwrap_or_default();
         match error {
@@ -67,18 +76,19 @@ impl From<BatchError> for Error {
 }
 
 impl Batch {
-    /// Returns a batch without statements.
+    /// Creates an empty batch.
     pub fn new() -> Batch {
         Batch::default()
     }
 
-    /// Adds one statement. It must not begin or end a transaction or a savepoint, or change the connection.
+    /// Appends one statement. The statement must not begin or end a transaction or a savepoint, and must not
+    /// change the state of the connection. An invalid statement is reported when the batch is committed.
     pub fn statement(&mut self, sql: &str, params: impl Params) -> &mut Batch {
         self.push(sql, &params, None)
     }
 
-    /// Adds an INSERT, UPDATE or DELETE that must change exactly so many rows. Otherwise the batch fails with
-    /// code 19, SQLITE_CONSTRAINT, and is rolled back.
+    /// Appends an INSERT, UPDATE or DELETE that must change exactly `rows` rows. Otherwise the batch is
+    /// rolled back, and fails with the code 19 (`SQLITE_CONSTRAINT`).
     pub fn statement_changing(&mut self, rows: u64, sql: &str, params: impl Params) -> &mut Batch {
         self.push(sql, &params, Some(rows))
     }
@@ -96,7 +106,8 @@ impl Batch {
         self
     }
 
-    /// Returns the statements with BEGIN and COMMIT around them.
+    /// Returns the statements to send, with BEGIN before them and COMMIT after them. Fails if an invalid
+    /// statement was added.
     pub(crate) fn statements(&self) -> Result<Vec<Statement<'_>>, BatchError> {
         if let Some((position, text)) = &self.mistake {
             return Err(BatchError { statement: Some(*position), error: Error::Misuse(text.clone()) });
@@ -115,7 +126,8 @@ impl Batch {
         Ok(statements)
     }
 
-    /// Returns the error for a failure at this position of [`Batch::statements`].
+    /// Builds the error for a failure at this position in [`Batch::statements`], where position 0 is the
+    /// added BEGIN.
     pub(crate) fn error(&self, position: Option<usize>, error: Error) -> BatchError {
         let is_of_statement = matches!(error, Error::Sql(_) | Error::Misuse(_));
         let statement = position.and_then(|position| position.checked_sub(1));
@@ -123,18 +135,20 @@ impl Batch {
         BatchError { statement, error }
     }
 
-    /// Decodes the results of all statements.
+    /// Decodes the received results of all statements.
     pub(crate) fn results(&self, received: Vec<Received>) -> Result<Vec<BatchResult>, BatchError> {
         let decode = |(position, Received { rows, counters })| {
             let Executed { rows_affected, last_insert_id } = self.executed(position, counters);
-            // This variant says that the changes were made.
+            // Use `Error::Decode`, because that variant tells the application that the changes were
+            // committed.
             let invalid = |error: CallError| self.error(None, Error::Decode(format!("{error:?}")));
             Ok(BatchResult { rows: rows.into_rows().map_err(invalid)?, rows_affected, last_insert_id })
         };
         received.into_iter().enumerate().map(decode).collect()
     }
 
-    /// Returns the counters after a statement. SQLite's count of changes may be that of an earlier one.
+    /// Returns the row id and the change count of the statement at `position`. The count is 0 for a statement
+    /// that changes no rows, for which SQLite would repeat the count of an earlier statement.
     pub(crate) fn executed(&self, position: usize, counters: ExecResult) -> Executed {
         let changes_rows = self.entries.get(position).is_some_and(|entry| entry.outline.changes_rows);
         ExecResult { rows_affected: if changes_rows { counters.rows_affected } else { 0 }, ..counters }.into()
@@ -159,7 +173,7 @@ impl Entry {
     }
 }
 
-/// Rows and counters of a statement as they have arrived.
+/// Undecoded rows of one statement, with the row id and the change count after that statement.
 pub(crate) struct Received {
     pub(crate) rows: RowBatch,
     pub(crate) counters: ExecResult,

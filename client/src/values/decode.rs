@@ -1,4 +1,12 @@
-//! Conversion of rows and their values into Rust types, by `serde`.
+//! Converts the rows of a result into Rust types, by implementing `serde` deserializers for them.
+//!
+//! This lets an application read a row as any type that implements `Deserialize`. A struct or a map is filled
+//! by column name, a tuple by column position, and a single value from a row with one column.
+//! `RowDeserializer` handles a whole row, and passes each column to `CellDeserializer`.
+//!
+//! SQLite has only five storage classes, so some conversions depend on the type that is requested. For
+//! example, an integer can become a `bool`, and text can become a date, parsed JSON or bytes. If a value does
+//! not fit, the error names its column.
 
 use std::fmt;
 
@@ -11,10 +19,11 @@ use super::error::Error;
 use super::types;
 use super::value::{Cell, Value};
 
-/// Name by which [`Value`] asks a row for its only value. Asked for anything, a row is a map of its columns.
+/// Newtype name with which [`Value`] asks a row for its only column. A plain `deserialize_any` would present
+/// the row as a map of its columns.
 const ANY_VALUE: &str = "dqlite::Value";
 
-/// Converts a row.
+/// Converts a whole row to a `T`.
 pub(super) fn row<T: DeserializeOwned>(names: &[Bytes], cells: &[Cell]) -> Result<T, Error> {
     T::deserialize(RowDeserializer { names, cells }).map_err(|problem| match (problem, names) {
         (Problem::MissingField(field), _) => {
@@ -26,20 +35,20 @@ pub(super) fn row<T: DeserializeOwned>(names: &[Bytes], cells: &[Cell]) -> Resul
     })
 }
 
-/// Converts the value of a column.
+/// Converts the value of one column to a `T`.
 pub(super) fn column<T: DeserializeOwned>(name: &[u8], cell: &Cell) -> Result<T, Error> {
     let value = T::deserialize(CellDeserializer::new(cell));
     value.map_err(|problem| Error::Decode(problem.in_column(name).to_string()))
 }
 
-/// Value that does not fit, as `serde` describes it.
+/// Deserialization error: a value does not fit the requested type.
 #[derive(Debug, thiserror::Error)]
 enum Problem {
     #[error("{0}")]
     Value(String),
     #[error("missing field `{0}`")]
     MissingField(&'static str),
-    /// Problem whose text says where it is.
+    /// Error whose text already says which column or row it refers to.
     #[error("{0}")]
     Placed(String),
 }
@@ -60,7 +69,7 @@ impl serde::de::Error for Problem {
     }
 }
 
-/// Source of a whole row. Structs and maps see the names of the columns.
+/// Deserializer for a whole row. Structs and maps see the column names as keys.
 #[derive(Clone, Copy)]
 struct RowDeserializer<'a> {
     names: &'a [Bytes],
@@ -78,7 +87,8 @@ impl<'a> RowDeserializer<'a> {
         }
     }
 
-    /// Whether `T` is one value, although it asks for anything, or for a tuple or a list.
+    /// Whether `T` stands for the value of a single column, although its `Deserialize` asks for any type, a
+    /// tuple or a sequence.
     fn is_one_value<T>(&self) -> bool {
         #[cfg(feature = "time")]
         if types::time::has::<T>() {
@@ -96,8 +106,8 @@ impl<'a> RowDeserializer<'a> {
         Columns { row: *self, next: 0, keeps_text: false }
     }
 
-    /// Returns the columns for a map or a list of them. If its values may be any JSON, no type says which
-    /// columns have JSON, so texts stay texts.
+    /// Returns the columns for deserializing the map or sequence `T`. If the elements of `T` are
+    /// `serde_json::Value`s, nothing says which columns contain JSON, so text is not parsed.
     #[cfg_attr(not(feature = "serde_json"), allow(clippy::extra_unused_type_parameters))]
     fn columns_for<T>(&self) -> Columns<'a> {
         #[cfg(feature = "serde_json")]
@@ -194,7 +204,7 @@ impl<'de> Deserializer<'de> for RowDeserializer<'_> {
     forward_to_deserialize_any! { unit unit_struct map identifier ignored_any }
 }
 
-/// Columns of a row, one after the other.
+/// Presents the columns of a row to `serde`, as a sequence or as a map.
 struct Columns<'a> {
     row: RowDeserializer<'a>,
     next: usize,
@@ -231,7 +241,8 @@ impl<'de> MapAccess<'de> for Columns<'_> {
     }
 }
 
-/// Source of a single value, and whether a text stays one even for the type of any JSON.
+/// Deserializer for the value of one column. If the flag is set, text stays a string even when a
+/// `serde_json::Value` is requested.
 struct CellDeserializer<'a>(&'a Cell, #[cfg_attr(not(feature = "serde_json"), allow(dead_code))] bool);
 
 impl<'a> CellDeserializer<'a> {
@@ -254,7 +265,8 @@ impl<'a> CellDeserializer<'a> {
         }
     }
 
-    /// Passes the JSON in a text on. Without the feature, and for other values, passes the value itself.
+    /// Parses the value as JSON, and passes the result to the visitor. Passes the value unchanged if it is
+    /// neither text nor a blob, or without the feature `serde_json`.
     fn visit_json<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
         #[cfg(feature = "serde_json")]
         if let Some(json) = types::json::parse(self.0) {
@@ -274,7 +286,7 @@ impl<'a> CellDeserializer<'a> {
         }
     }
 
-    /// Whether the value is NULL. In a column of dates, the protocol sends NULL as an empty text.
+    /// Whether the value is NULL. In a date column, the protocol sends NULL as empty text.
     fn is_null(&self) -> bool {
         match self.0 {
             Cell::Null | Cell::NullBoolean => true,
@@ -284,8 +296,8 @@ impl<'a> CellDeserializer<'a> {
     }
 }
 
-/// Returns a date or time in the form that `T` reads, if `T` is a type of chrono or jiff and the cell has
-/// one that fits.
+/// If `T` is a date or time type of chrono or jiff, returns the cell's value in the text format that `T`
+/// deserializes from. Returns `None` for other types, and if the value does not fit.
 #[cfg(any(feature = "chrono", feature = "jiff"))]
 fn time_as_text<T>(cell: &Cell) -> Option<String> {
     let forms = [
@@ -298,7 +310,8 @@ fn time_as_text<T>(cell: &Cell) -> Option<String> {
     types::moment::Moment::of(cell, form).map(|moment| moment.text(form))
 }
 
-/// Numbers, for which NULL in a BOOLEAN column is 0. C servers send 0 there, and programs rely on it.
+/// Implements the methods for numeric types, which read NULL in a BOOLEAN column as 0. C dqlite sends 0 in
+/// that case, and applications rely on it.
 macro_rules! numbers {
     ($($method:ident)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
@@ -381,7 +394,8 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Problem> {
-        // The bytes of a text are not the numbers of a date.
+        // The types of the crate `time` ask for a tuple of numbers. They must not be given the bytes of a
+        // text as those numbers.
         #[cfg(feature = "time")]
         if types::time::has::<V::Value>() {
             return self.deserialize_any(visitor);
@@ -421,8 +435,8 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
     }
 }
 
-/// Byte of a text or a blob that is read as a list. It is no wider number: a list of those would be the codes
-/// of the characters of `[1,2]`.
+/// One byte of a text or a blob that is read as a sequence. It refuses to become a wider number. Otherwise
+/// the text `[1,2]`, read as a `Vec<i64>`, would silently yield its character codes.
 struct Byte(u8);
 
 impl IntoDeserializer<'_, Problem> for Byte {

@@ -1,4 +1,13 @@
-//! Errors of the client. They say what is known about the changes of a call that failed.
+//! Defines the errors of the SQL client, which tell the application whether a failed call has changed the
+//! database.
+//!
+//! With a local SQLite, a failed write has had no effect. Across a network, a write can also be committed
+//! while its response is lost, and repeating it would apply it twice. So the public [`Error`] distinguishes
+//! calls that have certainly committed nothing, and are safe to retry, from calls whose outcome is unknown.
+//!
+//! Internally, [`CallError`] describes the failure of one request on one connection: the request was not
+//! sent, was sent without a response, or was refused. `CallError::for_write` and `CallError::for_read`
+//! convert it to an `Error`, depending on whether the request could have committed anything.
 
 use crate::wire::failure::{self, CODE_NOT_LEADER};
 use crate::wire::permission::Need;
@@ -7,33 +16,33 @@ use crate::wire::result_code::int::{
     ABORT, ABORT_ROLLBACK, BUSY, INTERRUPT, IOERR, LOCKED, NOTFOUND, READONLY,
 };
 
-/// Refusal of a request by SQLite or by the server.
+/// Error that SQLite or the server returned for a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message} (code {code})")]
 pub struct SqlError {
-    /// Extended result code of SQLite, for instance 2067 for a violated UNIQUE constraint. The codes 10250
-    /// and 10506 belong to dqlite: "not leader" and "leadership lost".
+    /// Extended result code of SQLite, for example 2067 for a violated UNIQUE constraint. Two codes are
+    /// specific to dqlite: 10250 means "not leader", and 10506 means "leadership lost".
     pub code: i32,
-    /// Text of the error.
+    /// Human-readable description of the error.
     pub message: String,
 }
 
-/// Failure of a call.
+/// Error from a call of the client.
 ///
-/// The variants tell what happened to the changes of the call:
+/// The variant tells you what has happened to the changes of the call:
 ///
 /// | variant | changes | retry the call? |
 /// |---|---|---|
-/// | [`Error::Sql`], [`Error::Misuse`] | none were made | useless without a correction |
-/// | [`Error::NotCommitted`] | none were made | safe; the client has already tried until its time limit |
-/// | [`Error::Unknown`] | made, or not, or made a moment later | look at the data first |
-/// | [`Error::Decode`], [`Error::NoRows`] | made, if there are any | useless without a correction |
+/// | [`Error::Sql`], [`Error::Misuse`] | none were made | only after correcting the cause |
+/// | [`Error::NotCommitted`] | none were made | safe, but the client has already retried until its timeout |
+/// | [`Error::Unknown`] | may have been made, or may yet be made | check the data first |
+/// | [`Error::Decode`], [`Error::NoRows`] | were made, if there are any | only after correcting the cause |
 ///
-/// If the connection or the leadership ends during a commit, the client asks the next leader. The call then
-/// succeeds with its true result, or is retried. So `Unknown` is rare.
+/// If the connection fails or the leader changes during a commit, the client asks the new leader whether the
+/// commit succeeded. The call then either returns its true result or is retried. So `Unknown` is rare.
 ///
-/// In a transaction, only `commit` can return `Unknown`. A batch that is several transactions keeps those
-/// before the error, and the text says so.
+/// In a transaction, only `commit` can return `Unknown`. If SQL text runs as several transactions, the
+/// transactions before the error stay committed, and the error message says so.
 ///
 /// ```
 /// # async fn example(db: dqlite::Database) {
@@ -50,65 +59,68 @@ pub struct SqlError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// SQLite or the server refused the statement: a constraint, a syntax error, a full disk.
+    /// SQLite or the server refused the statement, for example because of a constraint, a syntax error or a
+    /// full disk.
     #[error(transparent)]
     Sql(SqlError),
-    /// The cluster could not execute the call within the time limit, and has changed nothing.
+    /// The cluster could not execute the call within the timeout. Nothing was changed.
     #[error("{}", not_committed(.0))]
     NotCommitted(Cause),
-    /// The call got no answer, and no leader could tell whether it is committed: none answered within the
-    /// time limit, its history is too short, or it runs C dqlite or early 0.1.0.
+    /// The call got no response, and it is unknown whether the call was committed. Either no leader responded
+    /// within the timeout, or the leader's history does not reach back far enough, or the leader runs C
+    /// dqlite or early 0.1.0.
     #[error("the call may or may not be committed, look before it is repeated: {0}")]
     Unknown(Cause),
-    /// The call cannot work, and was not sent.
+    /// The call is invalid, and was not sent to the server.
     #[error("{0}")]
     Misuse(String),
-    /// A value of the result does not fit into the requested type.
+    /// A value in the result cannot be converted to the requested type.
     #[error("{0}")]
     Decode(String),
-    /// The result of `query_one` has no row.
+    /// The statement of a `query_one` call returned no row.
     #[error("the result has no row")]
     NoRows,
-    /// The migrations of the program do not fit those of the database.
+    /// The application's migrations do not match those that were applied to the database.
     #[error(transparent)]
     Migration(MigrationError),
 }
 
-/// Difference between the migrations of a program and those that its database has.
+/// Mismatch between an application's migrations and those that were applied to the database. Each variant has
+/// the number of the migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MigrationError {
-    /// The migration with this number was applied with another text.
+    /// This migration was applied with a different SQL text.
     #[error("migration {0} has changed since it was applied: restore its text, and add a new migration")]
     Changed(i64),
-    /// All migrations of the program are applied, and so is this later one. During a rolling upgrade, a
-    /// program that can work with the newer schema may ignore this.
+    /// The database has all of the application's migrations, and also this later one. During a rolling
+    /// upgrade, an application that can work with the newer schema may ignore this error.
     #[error("the database has migration {0}, which is newer than this program: upgrade the program")]
     Newer(i64),
-    /// The database has this migration, which the program lacks although it has later ones.
+    /// The database has this migration, but the application lacks it although it has later migrations.
     #[error("the database has migration {0}, which this program lacks: add it to the list again")]
     Unknown(i64),
-    /// The migration with this number is not applied, but a later one is.
+    /// This migration has not been applied, but a later migration has.
     #[error("migration {0} is not applied, but a later one is: give it a higher number")]
     Skipped(i64),
 }
 
-/// Event that interrupted a call.
+/// Reason for an [`Error::NotCommitted`] or an [`Error::Unknown`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Cause {
-    /// No server could name a leader that responds. The text has the answer of each server, and begins with a
-    /// refused certificate if there is one.
+    /// No server could name a leader that responds. The text has the response of each server. If a
+    /// certificate was refused, the text starts with that.
     #[error("{}{}", if begins_with_certificate(.0) { "" } else { "no leader found: " }, .0)]
     NoLeader(String),
-    /// The servers of the client belong to two clusters, and neither has more of them. The text describes
-    /// both.
+    /// The client's servers belong to two different clusters, and neither cluster has more of them than the
+    /// other. The text describes both clusters.
     #[error(
         "the servers belong to two clusters, and neither has more of them: {0}. Name the servers of only one"
     )]
     TwoClusters(String),
-    /// All servers of the client belong to another cluster than the one that it has met first. A client never
-    /// changes its cluster. The text has the ids.
+    /// All of the client's servers now belong to a different cluster than the one that the client first
+    /// reached. A client never switches to another cluster. The text has the cluster ids.
     #[error(
         "{0}. Check the addresses. If the cluster was replaced on purpose, restart the program; a link file \
          needs 'dqlite link' again before that"
@@ -117,25 +129,26 @@ pub enum Cause {
     /// The connection to the leader failed.
     #[error("{0}")]
     Connection(String),
-    /// The time limit of the call was reached.
+    /// The call reached its timeout.
     #[error("no answer within the time limit of the call")]
     Timeout,
-    /// The time limit of the call was reached while it waited for the write lock of the database.
+    /// The call reached its timeout while it was waiting for the write lock of the database.
     #[error("database is locked: the call waited for the transaction of another client until its time limit")]
     Locked,
-    /// All connections of the pool were in use until the time limit.
+    /// All connections of the pool stayed in use until the timeout.
     #[error("no connection of the pool became free within the time limit of the call")]
     PoolExhausted,
     /// Another thread has interrupted the call.
     #[error("the call was interrupted")]
     Interrupted,
-    /// The server could not execute the request at this time, for instance because another client holds the
+    /// The server could not execute the request at the moment, for example because another client holds the
     /// write lock.
     #[error(transparent)]
     Refused(SqlError),
 }
 
-/// Returns the text of [`Error::NotCommitted`]. A certificate comes first, because it needs an operator.
+/// Returns the message of [`Error::NotCommitted`]. A certificate problem is put first, because it needs
+/// action from an operator.
 fn not_committed(cause: &Cause) -> String {
     match cause.is_certificate() {
         true => format!("{cause}; nothing was committed"),
@@ -143,25 +156,27 @@ fn not_committed(cause: &Cause) -> String {
     }
 }
 
-/// Whether a text has the form "CAUSE (at ADDRESS)", in which clients report a certificate.
+/// Whether a text starts with a certificate error in the form "CAUSE (at ADDRESS)", which
+/// `rules::certificate` produces.
 fn begins_with_certificate(text: &str) -> bool {
     text.split_once(" (at ").is_some_and(|(cause, _)| cause.contains("certificate"))
 }
 
 impl Cause {
-    /// Whether servers refuse the certificate of the client, it refuses theirs, or only one side has one.
+    /// Returns whether the cause is a TLS certificate: the servers refuse the client's certificate, the
+    /// client refuses theirs, or only one side uses TLS.
     pub fn is_certificate(&self) -> bool {
         matches!(self, Cause::NoLeader(text) | Cause::Connection(text) if begins_with_certificate(text))
     }
 
-    /// Whether the addresses of the client are wrong, so that another attempt is useless.
+    /// Whether the client's addresses lead to the wrong cluster, so that a retry is useless.
     pub(crate) fn is_wrong_cluster(&self) -> bool {
         matches!(self, Cause::TwoClusters(_) | Cause::OtherCluster(_))
     }
 }
 
 impl Error {
-    /// Returns the error of SQLite or the server, if one is the reason.
+    /// Returns the underlying error of SQLite or the server, if there is one.
     pub fn sql(&self) -> Option<&SqlError> {
         match self {
             Error::Sql(error)
@@ -171,8 +186,9 @@ impl Error {
         }
     }
 
-    /// Whether the cluster does not have a position of [`Database::changes`](crate::Database::changes): its
-    /// log begins later, or it has another history. Begin with a new copy of the database.
+    /// Returns whether the cluster does not have the position that was passed to
+    /// [`Database::changes`](crate::Database::changes). Either the log no longer reaches back to the
+    /// position, or the cluster has a different history. Start again from a new dump of the database.
     pub fn is_position_unknown(&self) -> bool {
         self.sql().is_some_and(|error| error.says(failure::POSITION_UNKNOWN))
     }
@@ -181,24 +197,25 @@ impl Error {
 /// Failure of a request on one connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
-    /// The request has no effect: the server has not received it completely, or a leader has said so.
+    /// The request has had no effect. Either the server has not received it completely, or a leader has
+    /// confirmed that it is not committed.
     #[error(transparent)]
     NotSent(Cause),
-    /// The request was sent and has no complete response.
+    /// The request was sent, but no complete response has arrived.
     #[error(transparent)]
     Lost(Cause),
     /// The server returned a failure.
     #[error(transparent)]
     Refused(SqlError),
-    /// The request cannot work, and was not sent.
+    /// The request is invalid, and was not sent.
     #[error("{0}")]
     Misuse(String),
 }
 
-/// Form of [`CODE_NOT_LEADER`] before 2020.
+/// Code that dqlite used instead of [`CODE_NOT_LEADER`] before 2020.
 const OLD_NOT_LEADER: i32 = IOERR | 32 << 8;
 
-/// Text of `SQLITE_DONE`.
+/// SQLite's message for `SQLITE_DONE`.
 const TEXT_OF_SUCCESS: &str = "no more rows available";
 
 impl SqlError {
@@ -207,7 +224,7 @@ impl SqlError {
         SqlError { code, message: String::from_utf8_lossy(message).into_owned() }
     }
 
-    /// Returns the error for a statement of a transaction that SQLite has rolled back.
+    /// Returns the error for a statement in a transaction that SQLite has already rolled back.
     pub(crate) fn rolled_back() -> SqlError {
         SqlError {
             code: ABORT_ROLLBACK,
@@ -215,25 +232,26 @@ impl SqlError {
         }
     }
 
-    /// Whether the statement has waited in vain for another writer, and can be retried in its transaction.
+    /// Whether the statement gave up waiting for another writer. Such a statement can be retried within its
+    /// transaction.
     pub(crate) fn is_busy(&self) -> bool {
         self.code == BUSY
     }
 
-    /// Whether the certificate or `PRAGMA query_only` forbids writing.
+    /// Whether the client's certificate or `PRAGMA query_only` forbids writing.
     pub(crate) fn is_read_only(&self) -> bool {
         self.code == READONLY
     }
 
-    /// Whether this is that failure of the server.
+    /// Whether this error is the well-known server failure `failure`.
     pub(crate) fn says(&self, failure: failure::Failure) -> bool {
-        // The right that a request needs may follow its refusal.
+        // The server may append the missing right to the message of NOT_PERMITTED.
         let is_extended = failure == failure::NOT_PERMITTED && self.message.starts_with(failure.text);
         self.code as u64 == failure.code && (self.message == failure.text || is_extended)
     }
 
-    /// Whether the server is not the leader any more, or has closed the database because it was not for a
-    /// moment. It has not executed the request.
+    /// Whether the server is no longer the leader, or has closed the database because it briefly lost its
+    /// leadership. In both cases the server has not executed the request.
     pub(crate) fn is_not_leader(&self) -> bool {
         self.code as u64 == CODE_NOT_LEADER
             || self.code == OLD_NOT_LEADER
@@ -241,15 +259,17 @@ impl SqlError {
             || self.says(failure::NO_STATEMENT)
     }
 
-    /// Whether the server refused a request that it may accept a moment later, and has changed nothing.
+    /// Whether the request has changed nothing, and the server may accept it a moment later.
     pub(crate) fn is_temporary(&self) -> bool {
         let primary = self.code & 0xff;
         primary == BUSY || primary == LOCKED || primary == INTERRUPT || self.is_not_leader()
     }
 
-    /// Whether the changes of the request may be committed in spite of the failure. C dqlite uses `IOERR` and
-    /// `ABORT` both for requests that never ran and for those that a stop has interrupted. C 1.11 also sends
-    /// error codes of its Raft library, with a text for the success of the statement.
+    /// Whether the request may have been committed in spite of this failure.
+    ///
+    /// C dqlite uses `IOERR` and `ABORT` both for requests that never ran and for requests that a shutdown
+    /// has interrupted. C dqlite 1.11 also sends error codes of its Raft library, together with SQLite's
+    /// message for a statement that has succeeded.
     pub(crate) fn is_ambiguous(&self) -> bool {
         if self.message == TEXT_OF_SUCCESS {
             return true;
@@ -262,14 +282,15 @@ impl SqlError {
         }
     }
 
-    /// Whether the connection must be closed, because the server has lost its database or its statements.
+    /// Whether the connection must be closed, because the server may have lost the open database or the
+    /// prepared statements.
     pub(crate) fn ends_connection(&self) -> bool {
         self.is_not_leader() || self.is_ambiguous()
     }
 }
 
 impl CallError {
-    /// Returns the error for a response that does not fit its request.
+    /// Returns the error for a response of the wrong type.
     pub(crate) fn unexpected(response: &Response) -> CallError {
         let name = format!("{response:?}");
         let name = name.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
@@ -286,12 +307,12 @@ impl CallError {
         CallError::NotSent(Cause::Connection(text.into()))
     }
 
-    /// Whether the server has returned this failure.
+    /// Whether the server has responded with the well-known failure `failure`.
     pub(crate) fn says(&self, failure: failure::Failure) -> bool {
         matches!(self, CallError::Refused(error) if error.says(failure))
     }
 
-    /// Adds the right that a request needs to a refusal that does not name it.
+    /// Adds the right that the request needs to a NOT_PERMITTED failure that does not name it.
     pub(crate) fn naming(self, need: Need<'_>) -> CallError {
         match self {
             CallError::Refused(error) if error.message == failure::NOT_PERMITTED.text => {
@@ -301,12 +322,13 @@ impl CallError {
         }
     }
 
-    /// Whether the server does not know an extension of CLUSTER, because it runs C dqlite.
+    /// Whether the server does not know the request, as with C dqlite. This library's own requests are
+    /// encoded as additional formats of the request CLUSTER.
     pub(crate) fn is_unknown_format(&self) -> bool {
         self.says(failure::UNKNOWN_CLUSTER_FORMAT)
     }
 
-    /// Whether the request may be committed in spite of the error.
+    /// Whether the request may have been committed in spite of the error.
     pub(crate) fn is_in_doubt(&self) -> bool {
         match self {
             CallError::Lost(_) => true,
@@ -315,8 +337,8 @@ impl CallError {
         }
     }
 
-    /// Returns the error for a statement that is known to have had no effect, for instance because the error
-    /// is that of a request before it.
+    /// Converts the error into one that says that the statement has had no effect. Use this where that is
+    /// certain, for example if the failed request was only a preparation for the statement.
     pub(crate) fn before_execution(self) -> CallError {
         match self {
             CallError::Lost(cause) => CallError::NotSent(cause),
@@ -325,7 +347,7 @@ impl CallError {
         }
     }
 
-    /// Returns the error for the caller of a request that may have been committed.
+    /// Converts the error for the application, for a request that can commit.
     pub(crate) fn for_write(self) -> Error {
         match self {
             CallError::NotSent(cause) => Error::NotCommitted(cause),
@@ -337,8 +359,8 @@ impl CallError {
         }
     }
 
-    /// Returns the error for the caller of a request that cannot commit anything: a read, or a statement of a
-    /// transaction that is not committed.
+    /// Converts the error for the application, for a request that cannot commit anything: a read, or a
+    /// statement inside an open transaction. The outcome of such a request is never unknown.
     pub(crate) fn for_read(self) -> Error {
         match self.for_write() {
             Error::Unknown(cause) => Error::NotCommitted(cause),
@@ -362,7 +384,7 @@ mod tests {
         {
             assert!(matches!(refused(failure), Error::NotCommitted(_)), "{failure}");
         }
-        // This is the code for "not leader" in the Raft library of C 1.11.
+        // This is the code for "not leader" in the Raft library of C dqlite 1.11.
         let code_of_raft = failure::Failure { code: 7, text: TEXT_OF_SUCCESS };
         for failure in [failure::LEADERSHIP_LOST, failure::EXEC_FAILED, code_of_raft] {
             assert!(matches!(refused(failure), Error::Unknown(_)), "{failure}");

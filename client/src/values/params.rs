@@ -1,5 +1,10 @@
-//! Parameters of a statement, by position or by name. The protocol knows only positions, so the client
-//! numbers the placeholders as SQLite does.
+//! Converts the parameters of a statement, given by position or by name, into the list of values that is sent
+//! to the server.
+//!
+//! The protocol can bind parameters only by position. To support names, the client scans the SQL text and
+//! numbers the placeholders by the same rules as SQLite. For example, in `SET age = :age WHERE name = :name
+//! AND age < :age`, `:age` has the number 1 and `:name` the number 2. A placeholder without a value, or a
+//! value without a placeholder, is an error, so that a misspelled name does not silently bind NULL.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -8,14 +13,17 @@ use super::error::Error;
 use super::value::Value;
 use crate::sql_tokens::next_token;
 
-/// Largest number of a placeholder that gets memory. SQLite's own limit is 32,766, and 250,000 in Debian.
+/// Highest placeholder number for which the client allocates a value. SQLite's own limit is 32,766 by
+/// default, and 250,000 in Debian.
 const NUMBER_MAX: usize = 1 << 20;
 
-/// Parameters of a statement: [`params!`](crate::params) or any other list of [`Value`]s for the
-/// placeholders in the order of their numbers, or [`named_params!`](crate::named_params).
+/// Parameters of a statement.
+///
+/// For positional parameters, use [`params!`](crate::params) or any other list of [`Value`]s, in the order of
+/// the placeholders' numbers. For named parameters, use [`named_params!`](crate::named_params).
 #[diagnostic::on_unimplemented(note = "use `params![a, b]` or `named_params! {{ \":name\": a }}`")]
 pub trait Params {
-    /// Returns the values in the order of the placeholders of `sql`.
+    /// Returns the values in the order of the placeholder numbers in `sql`.
     fn values(&self, sql: &str) -> Result<Cow<'_, [Value]>, Error>;
 }
 
@@ -25,16 +33,17 @@ impl<T: AsRef<[Value]>> Params for T {
     }
 }
 
-/// Parameters by name: see [`named_params!`](crate::named_params). Names that are known only at run time can
-/// be collected from pairs of a name and a [`Value`].
+/// Named parameters of a statement, usually created with [`named_params!`](crate::named_params). If the names
+/// are known only at run time, collect this type from an iterator over pairs of a name and a [`Value`].
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct NamedParams {
     pairs: Vec<(Cow<'static, str>, Value)>,
 }
 
-/// Parameters of a statement, for placeholders such as `:name`, `@name`, `$name` and `?1`. Each name is
-/// written as in the statement, with its first character. A placeholder without a value, and a value without
-/// a placeholder, are [`Error::Misuse`].
+/// Builds the named parameters of a statement, for placeholders such as `:name`, `@name`, `$name` and `?1`.
+///
+/// Write each name exactly as in the statement, including its first character. A placeholder without a value,
+/// or a value without a placeholder, makes the call fail with [`Error::Misuse`].
 ///
 /// ```
 /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
@@ -80,7 +89,7 @@ impl Params for NamedParams {
                 name => format!("the parameter {} has no value", String::from_utf8_lossy(name)),
             }));
         }
-        // Numbers that no placeholder has are NULL.
+        // Gaps in the numbering, such as `?2` in a statement with only `?1` and `?3`, are bound to NULL.
         Ok(values.into_iter().map(|value| value.cloned().unwrap_or_default()).collect())
     }
 }
@@ -91,8 +100,8 @@ impl Params for &NamedParams {
     }
 }
 
-/// Returns the placeholders of a statement with their numbers, which begin at 1. `?N` has the number N. Every
-/// `?`, and a name at its first use, get the number after the highest one so far.
+/// Returns each placeholder of a statement with its number, counted from 1. `?N` has the number N. A bare
+/// `?`, and a name at its first use, get the highest number so far plus one.
 fn placeholders(sql: &str) -> Result<Vec<(&[u8], usize)>, Error> {
     let mut text = sql.as_bytes();
     let mut found = Vec::new();

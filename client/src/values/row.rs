@@ -1,4 +1,10 @@
-//! Results of statements. [`decode`] converts their rows into Rust types.
+//! Defines the results of statements: [`Row`] for queries, and [`Executed`] for statements that return no
+//! rows.
+//!
+//! The server sends a result as a sequence of frames (protocol messages), each with some rows. [`RowBatch`]
+//! buffers the frames that have arrived, and decodes one row at a time. Text and blob values share the memory
+//! of their frame instead of being copied. The application reads a column with `Row::get`, or converts a
+//! whole row with `Row::to`, and [`decode`] does these conversions with `serde`.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -13,12 +19,12 @@ use super::value::Cell;
 use crate::wire::response::ExecResult;
 use crate::wire::rows::{Rows, RowsEnd, RowsStep};
 
-/// Result of a statement that returns no rows.
+/// Result of a statement that returns no rows, such as an INSERT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Executed {
     /// Number of rows that the last INSERT, UPDATE or DELETE changed.
     pub rows_affected: u64,
-    /// Row id of the last INSERT on this connection.
+    /// Row id of the last INSERT on the connection that executed the statement.
     pub last_insert_id: i64,
 }
 
@@ -28,24 +34,26 @@ impl From<ExecResult> for Executed {
     }
 }
 
-/// Row of a result.
+/// One row of a query result. Read a single column with [`Row::get`], or convert the whole row with
+/// [`Row::to`].
 #[derive(Clone)]
 pub struct Row {
     columns: Arc<[Bytes]>,
     cells: Vec<Cell>,
 }
 
-/// Received frames of a result whose rows are not read yet. A statement without a result has none.
+/// Buffer for the received frames of a result, from which rows are read one at a time. It is empty for a
+/// statement without a result.
 #[derive(Default)]
 pub(crate) struct RowBatch {
-    /// Frame that is being read. Most results have only this one, and need no memory for the queue.
+    /// Frame from which the next row is read. Most results have only this frame, and so allocate no queue.
     current: Option<Rows>,
     queued: VecDeque<Rows>,
     size: usize,
 }
 
 impl RowBatch {
-    /// Adds the next frame.
+    /// Appends the next frame of the result.
     pub(crate) fn push(&mut self, frame: Rows) {
         self.size += frame.size();
         match self.current {
@@ -54,12 +62,13 @@ impl RowBatch {
         }
     }
 
-    /// Returns the size in bytes of all frames that were added. No frame is empty.
+    /// Returns the total size in bytes of all frames that were added. No frame is empty, so 0 means that none
+    /// was added.
     pub(crate) fn size(&self) -> usize {
         self.size
     }
 
-    /// Whether no further frame follows.
+    /// Whether the last frame of the result has been received.
     pub(crate) fn is_complete(&self) -> bool {
         self.queued.back().or(self.current.as_ref()).is_none_or(|last| last.end() == Some(RowsEnd::Done))
     }
@@ -69,7 +78,7 @@ impl RowBatch {
         self.current.as_ref().map_or(&[], |frame| &frame.columns)
     }
 
-    /// Returns the next row, or `None` after the last one that was received.
+    /// Returns the next row, or `None` if all rows received so far have been read.
     pub(crate) fn next(&mut self) -> Result<Option<Row>, CallError> {
         let Some(current) = &mut self.current else { return Ok(None) };
         let mut cells = Vec::new();
@@ -87,7 +96,7 @@ impl RowBatch {
         }
     }
 
-    /// Returns all rows that were received.
+    /// Decodes all remaining rows that have been received.
     pub(crate) fn into_rows(mut self) -> Result<Vec<Row>, CallError> {
         std::iter::from_fn(|| self.next().transpose()).collect()
     }
@@ -99,9 +108,10 @@ impl From<Rows> for RowBatch {
     }
 }
 
-/// Selection of a column: its number, beginning at 0, or its name.
+/// Selects a column of a [`Row`]: either a `usize` with its position, counted from 0, or a `&str` with its
+/// name.
 pub trait ColumnIndex: fmt::Display {
-    /// Returns the number of the column.
+    /// Returns the position of the column in `row`, or `None` if the row has no such column.
     fn find(&self, row: &Row) -> Option<usize>;
 }
 
@@ -123,31 +133,34 @@ impl Row {
         self.cells.len()
     }
 
-    /// Whether the row has no columns.
+    /// Returns whether the row has no columns.
     pub fn is_empty(&self) -> bool {
         self.cells.is_empty()
     }
 
-    /// Returns the values as they were received.
+    /// Returns the values in their protocol representation.
     #[doc(hidden)]
     pub fn cells(&self) -> &[Cell] {
         &self.cells
     }
 
-    /// Returns the names of the columns as they were received.
+    /// Returns the column names as raw bytes.
     #[doc(hidden)]
     pub fn names(&self) -> &[Bytes] {
         &self.columns
     }
 
-    /// Returns the names of the columns, which SQLite defines only for columns with `AS`.
+    /// Returns the names of the columns. SQLite guarantees the name of a column only if the query sets it
+    /// with `AS`.
     pub fn columns(&self) -> impl Iterator<Item = std::borrow::Cow<'_, str>> {
         self.columns.iter().map(|name| String::from_utf8_lossy(name))
     }
 
-    /// Returns the value of a column as any type that `serde` can create from it: numbers, `String`, `bool`,
-    /// `Vec<u8>` for a blob, `Option` for a value that may be NULL, or [`Value`](crate::Value). NULL in a
-    /// BOOLEAN column is `false` or 0 for a type that has no NULL.
+    /// Returns the value of a column, converted to `T`.
+    ///
+    /// `T` can be any type that `serde` can deserialize from the value: a number, `String`, `bool`, `Vec<u8>`
+    /// for a blob, `Option` for a value that may be NULL, or [`Value`](crate::Value). If `T` cannot represent
+    /// NULL, then NULL in a BOOLEAN column is read as `false` or 0.
     ///
     /// ```
     /// # fn example(row: dqlite::Row) -> Result<(), dqlite::Error> {
@@ -158,7 +171,7 @@ impl Row {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Decode`] if the column does not exist or its value has another type.
+    /// [`Error::Decode`] if the column does not exist, or if its value cannot be converted to `T`.
     pub fn get<T: DeserializeOwned>(&self, column: impl ColumnIndex) -> Result<T, Error> {
         let Some(index) = column.find(self) else {
             return Err(Error::Decode(format!("the result has no column {column}")));
@@ -166,8 +179,8 @@ impl Row {
         decode::column(&self.columns[index], &self.cells[index])
     }
 
-    /// Returns the value of a blob without copying it, or `None` if the column does not exist or is not a
-    /// blob.
+    /// Returns the bytes of a blob without copying them. Returns `None` if the column does not exist or its
+    /// value is not a blob.
     pub fn blob(&self, column: impl ColumnIndex) -> Option<Bytes> {
         match &self.cells[column.find(self)?] {
             Cell::Blob(blob) => Some(blob.clone()),
@@ -175,8 +188,8 @@ impl Row {
         }
     }
 
-    /// Returns the bytes of a text without copying them, also if they are not UTF-8. Returns `None` if the
-    /// column does not exist or is not a text.
+    /// Returns the bytes of a text value without copying them, even if they are not valid UTF-8. Returns
+    /// `None` if the column does not exist or its value is not text.
     pub fn text_bytes(&self, column: impl ColumnIndex) -> Option<Bytes> {
         match &self.cells[column.find(self)?] {
             Cell::Iso8601(text) if text.is_empty() => None,
@@ -185,26 +198,28 @@ impl Row {
         }
     }
 
-    /// Whether the value is an integer or NULL in a column that was declared as BOOLEAN.
+    /// Returns whether the column was declared as BOOLEAN and its value is an integer or NULL.
     pub fn is_boolean(&self, column: impl ColumnIndex) -> bool {
         column
             .find(self)
             .is_some_and(|index| matches!(self.cells[index], Cell::Boolean(_) | Cell::NullBoolean))
     }
 
-    /// Whether the value is in a column that was declared as DATE, DATETIME or TIMESTAMP: a text, or the
-    /// seconds since 1970 as an integer.
+    /// Returns whether the column was declared as DATE, DATETIME or TIMESTAMP and its value is a date: either
+    /// text, or an integer with the seconds since 1970.
     pub fn is_date(&self, column: impl ColumnIndex) -> bool {
         column
             .find(self)
             .is_some_and(|index| matches!(self.cells[index], Cell::Iso8601(_) | Cell::UnixTime(_)))
     }
 
-    /// Converts the row: into a struct by the names of the columns, into a tuple by their order, or into a
-    /// single value if the row has one column.
+    /// Converts the whole row to a `T`.
+    ///
+    /// A struct is filled by column name, and a tuple by column position. A row with one column can also be
+    /// converted to a single value.
     ///
     /// # Errors
-    /// [`Error::Decode`] if a column is missing or has a value of another type.
+    /// [`Error::Decode`] if a column is missing, or if a value cannot be converted.
     pub fn to<T: DeserializeOwned>(&self) -> Result<T, Error> {
         decode::row(&self.columns, &self.cells)
     }
@@ -216,7 +231,8 @@ impl fmt::Debug for Row {
     }
 }
 
-/// Converts the only row of a result, if it has one.
+/// Converts the only row of a result. Returns `None` for an empty result, and fails if there are several
+/// rows.
 pub(crate) fn at_most_one<T: DeserializeOwned>(rows: &[Row]) -> Result<Option<T>, Error> {
     match rows {
         [] | [_] => rows.first().map(Row::to).transpose(),

@@ -1,22 +1,30 @@
-//! SQL text on its way to the server, and what the caller wants back.
+//! Defines [`Statement`], the internal form of SQL text on its way from the public API to the server.
+//!
+//! The layers that send and retry a statement need more than its text and parameters. They must know what the
+//! statement does, to decide whether a retry is safe. They must know which results the caller wants, to
+//! choose the request. And they must know whether the application wrote the statement, or whether the client
+//! added it, like the BEGIN around a batch. A `Statement` carries all of this, so the text is analysed only
+//! once.
 
 use super::error::{CallError, Error};
 use super::sql::{Kind, Outline, Pragma, outline};
 use super::value::Value;
 use crate::wire::failure::ROWS_YIELDED;
 
-/// Beginning of the transactions that the client adds. A later attempt to get the write lock could fail.
+/// Statement with which the client begins its own transactions. It takes the write lock at once, because
+/// upgrading a read transaction later could fail.
 pub(crate) const BEGIN: &str = "BEGIN IMMEDIATE";
 
-/// Rows that a call waits for.
+/// The part of a statement's result that the caller waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Want {
-    /// Only the counters. The server refuses a statement that has rows.
+    /// Only the row id and the change count. The server refuses a statement that returns rows.
     Counters,
-    /// No rows: they are read and dropped.
+    /// Nothing. Any rows are read and discarded.
     Nothing,
-    /// The first frame. The caller reads the others or interrupts the statement.
+    /// The first frame of rows. The caller then reads the other frames or interrupts the statement.
     FirstFrame,
+    /// All rows.
     Everything,
 }
 
@@ -26,19 +34,20 @@ impl Want {
     }
 }
 
-/// Source of a statement.
+/// Says where a statement comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
+    /// Single statement that the application has passed.
     Program,
-    /// Piece of a batch, which is not worth preparing.
+    /// Piece of SQL text with several statements. Such a piece is not worth preparing.
     Batch,
-    /// Statement of a `Batch`, whose counters the program gets beside its rows.
+    /// Statement of a `Batch`. The application gets its row id and change count along with its rows.
     List,
-    /// Statement that the client has added by itself.
+    /// Statement that the client has added by itself, such as BEGIN or COMMIT.
     Client,
 }
 
-/// One statement, or a piece of a batch with several that return no rows.
+/// SQL text that is sent as one request: a single statement, or a run of statements that return no rows.
 #[derive(Clone, Copy)]
 pub(crate) struct Statement<'a> {
     pub(crate) sql: &'a str,
@@ -46,19 +55,20 @@ pub(crate) struct Statement<'a> {
     pub(crate) params: &'a [Value],
     pub(crate) want: Want,
     pub(crate) origin: Origin,
-    /// Number of rows that it must change.
+    /// Number of rows that the statement must change.
     pub(crate) expected_changes: Option<u64>,
-    /// Statements of a whole transaction, if this stands for the one request that has them all.
+    /// If not empty, this value stands for one batch request with all these statements, which form a
+    /// transaction.
     pub(crate) parts: &'a [Statement<'a>],
 }
 
 impl<'a> Statement<'a> {
-    /// Returns a statement of the program.
+    /// Analyses a statement that the application has passed.
     pub(crate) fn new(sql: &'a str, params: &'a [Value], want: Want) -> Statement<'a> {
         Statement { params, want, origin: Origin::Program, ..Statement::piece((sql, outline(sql))) }
     }
 
-    /// Returns a piece of a batch.
+    /// Wraps a piece of a longer SQL text, whose outline is already known.
     pub(crate) fn piece((sql, outline): (&'a str, Outline)) -> Statement<'a> {
         let origin = Origin::Batch;
         Statement {
@@ -72,10 +82,12 @@ impl<'a> Statement<'a> {
         }
     }
 
-    /// Returns the request for a whole transaction. To the session it is one statement, which commits.
+    /// Wraps the statements of a whole transaction, so that they are sent in one request. The session treats
+    /// the result as a single statement that commits.
     pub(crate) fn whole(parts: &'a [Statement<'a>]) -> Statement<'a> {
         let writes = parts.iter().any(|part| part.origin != Origin::Client && !part.outline.only_reads);
-        // Later statements read the counters of the batch itself.
+        // Only statements up to the first change depend on the connection's earlier counters. Later
+        // statements read the counters that the batch itself has set.
         let first_change = parts.iter().position(|part| part.outline.changes_rows);
         let early = first_change.map_or(parts, |position| &parts[..=position]);
         let outline = Outline {
@@ -89,12 +101,12 @@ impl<'a> Statement<'a> {
         Statement { parts, ..Statement::piece(("", outline)) }
     }
 
-    /// Returns a statement that the client adds.
+    /// Creates a statement that the client adds by itself.
     pub(crate) fn implicit(sql: &'a str, want: Want) -> Statement<'a> {
         Statement { origin: Origin::Client, ..Statement::new(sql, &[], want) }
     }
 
-    /// Checks that the text is one statement, and that its parameters have values.
+    /// Checks that the text is exactly one statement, and that all its JSON parameters could be serialized.
     pub(crate) fn single(self) -> Result<Statement<'a>, Error> {
         #[cfg(feature = "serde_json")]
         super::types::json::refuse_unwritable(self.params)?;
@@ -104,8 +116,8 @@ impl<'a> Statement<'a> {
         }
     }
 
-    /// Asks only for the counters. A PRAGMA may answer with a row all the same. RETURNING is refused, because
-    /// C servers would keep its write lock.
+    /// Makes the statement ask only for the row id and the change count. If a PRAGMA returns a row anyway,
+    /// that row is discarded. RETURNING is refused, because C dqlite would keep the statement's write lock.
     pub(crate) fn for_counters(self) -> Result<Statement<'a>, Error> {
         if self.outline.returning {
             return Err(Error::Misuse(format!("{}: use `query`", ROWS_YIELDED.text)));
@@ -114,13 +126,14 @@ impl<'a> Statement<'a> {
         Ok(Statement { want: if has_row { Want::Nothing } else { Want::Counters }, ..self })
     }
 
-    /// Asks for the first frame of a read, and for all rows of a write, which commits only at its end.
+    /// Adapts the statement for streaming. A read asks only for its first frame. A write asks for all rows,
+    /// because it commits only after its last row.
     pub(crate) fn for_stream(self) -> Statement<'a> {
         Statement { want: if self.outline.only_reads { Want::FirstFrame } else { Want::Everything }, ..self }
     }
 }
 
-/// Refuses a text that the server would cut.
+/// Refuses SQL text with a NUL character, at which the server would silently truncate the text.
 pub(crate) fn refuse_nul(sql: &str) -> Result<(), CallError> {
     if sql.contains('\0') { Err(CallError::Misuse("the SQL text contains a NUL".into())) } else { Ok(()) }
 }

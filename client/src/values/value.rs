@@ -1,40 +1,45 @@
-//! Values of parameters, and their conversion from Rust types.
+//! Defines [`Value`], which represents one SQLite value: NULL, an integer, a real number, text or a blob.
+//!
+//! Applications pass ordinary Rust values as the parameters of a statement. The trait [`ToValue`] converts
+//! each of them to a `Value`, and the macro `params!` builds a list from values of different types. Types
+//! that do not always fit into an SQLite value, such as `u64`, deliberately have no conversion.
 
 use bytes::Bytes;
 
 use super::error::CallError;
 use crate::wire::tuple;
 
-/// Received value. Texts and blobs are parts of the received message.
+/// Value of a column in its protocol representation. Text and blobs share the memory of the received message.
 pub type Cell = tuple::Value<Bytes>;
 
-/// Value of SQLite, as a parameter or from a row.
+/// SQLite value, used as a parameter of a statement or read from a row.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub enum Value {
     /// NULL.
     #[default]
     Null,
-    /// Integer of 64 bits.
+    /// Signed 64-bit integer.
     Integer(i64),
     /// Floating-point number. SQLite stores a NaN as NULL.
     Float(f64),
-    /// Text. A parameter with a NUL character is refused if the leader runs C dqlite or early 0.1.0.
+    /// Text. If the leader runs C dqlite or early 0.1.0, a parameter that contains a NUL character is
+    /// refused.
     Text(String),
-    /// Blob. Copies of it share the memory.
+    /// Blob. Clones share the same memory.
     Blob(Bytes),
 }
 
-/// Type that can be a parameter of a statement, see [`params!`](crate::params).
+/// Conversion of a Rust value into a parameter of a statement. See [`params!`](crate::params).
 ///
-/// Integers of SQLite have a sign and 64 bits, so `u64` and `usize` are not among the types: convert them to
-/// `i64`.
+/// SQLite's integers are signed and have 64 bits, so this trait is not implemented for `u64` and `usize`.
+/// Convert such values to `i64` first.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be a parameter of a statement",
     note = "SQLite knows i64, f64, texts, blobs and NULL (None): convert u64 and usize to i64",
     note = "dates, UUIDs and JSON need the feature chrono, jiff, time, uuid or serde_json of dqlite"
 )]
 pub trait ToValue {
-    /// Returns the value for SQLite.
+    /// Returns the SQLite value that represents `self`.
     fn to_value(&self) -> Value;
 }
 
@@ -86,7 +91,8 @@ impl<T: ToValue + ?Sized> ToValue for &T {
     }
 }
 
-/// Parameters of a statement, for the placeholders `?` in their order. The values are not moved.
+/// Builds the positional parameters of a statement, one for each `?` placeholder in order. The arguments are
+/// borrowed, not moved.
 ///
 /// ```
 /// use dqlite::{Value, params};
@@ -100,7 +106,8 @@ macro_rules! params {
     ($($value:expr),+ $(,)?) => { [$($crate::ToValue::to_value(&$value)),+] };
 }
 
-/// Checks parameters for a server without exact values, which would get only the part of a text before a NUL.
+/// Refuses text parameters that contain a NUL character. This is for servers without the protocol extension
+/// `exact_values`, which would receive only the text before the NUL.
 pub(crate) fn refuse_nul_values(values: &[Value]) -> Result<(), CallError> {
     let nul = |value: &Value| matches!(value, Value::Text(text) if text.as_bytes().contains(&0));
     if let Some(position) = values.iter().position(nul) {
@@ -113,7 +120,7 @@ pub(crate) fn refuse_nul_values(values: &[Value]) -> Result<(), CallError> {
 }
 
 impl Value {
-    /// Returns the value for the protocol.
+    /// Returns the value in its protocol representation.
     pub(crate) fn encoded(&self) -> tuple::Value<&[u8]> {
         match self {
             Value::Null => tuple::Value::Null,

@@ -1,4 +1,11 @@
-//! Stream of the committed changes of a database, for backups, caches and copies elsewhere.
+//! Streams the committed transactions of a database as changed pages, for backups, caches and external
+//! replicas.
+//!
+//! A consumer starts from a dump of the database and from the position in the Raft log at which that dump was
+//! taken. [`Changes`] then long-polls the leader for the transactions after that position, and advances the
+//! position as it returns them. A position (an index and a term) means the same on every server. So after a
+//! failover or a restart of the consumer, the stream continues without a gap or a duplicate, provided that
+//! the leader's log still reaches back that far.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -16,32 +23,33 @@ use crate::values::{CallError, Error};
 use crate::wire::changes::{self, Change, Extras, Position};
 use crate::wire::request::Request;
 
-/// Time for which the client lets a server wait for changes, in milliseconds. A leader that
-/// vanishes meanwhile is noticed only after it.
+/// Time for which the server may hold a request while it waits for changes, in milliseconds. If the leader
+/// disappears during this wait, the client notices only afterwards.
 const CHANGES_WAIT_MS: u64 = 1000;
-/// Number of notices that are sent together. Their responses fit into the buffer of a socket.
+/// Number of backup reports that `Client::note_backups` sends before it reads their responses. That many
+/// responses fit into a socket buffer.
 const NOTICES_AT_ONCE: usize = 256;
 
-/// Committed changes of a database, in the order of their commit, see [`Database::changes`].
+/// Stream of the committed changes of a database, in commit order. See [`Database::changes`].
 pub struct Changes {
     database: Database,
-    /// Connection without a database, which is kept between calls.
+    /// Connection to the leader, which is kept between calls. No database is open on it.
     connection: Option<ServerConnection>,
-    /// Number of attempts to connect.
+    /// Number of connection attempts so far.
     connections: u64,
     position: Position,
-    /// Changes that were received and not returned.
+    /// Changes that have been received but not yet returned to the caller.
     received: VecDeque<Change>,
-    /// Position after them.
+    /// Position after the last change in `received`. The next request starts here.
     end: Position,
     has_backlog: bool,
     spool: Option<Spool>,
 }
 
-/// Temporary file with the pages of a large response.
+/// Temporary file for the pages of a response that is too large to hold in memory.
 struct Spool {
     create: Box<dyn Fn() -> io::Result<File> + Send + Sync>,
-    /// File of the last response, and the number of bytes that were read of it.
+    /// File with the pages of the last response, and the number of bytes that have been read back from it.
     file: Option<(File, u64)>,
 }
 
@@ -56,12 +64,12 @@ impl Spool {
 }
 
 impl Database {
-    /// Returns the changes that were committed after a position, and those that will be. The first position
-    /// is that of a copy, see [`Dump::position`](crate::Dump::position).
+    /// Returns a stream of the changes that are committed after the position `after`, including future
+    /// changes. Take the first position from a dump: see [`Dump::position`](crate::Dump::position).
     ///
-    /// A change is what one transaction has done: the new content of all pages that it has written. Applied
-    /// in order to a copy, they give exactly the state of the database after each transaction. The stream
-    /// does not know rows.
+    /// Each change describes one transaction, and contains the new content of every page that the transaction
+    /// wrote. If you apply the changes to the dump in order, you get exactly the state of the database after
+    /// each transaction. The stream works on pages, and knows nothing about rows.
     ///
     /// ```
     /// # async fn example(db: dqlite::Database) -> Result<(), Box<dyn std::error::Error>> {
@@ -96,28 +104,34 @@ impl Database {
 }
 
 impl Changes {
-    /// Returns the position up to which everything was returned. A new stream continues there without a gap.
-    /// It also advances with the transactions of other databases.
+    /// Returns the position up to which all changes have been returned. A new stream that starts at this
+    /// position continues without a gap.
+    ///
+    /// All databases of a cluster share one log, so the position also advances when other databases are
+    /// written.
     pub fn position(&self) -> Position {
         self.position
     }
 
-    /// Returns the number of times that the stream has begun to connect. When it grows, another cluster may
-    /// answer at the same address, and may have an entry with the same index and term. A digest tells them
-    /// apart, see [`Client::past_digest`](crate::Client::past_digest).
+    /// Returns how many times the stream has started to connect.
+    ///
+    /// When this number grows, the stream may have reached a different cluster at the same address, whose log
+    /// may have an entry with the same index and term. To rule that out, compare the digest of the database:
+    /// see [`Client::past_digest`](crate::Client::past_digest).
     pub fn connections(&self) -> u64 {
         self.connections
     }
 
-    /// Returns the next change, or `None` if there was none for a second. Each call has the time limit of the
-    /// database. If the leader changes, the stream continues with the next one. If the future is dropped, no
-    /// change is lost.
+    /// Returns the next change, or `None` if nothing was committed for a second.
+    ///
+    /// Each call has the timeout of the database handle. If the leader changes, the stream continues with the
+    /// new leader. This method is cancellation safe: dropping the future loses no change.
     ///
     /// # Errors
-    /// * [`Error::NotCommitted`] if no leader responds within the time limit: call again.
-    /// * An error for which [`Error::is_position_unknown`] is true if the log does not reach back to the
-    ///   position any more. Servers keep about the last 8192 transactions.
-    /// * [`Error::Misuse`] if the leader is a C server.
+    /// * [`Error::NotCommitted`] if no leader responds within the timeout. You can call this method again.
+    /// * An error for which [`Error::is_position_unknown`] is true, if the log no longer reaches back to the
+    ///   position. Servers keep about the last 8192 transactions.
+    /// * [`Error::Misuse`] if the leader runs C dqlite.
     pub async fn next(&mut self) -> Result<Option<Change>, Error> {
         let mut retry = Retry::new(self.database.timeout);
         let begun = Instant::now();
@@ -130,7 +144,8 @@ impl Changes {
                     self.received = changes.into();
                     if self.received.is_empty() {
                         self.position = position;
-                        // A further request takes up to half of the time limit.
+                        // Ask again only if enough time is left, because the server may hold the next request
+                        // for up to half of the timeout.
                         let has_time = begun.elapsed() < self.database.timeout / 4;
                         if !(has_backlog && has_time) {
                             return Ok(None);
@@ -147,20 +162,24 @@ impl Changes {
         Ok(change)
     }
 
-    /// Whether the last `None` came while the server still passed over older entries. For the program.
+    /// Returns whether the server was still scanning older log entries when [`Changes::next`] last returned
+    /// `None`. If so, the stream has not caught up yet. Used by the `dqlite` command.
     #[doc(hidden)]
     pub fn has_backlog(&self) -> bool {
         self.has_backlog
     }
 
-    /// Lets the stream follow transactions of any size. The pages of a large one, except page 1, go into a
-    /// file from `create`, and have no content in the change. For the program.
+    /// Lets the stream follow transactions of any size. Used by the `dqlite` command.
+    ///
+    /// The pages of a large response are written to a temporary file from `create` instead of being held in
+    /// memory. In the returned changes, these pages have empty content, and the caller reads them with
+    /// [`Changes::read_spooled`]. Page 1 of the database always stays in the change.
     #[doc(hidden)]
     pub fn spooling(self, create: impl Fn() -> io::Result<File> + Send + Sync + 'static) -> Changes {
         Changes { spool: Some(Spool { create: Box::new(create), file: None }), ..self }
     }
 
-    /// Reads the next of those pages.
+    /// Reads the next page from the temporary file of [`Changes::spooling`].
     #[doc(hidden)]
     pub fn read_spooled(&mut self, page: &mut [u8]) -> io::Result<()> {
         let spooled = self.spool.as_mut().and_then(|spool| spool.file.as_mut());
@@ -170,7 +189,8 @@ impl Changes {
         Ok(())
     }
 
-    /// Returns the next changes of all databases, in place of [`Changes::next`]. For the program.
+    /// Returns the next changes of all databases. Call this instead of [`Changes::next`]. Used by the
+    /// `dqlite` command.
     #[doc(hidden)]
     pub async fn next_of_all(&mut self, wait: Duration) -> Result<changes::Changes, Error> {
         let changes = self.peek_at_all(wait).await?;
@@ -178,7 +198,8 @@ impl Changes {
         Ok(changes)
     }
 
-    /// Whether the leader can send the changes of all databases. Fails if it lacks the position.
+    /// Returns whether the leader can send the changes of all databases in one stream. Fails if the leader's
+    /// log does not contain the stream's position.
     #[doc(hidden)]
     pub async fn offers_all(&mut self) -> Result<bool, Error> {
         Ok(self.peek_at_all(Duration::ZERO).await?.databases.is_some())
@@ -221,7 +242,8 @@ impl Changes {
             pool.router.locator.refresh_servers(&mut connection).await?;
             let changes = connection.changes(&request).await?;
             if changes.as_ref().is_some_and(|changes| changes.changes.is_empty()) {
-                // A former leader that is cut off from the others has no news for ever.
+                // An empty response may come from a former leader that is cut off from its cluster. Such a
+                // server would report "no changes" forever.
                 confirm_leader(&mut connection).await?;
             }
             Ok(changes)
@@ -239,7 +261,8 @@ impl Changes {
 }
 
 impl Client {
-    /// Does the same as [`Client::note_backup`] for many databases, on one connection. For the program.
+    /// Works like [`Client::note_backup`] for many databases, and sends all reports on one connection. Used
+    /// by the `dqlite` command.
     #[doc(hidden)]
     pub async fn note_backups(&self, ages: &[(String, Duration)]) -> Result<(), Error> {
         let router = &self.pool.router;

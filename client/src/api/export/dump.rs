@@ -1,4 +1,8 @@
-//! Copies of databases, received in pieces so that they need no memory.
+//! Downloads a consistent copy (a dump) of a database as an SQLite file.
+//!
+//! A database can be larger than the client's memory, so [`Dump`] returns the file in pieces as they arrive
+//! from the socket. The dump also carries its position in the Raft log, from which a backup can follow the
+//! later changes.
 
 use std::time::Duration;
 
@@ -13,30 +17,34 @@ use crate::wire::changes::Position;
 use crate::wire::failure;
 use crate::wire::files::{FilesDecoder, FilesPart};
 
-/// Copy of a database while it is received, see [`Database::dump`].
+/// Copy of a database that is being downloaded. See [`Database::dump`].
 pub struct Dump {
     socket: PooledConnection,
     files: FilesDecoder,
     position: Option<Position>,
-    /// Number of files whose content has begun.
+    /// Number of files that have started to arrive. The first file is the database, and the second is its
+    /// WAL.
     begun: u32,
     timeout: Duration,
 }
 
-/// Next bytes of a file of a [`Dump`].
+/// The next bytes of one of the files of a [`Dump`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DumpPiece {
     /// Bytes of the database file.
     Database(Bytes),
-    /// Bytes of its write-ahead log, which SQLite expects beside it in a file with the suffix `-wal`. Only C
-    /// servers before release 1.18 send it, after the database file.
+    /// Bytes of the write-ahead log. Store them next to the database file, under the same name with the
+    /// suffix `-wal`. Only C dqlite before release 1.18 sends a write-ahead log, after the database file.
     Wal(Bytes),
 }
 
 impl Database {
-    /// Returns a copy of the whole database, as an SQLite file. The copy has the state after a committed
-    /// transaction, and everything that was committed before the call. Writers continue meanwhile. With a
-    /// [read mode](Database::with_read_mode), the copy comes from that node and may be as old as a read.
+    /// Starts to download a copy of the whole database as an SQLite file.
+    ///
+    /// The copy is consistent: it shows the state after a committed transaction, and includes everything that
+    /// was committed before the call. Writers continue during the download. If this handle has a [read
+    /// mode](Database::with_read_mode), the copy comes from the node that serves its reads, and may be as
+    /// stale as such a read.
     ///
     /// ```
     /// # async fn example(db: dqlite::Database) -> Result<(), Box<dyn std::error::Error>> {
@@ -56,8 +64,8 @@ impl Database {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Sql`] if the database does not exist or has no tables.
-    /// [`Error::NotCommitted`] if no leader responds within the time limit.
+    /// [`Error::Sql`] if the database does not exist or has no tables. [`Error::NotCommitted`] if no leader
+    /// responds within the timeout.
     pub async fn dump(&self) -> Result<Dump, Error> {
         let mut retry = Retry::new(self.timeout);
         loop {
@@ -76,9 +84,12 @@ impl Database {
         }
     }
 
-    /// Returns a connection to a server that has all transactions. A server of C dqlite would send its copy
-    /// even if that is old, so a read proves that it is the leader. Only nodes of this library refuse that
-    /// read, to a client with the right `dump`. They confirm their leadership before they copy.
+    /// Returns a connection to a server whose copy of the database is recent enough for a dump.
+    ///
+    /// A C dqlite server sends its copy even if that copy is stale. So the client first runs a query, which
+    /// succeeds only on the leader. The query is refused if the client has only the right `dump`. Skipping it
+    /// is safe in that case: only nodes of this library check rights, and they confirm their leadership
+    /// before they send a copy.
     async fn connect_to_copy(&self, deadline: Instant) -> Result<PooledConnection, CallError> {
         if self.max_staleness_ms.is_some() {
             return PooledConnection::for_copy(self, deadline).await;
@@ -90,7 +101,8 @@ impl Database {
             socket => socket?,
         };
         let is_empty = match socket.collect("SELECT 1 FROM sqlite_master LIMIT 1", deadline).await {
-            // The program of the database may have a newer SQLite than the server. A copy needs no schema.
+            // The application that writes this database may have a newer SQLite than the server, which then
+            // cannot parse the schema. A dump does not need the schema.
             Err(CallError::Refused(error)) if error.message.starts_with("malformed database schema") => false,
             tables => tables?.is_empty(),
         };
@@ -103,21 +115,23 @@ impl Database {
 }
 
 impl Dump {
-    /// Returns the size of the whole copy in bytes, to the nearest kilobyte.
+    /// Returns the total size of the dump in bytes, accurate to about a kilobyte.
     pub fn size(&self) -> u64 {
         self.files.size()
     }
 
-    /// Returns the position of the copy in the history of the cluster, from which [`Database::changes`]
-    /// continues; `None` if the leader is a C server.
+    /// Returns the position in the cluster's log at which the dump was taken. Pass it to
+    /// [`Database::changes`] to follow the later changes. Returns `None` if the leader runs C dqlite.
     pub fn position(&self) -> Option<Position> {
         self.position
     }
 
-    /// Returns the next piece, or `None` at the end. Each call has the time limit of the database.
+    /// Returns the next piece, or `None` when the dump is complete. Each call has the timeout of the database
+    /// handle.
     ///
     /// # Errors
-    /// [`Error::NotCommitted`] if the connection ends. Then the pieces so far are useless.
+    /// [`Error::NotCommitted`] if the connection fails. The pieces received so far are then useless, and you
+    /// must start a new dump.
     pub async fn next(&mut self) -> Result<Option<DumpPiece>, Error> {
         let deadline = deadline_after(self.timeout);
         let (router, peer, connection) = self.socket.parts();

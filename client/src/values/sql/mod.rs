@@ -1,8 +1,16 @@
-//! Outline of SQL text: number and kind of its statements. The client needs it to know what a failed request
-//! can have committed, and whether a connection has an open transaction afterwards. The shell of the program
-//! `dqlite` needs it to find the end of a statement in what is typed.
+//! Splits SQL text into statements and classifies them, without parsing them fully.
 //!
-//! The tokens are those of SQLite. Text that SQLite would not accept may have any outline.
+//! The client has no SQLite of its own, but it must know what a statement does before it sends the statement.
+//! If a request fails, the client needs to know whether the request could have committed something, because
+//! such a request must not be retried blindly. It also needs to know whether a statement opens a transaction
+//! or changes the state of its connection. In addition, the interactive shell of the `dqlite` command needs
+//! to find the end of a statement in the typed input.
+//!
+//! [`outline`] answers these questions with a summary, the [`Outline`]. It splits the text into tokens by
+//! SQLite's rules, and looks at a few keywords. For text that SQLite would reject, the summary can be
+//! arbitrary, which is harmless because the server refuses that text.
+//!
+//! The submodule `kind` lists the kinds of statements, and `pragma` classifies PRAGMA statements.
 
 mod kind;
 mod pragma;
@@ -11,32 +19,35 @@ use crate::sql_tokens::{Token, is_one_of, next_token};
 pub(crate) use kind::Kind;
 pub(crate) use pragma::Pragma;
 
-/// Influence of a statement on transactions.
+/// Says whether a statement controls transactions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Control {
-    /// None.
+    /// The statement neither begins nor ends a transaction or a savepoint.
     #[default]
     None,
-    /// Savepoint within a transaction. Outside of one, it begins a transaction.
+    /// The statement creates, releases or rolls back to a savepoint. Outside a transaction, SAVEPOINT begins
+    /// one.
     Savepoint,
-    /// Beginning or end of a transaction.
+    /// The statement begins or ends a transaction: BEGIN, COMMIT or ROLLBACK.
     Boundary,
 }
 
-/// Outline of a text. The fields from `control` on apply if any statement has the property.
+/// Summary of what SQL text does. Unless stated otherwise, a flag is set if any statement of the text has the
+/// property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Outline {
     /// Number of statements.
     pub statements: usize,
     /// Whether all statements only read.
     pub only_reads: bool,
-    /// Influence on transactions.
+    /// Whether and how the text controls transactions.
     pub control: Control,
     /// Whether a statement has a RETURNING clause.
     pub returning: bool,
     /// Whether a statement can return rows.
     pub yields_rows: bool,
-    /// Whether a statement changes the connection: a setting, an attached database or a temporary table.
+    /// Whether a statement changes the state of the connection: a setting, an attached database or a
+    /// temporary table.
     pub keeps_state: bool,
     /// Kind of the last statement.
     pub(crate) kind: Kind,
@@ -46,15 +57,16 @@ pub struct Outline {
     pub(crate) reads_changes: bool,
     /// Whether a statement calls `last_insert_rowid()`.
     pub(crate) reads_row_id: bool,
-    /// Whether a statement fails or does nothing in a transaction.
+    /// Whether a statement fails or has no effect inside a transaction.
     pub(crate) needs_autocommit: bool,
-    /// Whether a statement is a PRAGMA whose result may have no columns. C dqlite refuses such a query.
+    /// Whether a statement is a PRAGMA whose result may have no columns. C dqlite refuses to run such a
+    /// statement as a query.
     pub(crate) may_lack_columns: bool,
 }
 
 impl Outline {
-    /// Whether the text can be sent together with its neighbours in a transaction, because the client has
-    /// nothing to note or to check between them.
+    /// Whether the text can share a request with its neighbours in a transaction, because the client has
+    /// nothing to record or to check between them.
     fn is_plain(&self) -> bool {
         matches!(self.kind, Kind::Change | Kind::Other)
             && self.control == Control::None
@@ -63,11 +75,11 @@ impl Outline {
     }
 }
 
-/// Words between CREATE and the name of the new object.
+/// Keywords that can appear between CREATE and the name of the new object.
 const BEFORE_NAME: [&str; 9] =
     ["TABLE", "VIEW", "TRIGGER", "INDEX", "VIRTUAL", "UNIQUE", "IF", "NOT", "EXISTS"];
 
-/// Kinds of statements by their commands.
+/// Maps the main keyword of a statement to its kind.
 const KINDS: [(&str, Kind); 16] = [
     ("SELECT", Kind::Read),
     ("VALUES", Kind::Read),
@@ -87,7 +99,7 @@ const KINDS: [(&str, Kind); 16] = [
     ("VACUUM", Kind::Vacuum),
 ];
 
-/// Returns the outline of a text.
+/// Splits SQL text into statements, and returns a summary of what they do.
 pub fn outline(sql: &str) -> Outline {
     let mut all = Outline { only_reads: true, ..Outline::default() };
     let mut text = sql.as_bytes();
@@ -98,8 +110,8 @@ pub fn outline(sql: &str) -> Outline {
     all
 }
 
-/// Returns the first statement of a text with its semicolon, and the text after it. Returns `None` if the
-/// text has no complete statement.
+/// Splits SQL text after the semicolon that ends its first statement. Returns `None` if the text has no
+/// complete statement.
 pub fn split_first(sql: &str) -> Option<(&str, &str)> {
     let mut text = sql.as_bytes();
     let first = first_word(&mut text)?;
@@ -107,7 +119,8 @@ pub fn split_first(sql: &str) -> Option<(&str, &str)> {
     is_complete.then(|| sql.split_at(sql.len() - text.len()))
 }
 
-/// Reads the first token of the next statement. Returns an empty word for one that is no word.
+/// Consumes the first token of the next statement, skipping empty statements. Returns an empty slice if that
+/// token is not a word.
 fn first_word<'a>(text: &mut &'a [u8]) -> Option<&'a [u8]> {
     loop {
         match next_token(text)? {
@@ -118,7 +131,7 @@ fn first_word<'a>(text: &mut &'a [u8]) -> Option<&'a [u8]> {
     }
 }
 
-/// Returns the first two words of a text in capital letters. They tell what kind of statement it is.
+/// Returns the first two words of SQL text in upper case. They tell what kind of statement it is.
 pub fn first_words(sql: &str) -> [String; 2] {
     let mut text = sql.as_bytes();
     [(); 2].map(|()| match next_token(&mut text) {
@@ -127,8 +140,8 @@ pub fn first_words(sql: &str) -> [String; 2] {
     })
 }
 
-/// Returns the word that tells what a statement does: `first`, or the word after EXPLAIN and a WITH clause,
-/// which are then removed from the text.
+/// Returns the main keyword of a statement. This is `first`, unless the statement starts with EXPLAIN or a
+/// WITH clause. In that case `text` is advanced past the main keyword.
 fn command<'a>(first: &'a [u8], text: &mut &'a [u8]) -> &'a [u8] {
     let mut command = first;
     let mut rest = *text;
@@ -140,7 +153,8 @@ fn command<'a>(first: &'a [u8], text: &mut &'a [u8]) -> &'a [u8] {
     if !is_one_of(command, &["WITH"]) {
         return command;
     }
-    // The command follows the last query in parentheses. After a list of columns, AS follows.
+    // The main keyword follows the closing parenthesis of the last subquery. A closing parenthesis that is
+    // followed by AS ends only a list of columns.
     let mut depth = 0;
     let mut after_parentheses = false;
     while let Some(token) = next_token(&mut rest) {
@@ -159,12 +173,12 @@ fn command<'a>(first: &'a [u8], text: &mut &'a [u8]) -> &'a [u8] {
     command
 }
 
-/// Findings in the tokens after the command of a statement.
+/// Facts about the tokens that follow the main keyword of a statement.
 #[derive(Default)]
 struct Body {
     /// Whether a semicolon ends the statement.
     is_complete: bool,
-    /// Whether it creates something in the schema of the temporary tables.
+    /// Whether the statement creates an object in the `temp` schema.
     creates_temporary: bool,
     names_temp: bool,
     has_to: bool,
@@ -173,10 +187,10 @@ struct Body {
     calls_row_id: bool,
 }
 
-/// Reads the rest of a statement. `creates` is true if its command is CREATE.
+/// Consumes the rest of a statement after its main keyword. `creates` says whether that keyword is CREATE.
 fn read_body(creates: bool, text: &mut &[u8]) -> Body {
     let mut body = Body::default();
-    // The body of a trigger contains semicolons. It ends with the tokens `;`, `END` and `;`.
+    // The body of a trigger contains semicolons. The statement ends only with the tokens `;`, `END` and `;`.
     let mut is_trigger = false;
     let mut after_end = false;
     let mut may_name_trigger = creates;
@@ -215,12 +229,14 @@ fn read_body(creates: bool, text: &mut &[u8]) -> Body {
     body
 }
 
-/// Whether a parenthesis is closed next. Otherwise `changes(` may be a table with its columns.
+/// Whether the next token is a closing parenthesis. If not, `changes(` may be a table name with a list of
+/// columns.
 fn next_is_closing(mut text: &[u8]) -> bool {
     matches!(next_token(&mut text), Some(Token::Other(b")")))
 }
 
-/// Reads the rest of a statement that begins with the word `first`. Returns whether a semicolon ends it.
+/// Consumes the rest of the statement that starts with the word `first`, and adds its properties to `all`.
+/// Returns whether a semicolon ends the statement.
 fn add_statement<'a>(all: &mut Outline, first: &'a [u8], text: &mut &'a [u8]) -> bool {
     let command = command(first, text);
     let pragma = if is_one_of(command, &["PRAGMA"]) { Pragma::after_keyword(text) } else { None };
@@ -229,7 +245,7 @@ fn add_statement<'a>(all: &mut Outline, first: &'a [u8], text: &mut &'a [u8]) ->
     let known = KINDS.iter().find(|(keyword, _)| is_one_of(command, &[keyword]));
     let named = known.map_or(Kind::Other, |(_, kind)| *kind);
     let explains = is_one_of(first, &["EXPLAIN"]);
-    // Some settings change although EXPLAIN is in front of them.
+    // SQLite applies some PRAGMA settings even if EXPLAIN precedes them.
     all.keeps_state |= pragma.as_ref().is_some_and(Pragma::may_change_connection);
     let pragma = if explains { None } else { pragma };
     all.kind = match (named, &pragma) {
@@ -244,10 +260,10 @@ fn add_statement<'a>(all: &mut Outline, first: &'a [u8], text: &mut &'a [u8]) ->
     all.yields_rows |= pragma.as_ref().map_or(all.kind == Kind::Read || body.returning, Pragma::yields_rows);
     all.may_lack_columns |= pragma.as_ref().is_some_and(Pragma::may_lack_columns);
     all.keeps_state |= matches!(all.kind, Kind::CreateTemporary | Kind::Attach | Kind::Detach);
-    // ANALYZE temp creates a temporary table, too.
+    // `ANALYZE temp` also creates a temporary table.
     all.keeps_state |= body.names_temp && is_one_of(command, &["ANALYZE"]);
     all.changes_rows |= all.kind == Kind::Change;
-    // A definition calls its functions later.
+    // Functions in a CREATE statement, such as in the body of a trigger, are called only later.
     all.reads_changes |= body.calls_changes && !creates;
     all.reads_row_id |= body.calls_row_id && !creates;
     all.needs_autocommit |= matches!(all.kind, Kind::Vacuum | Kind::Detach)
@@ -263,7 +279,7 @@ fn add_statement<'a>(all: &mut Outline, first: &'a [u8], text: &mut &'a [u8]) ->
     body.is_complete
 }
 
-/// Returns the statements of a text, each with its outline.
+/// Splits SQL text into its statements, and returns each with its outline.
 pub(crate) fn statements(mut sql: &str) -> impl Iterator<Item = (&str, Outline)> {
     std::iter::from_fn(move || {
         let statement;
@@ -272,8 +288,9 @@ pub(crate) fn statements(mut sql: &str) -> impl Iterator<Item = (&str, Outline)>
     })
 }
 
-/// Returns the pieces in which a text is sent in a transaction: single statements, and runs of statements
-/// that return no rows and leave the connection as it is.
+/// Splits SQL text into the pieces that are sent as one request each inside a transaction. A piece is a
+/// single statement, or a run of statements that return no rows and do not change the state of the
+/// connection.
 pub(crate) fn pieces(sql: &str) -> Vec<(&str, Outline)> {
     let mut pieces = Vec::<(&str, Outline)>::new();
     let mut end = 0;
@@ -291,7 +308,7 @@ pub(crate) fn pieces(sql: &str) -> Vec<(&str, Outline)> {
     pieces
 }
 
-/// Whether a statement has this name without a schema in front of it.
+/// Whether a statement contains this name without a schema before it.
 pub(crate) fn has_unqualified_name(sql: &str, name: &str) -> bool {
     let mut text = sql.as_bytes();
     let mut is_qualified = false;
@@ -304,7 +321,7 @@ pub(crate) fn has_unqualified_name(sql: &str, name: &str) -> bool {
     false
 }
 
-/// Whether a statement has a `*` that stands for all columns.
+/// Whether a statement contains a `*` that stands for all columns.
 pub(crate) fn has_wildcard(sql: &str) -> bool {
     let mut text = sql.as_bytes();
     let mut may_follow = false;
@@ -328,7 +345,7 @@ pub(crate) fn created_name(sql: &str) -> &[u8] {
     tokens.next().map_or(&[], Token::name)
 }
 
-/// Whether a statement is BEGIN without a word for its lock.
+/// Whether a statement is a BEGIN without DEFERRED, IMMEDIATE or EXCLUSIVE.
 pub(crate) fn is_plain_begin(sql: &str) -> bool {
     let mut text = sql.as_bytes();
     let tokens = std::iter::from_fn(|| next_token(&mut text));

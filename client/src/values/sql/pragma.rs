@@ -1,15 +1,24 @@
-//! PRAGMA statements: which of them read, which write to the database, and which change the connection.
+//! Parses PRAGMA statements, and tells whether a PRAGMA reads, writes to the database, or changes a setting
+//! of the connection.
+//!
+//! All three look alike in SQL, but the client must treat them differently. A read such as
+//! `PRAGMA table_info(t)` is always safe to retry. A write such as `PRAGMA user_version = 3` may have been
+//! committed when its response is lost. A setting such as `PRAGMA foreign_keys = OFF` must be restored after
+//! a reconnect, and must not leak to other users of a pooled connection.
+//!
+//! The classification uses lists of names. Some lists are shared with the server, and the constants below add
+//! to them. An unknown PRAGMA with an argument is assumed to change the connection.
 
 use super::kind::Kind;
 use crate::sql_tokens::pragmas::{ANSWERING_SETTINGS, OFF, REPORTS, SILENT_SETTINGS};
 use crate::sql_tokens::{Token, is_one_of, next_token};
 
-/// Further settings of a connection whose PRAGMA returns no row.
+/// Connection settings whose PRAGMA returns no row, in addition to `SILENT_SETTINGS`.
 const OTHER_SILENT_SETTINGS: [&str; 5] =
     ["auto_vacuum", "checkpoint_fullfsync", "encoding", "fullfsync", "writable_schema"];
-/// Further settings of a connection whose PRAGMA returns the new value.
+/// Connection settings whose PRAGMA returns the new value, in addition to `ANSWERING_SETTINGS`.
 const OTHER_ANSWERING_SETTINGS: [&str; 3] = ["busy_timeout", "max_page_count", "secure_delete"];
-/// Settings that each attached database has for itself.
+/// Settings that exist separately for each attached database.
 const SETTINGS_OF_A_SCHEMA: [&str; 7] = [
     "auto_vacuum",
     "cache_size",
@@ -19,18 +28,19 @@ const SETTINGS_OF_A_SCHEMA: [&str; 7] = [
     "mmap_size",
     "secure_delete",
 ];
-/// Numbers in the header of a database. A PRAGMA that sets one of them writes, and returns no row.
+/// Numbers that are stored in the header of a database. A PRAGMA that sets one of them is a write, and
+/// returns no row.
 const NUMBERS: [&str; 4] = ["application_id", "default_cache_size", "schema_version", "user_version"];
-/// Pragmas that write without an argument, too.
+/// Pragmas that write even without an argument.
 const ACTIONS: [&str; 4] = ["delete_database", "incremental_vacuum", "optimize", "wal_checkpoint"];
-/// Further pragmas that return rows and change nothing, whatever their argument is. Replication determines
-/// the journal mode.
+/// Pragmas that return rows and change nothing whatever their argument is, in addition to `REPORTS`.
+/// `journal_mode` is among them because replication fixes the journal mode.
 const OTHER_REPORTS: [&str; 2] = ["dqlite_wait", "journal_mode"];
-/// Settings that SQLite ignores or refuses in a transaction.
+/// Settings that SQLite ignores or refuses inside a transaction.
 const OUTSIDE_OF_TRANSACTIONS: [&str; 5] =
     ["auto_vacuum", "foreign_keys", "journal_mode", "synchronous", "temp_store"];
 
-/// Parts of a PRAGMA statement, without their quotes.
+/// Parsed PRAGMA statement. Its parts have their quotes removed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pragma<'a> {
     schema: &'a [u8],
@@ -40,7 +50,7 @@ pub(crate) struct Pragma<'a> {
 }
 
 impl<'a> Pragma<'a> {
-    /// Returns the parts of a statement, or `None` if it is no PRAGMA.
+    /// Parses a statement. Returns `None` if it is not a PRAGMA.
     pub(crate) fn parse(sql: &'a str) -> Option<Pragma<'a>> {
         let mut text = sql.as_bytes();
         let first =
@@ -48,7 +58,7 @@ impl<'a> Pragma<'a> {
         is_one_of(first?.name(), &["PRAGMA"]).then(|| Pragma::after_keyword(text))?
     }
 
-    /// Does the same for the text after the word PRAGMA.
+    /// Parses the text that follows the keyword PRAGMA.
     pub(super) fn after_keyword(mut text: &'a [u8]) -> Option<Pragma<'a>> {
         let mut next = || next_token(&mut text).filter(|token| !matches!(token, Token::Semicolon));
         let mut schema = &[][..];
@@ -62,17 +72,17 @@ impl<'a> Pragma<'a> {
         Some(Pragma { schema, name, argument: following.and_then(|_| next()).map(Token::name) })
     }
 
-    /// Whether it has this name.
+    /// Whether the PRAGMA has this name, ignoring case.
     pub(crate) fn is(&self, name: &str) -> bool {
         is_one_of(self.name, &[name])
     }
 
-    /// Whether its argument means "off".
+    /// Whether the PRAGMA has an argument that means "off".
     pub(crate) fn turns_off(&self) -> bool {
         self.argument.is_some_and(|value| is_one_of(value, &OFF))
     }
 
-    /// Whether it has another argument than "off".
+    /// Whether the PRAGMA has an argument that does not mean "off".
     pub(crate) fn turns_on(&self) -> bool {
         self.argument.is_some() && !self.turns_off()
     }
@@ -96,7 +106,7 @@ impl<'a> Pragma<'a> {
         }
     }
 
-    /// Whether it changes a setting, or may do so because it is not known here.
+    /// Whether the PRAGMA changes a setting of the connection, or might do so because its name is unknown.
     pub(super) fn may_change_connection(&self) -> bool {
         let is_report = self.sets(&REPORTS) || self.sets(&OTHER_REPORTS);
         self.argument.is_some() && self.kind() != Kind::Other && !is_report
@@ -116,7 +126,8 @@ impl<'a> Pragma<'a> {
         self.sets(&OUTSIDE_OF_TRANSACTIONS) || is_one_of(self.name, &["dqlite_wait", "wal_checkpoint"])
     }
 
-    /// Returns the name of the setting in small letters, with its schema if that matters.
+    /// Returns the name of the setting in lower case. If the setting exists for each schema and the statement
+    /// names a schema, the result includes that schema.
     pub(crate) fn setting(&self) -> String {
         let name = String::from_utf8_lossy(self.name).to_ascii_lowercase();
         if self.schema.is_empty() || !is_one_of(self.name, &SETTINGS_OF_A_SCHEMA) {
@@ -131,7 +142,7 @@ impl<'a> Pragma<'a> {
         is_one_of(self.name, &SETTINGS_OF_A_SCHEMA) && !is_one_of(self.schema, &["", "main", "temp"])
     }
 
-    /// Returns a query whose result shows the value of the setting.
+    /// Returns a query whose result shows the current value of the setting.
     pub(crate) fn value_query(&self) -> String {
         match self.is("case_sensitive_like") {
             true => "SELECT 'a' LIKE 'A'".into(),
@@ -139,7 +150,7 @@ impl<'a> Pragma<'a> {
         }
     }
 
-    /// Returns the mode for which `PRAGMA auto_vacuum` asks, or `None` for every other PRAGMA.
+    /// Returns the mode that `PRAGMA auto_vacuum` sets (0, 1 or 2), or `None` for any other PRAGMA.
     pub(crate) fn auto_vacuum(&self) -> Option<i64> {
         if !self.is("auto_vacuum") {
             return None;

@@ -1,4 +1,9 @@
-//! Types of chrono, stored as rusqlite stores them: `2026-12-26 19:05:00.250+00:00`.
+//! Converts the date and time types of the crate `chrono` to and from SQLite values.
+//!
+//! SQLite has no date type, so parameters are stored as text. The format is that of the crate `rusqlite`,
+//! such as `2026-12-26 19:05:00.250+00:00`, so databases that were written with either library are
+//! compatible. For reading, [`form`] tells the row deserializer whether the requested type needs a date, a
+//! time, or both.
 
 use chrono::{DateTime, FixedOffset, NaiveDate, NaiveDateTime, NaiveTime, TimeZone};
 
@@ -6,7 +11,8 @@ use super::is;
 use super::moment::{Form, is_plain_offset};
 use crate::values::{ToValue, Value};
 
-/// Returns the form of `T` if it is one of these types. Every `DateTime` is read with a fixed offset first.
+/// Returns which parts of a date and time `T` has, or `None` if `T` is not a type of chrono. chrono
+/// deserializes every `DateTime` through `DateTime<FixedOffset>`.
 pub(crate) fn form<T>() -> Option<Form> {
     match () {
         () if is::<T, NaiveDate>() => Some(Form::Date),
@@ -35,7 +41,8 @@ impl ToValue for NaiveDateTime {
     }
 }
 
-/// Only a `FixedOffset` is stored. Other zones become UTC, so that the texts sort by time.
+/// The offset is stored only for a `FixedOffset`. Other time zones are converted to UTC, so that the stored
+/// texts sort by time.
 impl<Tz: TimeZone> ToValue for DateTime<Tz> {
     fn to_value(&self) -> Value {
         let own = self.fixed_offset();

@@ -1,5 +1,11 @@
-//! Types of jiff, stored as rusqlite stores them: `2026-12-26T19:05:00.25Z`. A `Zoned` is no parameter,
-//! because SQLite's date functions cannot read the name of its zone.
+//! Converts the date and time types of the crate `jiff` to and from SQLite values.
+//!
+//! SQLite has no date type, so parameters are stored as text. The format is that of the crate `rusqlite`,
+//! such as `2026-12-26T19:05:00.25Z`, so databases that were written with either library are compatible. For
+//! reading, `form` tells the row deserializer whether the requested type needs a date, a time, or both.
+//!
+//! `jiff::Zoned` is not supported as a parameter, because SQLite's date functions cannot read the name of a
+//! time zone.
 
 use jiff::Timestamp;
 use jiff::civil::{Date, DateTime, Time};
@@ -10,7 +16,7 @@ use crate::values::{ToValue, Value};
 
 macro_rules! types {
     ($($type:ty: $form:ident),*) => {
-        /// Returns the form of `T` if it is one of these types.
+        /// Returns which parts of a date and time `T` has, or `None` if `T` is not a type of jiff.
         pub(crate) fn form<T>() -> Option<Form> {
             None$(.or(is::<T, $type>().then_some(Form::$form)))*
         }

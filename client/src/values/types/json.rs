@@ -1,8 +1,16 @@
-//! JSON, stored as text, which sqlx, rusqlite and SQLite's JSON functions read.
+//! Converts JSON parameters and columns, if the Cargo feature `serde_json` is enabled.
 //!
-//! A column that is read as a `serde_json::Value`, a struct, a map or a `Vec` is parsed, and text that is not
-//! JSON is an error. Without the feature, a `serde_json::Value` takes each text as a string. A row of several
-//! columns is an object of strings either way, and fields under `#[serde(flatten)]` are not converted.
+//! SQLite has no JSON type, so JSON is stored as text, which sqlx, rusqlite and SQLite's JSON functions can
+//! all read. A parameter is serialized if it is a `serde_json::Value` or is wrapped in [`Json`]. A column is
+//! parsed as JSON if the application reads it as a `serde_json::Value`, a struct, a map or a `Vec` of
+//! anything but bytes. Text that is not valid JSON is then an error.
+//!
+//! # Limits
+//!
+//! * Without the feature, a `serde_json::Value` takes every text as a JSON string.
+//! * If a whole row of several columns is read as one `serde_json::Value`, the result is an object in which
+//!   text columns stay strings, with or without the feature.
+//! * Struct fields under `#[serde(flatten)]` are not parsed as JSON.
 
 use std::any::type_name;
 
@@ -13,9 +21,13 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::is;
 use crate::values::{Cell, Error, ToValue, Value};
 
-/// Parameter or column whose JSON text stands for a `T`. Fields of a row that are structs, maps or lists need
-/// no such wrapper; a row of one column does, because its struct would stand for the whole row. If a
-/// parameter has no form in JSON, its statement is [`Error::Misuse`]. Needs the feature `serde_json`.
+/// Wrapper that stores a `T` as JSON text, as a parameter or in a column. Requires the feature `serde_json`.
+///
+/// When you convert a row to a struct, fields that are structs, maps or lists are parsed as JSON without this
+/// wrapper. You need the wrapper to read a row with one column as a struct, because the struct would
+/// otherwise stand for the whole row.
+///
+/// If a parameter cannot be serialized as JSON, its statement fails with [`Error::Misuse`].
 ///
 /// ```
 /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
@@ -43,11 +55,12 @@ impl<T: Serialize> ToValue for Json<T> {
     }
 }
 
-/// Blob that stands for a [`Json`] without a form in JSON, because [`ToValue`] cannot fail. Its address tells
-/// it from a program's blob with the same bytes.
+/// Placeholder blob for a [`Json`] parameter that cannot be serialized. It is needed because [`ToValue`]
+/// cannot fail. The placeholder is recognised by its address, so an application's blob with the same bytes is
+/// not mistaken for it.
 static NO_JSON: [u8; 7] = *b"no JSON";
 
-/// Refuses the parameters of a statement if one of them has no form in JSON.
+/// Fails if one of the parameters is a [`Json`] that could not be serialized.
 pub(crate) fn refuse_unwritable(values: &[Value]) -> Result<(), Error> {
     let is_unwritable =
         |value: &Value| matches!(value, Value::Blob(blob) if blob.as_ptr() == NO_JSON.as_ptr());
@@ -67,34 +80,34 @@ impl ToValue for serde_json::Value {
 }
 
 impl Value {
-    /// Returns anything that `serde` can write as JSON text. Needs the feature `serde_json`.
+    /// Serializes `value` as JSON text. Requires the feature `serde_json`.
     ///
     /// # Errors
-    /// [`Error::Misuse`] if it has no form in JSON, like a map whose keys are lists.
+    /// [`Error::Misuse`] if the value cannot be represented in JSON, such as a map whose keys are lists.
     pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Value, Error> {
         let text = serde_json::to_string(value);
         text.map(Value::Text).map_err(|error| Error::Misuse(format!("the parameter is no JSON: {error}")))
     }
 }
 
-/// Whether `T` is the type for any JSON.
+/// Whether `T` is `serde_json::Value`.
 pub(crate) fn is_any<T>() -> bool {
     is::<T, serde_json::Value>()
 }
 
-/// Whether `T` is that type, or a collection of it.
+/// Whether `T` is `serde_json::Value`, or a collection that contains that type.
 pub(crate) fn contains_any<T>() -> bool {
     type_name::<T>().contains(type_name::<serde_json::Value>())
 }
 
-/// Whether the list or tuple `T` has other things than bytes.
+/// Whether the sequence or tuple type `T` has elements other than bytes.
 pub(crate) fn is_list<T>() -> bool {
     let name = type_name::<T>();
     let bytes = type_name::<Vec<u8>>();
     !name.contains("u8") || name != bytes && name.starts_with(bytes.trim_end_matches("u8>"))
 }
 
-/// Returns the JSON in a text or a blob, or `None` for other values.
+/// Parses a text or a blob as JSON. Returns `None` for any other value.
 pub(crate) fn parse(cell: &Cell) -> Option<Result<serde_json::Value, String>> {
     let (text, remedy) = match cell {
         Cell::Iso8601(text) if text.is_empty() => return None,

@@ -1,8 +1,14 @@
-//! Types of other crates as parameters and in rows, each behind the feature with the name of its crate.
+//! Lets applications use the date, JSON and UUID types of other crates as parameters and as column values.
 //!
-//! They are read through `serde`, so that they also work as fields of a struct. But their own forms for
-//! `serde` are not those of SQLite: `serde_json::Value` takes every text for a string, and no crate reads
-//! what `datetime()` returns. So the deserializer of a cell looks at the name of the type that is asked for.
+//! Each crate (`chrono`, `jiff`, `time`, `serde_json`, `uuid`) is supported behind the Cargo feature of the
+//! same name. Parameters are converted by implementations of `ToValue`. Columns are read through `serde`, so
+//! that these types also work as fields of a struct.
+//!
+//! However, the `Deserialize` implementations of these types do not expect SQLite's formats.
+//! `serde_json::Value` would take JSON text as a plain string, and no date crate reads what SQLite's
+//! `datetime()` returns. So the deserializer of a column checks the name of the requested type, and converts
+//! the value into the format which that type expects. The submodule `moment` parses SQLite's date formats for
+//! all three date crates.
 
 #[cfg(feature = "chrono")]
 pub(super) mod chrono;
@@ -17,7 +23,8 @@ pub(super) mod time;
 
 use std::any::type_name;
 
-/// Whether two types are the same. `TypeId` cannot tell: the types of `serde` may have lifetimes.
+/// Whether `A` and `B` are the same type. This compares their names, because `TypeId` needs `'static` types
+/// and the types of `serde` may have lifetimes.
 pub(super) fn is<A: ?Sized, B: ?Sized>() -> bool {
     type_name::<A>() == type_name::<B>()
 }

@@ -1,10 +1,17 @@
-//! Dates and times in the forms of SQLite's date functions:
+//! Parses dates and times in the formats that SQLite's date functions accept.
+//!
+//! SQLite has no date type, so a date column may hold text, an integer or a real number. The date crates that
+//! applications use (`chrono`, `jiff` and `time`) do not understand most of these formats. So when an
+//! application reads a column as a date, this module first parses the value into a neutral [`Moment`], which
+//! is then converted to the requested type.
 //!
 //! | value | meaning |
 //! |---|---|
-//! | `YYYY-MM-DD`, `HH:MM[:SS[.F]]`, both with a blank or `T`; then `Z` or `±HH:MM` | UTC by default |
-//! | integer | seconds since 1970; from 1,721,060 to 5,373,484 a Julian day of the years 0 to 9999 |
-//! | real | Julian day, as `julianday()` returns it; beyond the year 9999, seconds since 1970 |
+//! | text | `YYYY-MM-DD`, `HH:MM[:SS[.F]]`, or both with a space or `T` between them |
+//! | text with `Z` or `±HH:MM` after the time | that offset from UTC; the default is UTC |
+//! | integer from 1,721,060 to 5,373,484 | a Julian day in the years 0 to 9999 |
+//! | any other integer | seconds since 1970 |
+//! | real | a Julian day as from `julianday()`; if negative or beyond the year 9999, seconds since 1970 |
 
 use crate::values::Cell;
 
@@ -12,13 +19,15 @@ const DAY_S: i64 = 86_400;
 /// Julian days of 1970-01-01 and of 10000-01-01.
 const JULIAN_1970: f64 = 2_440_587.5;
 const JULIAN_END: f64 = 5_373_484.5;
-/// Julian days of noon, which a column of type DATETIME stores as integers. As seconds they would be six
-/// weeks of early 1970; SQLite's modifier `auto` decides the same way.
+/// Range of integers that are read as Julian days. A DATETIME column stores the Julian day of any noon as an
+/// integer. Read as seconds, this range would cover only six weeks of early 1970. SQLite's modifier `auto`
+/// decides in the same way.
 const JULIAN_NOONS: std::ops::Range<i64> = 1_721_060..5_373_485;
-/// Seconds since 1970 within the years -9999 to 9999. A larger number is mostly one of milliseconds.
+/// Range of seconds since 1970 for the years -9999 to 9999. A number outside this range is usually in
+/// milliseconds, and is refused.
 const SECONDS: std::ops::Range<i64> = -377_705_116_800..253_402_300_800;
 
-/// Parts that a type has.
+/// The parts of a date and time that a Rust type can hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Form {
     Date,
@@ -29,7 +38,7 @@ pub(crate) enum Form {
     Instant,
 }
 
-/// Date and time. The crate of the type that is asked for checks the ranges.
+/// Parsed date and time. The ranges of the fields are checked later, by the crate of the requested type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Moment {
     /// Year, month and day.
@@ -40,14 +49,15 @@ pub(crate) struct Moment {
     pub offset_min: i32,
 }
 
-/// Whether SQLite's date functions accept an offset from UTC.
+/// Whether SQLite's date functions accept this offset from UTC, which is given in seconds.
 #[cfg(any(feature = "chrono", feature = "time"))]
 pub(crate) fn is_plain_offset(offset_s: i32) -> bool {
     offset_s % 60 == 0 && offset_s.abs() < 15 * 3600
 }
 
 impl Moment {
-    /// Returns the moment in a cell, unless `form` would lose a part of it.
+    /// Parses the value of a column. Returns `None` if it is not a date or time, or if a type with this
+    /// `form` would lose part of it.
     pub(crate) fn of(cell: &Cell, form: Form) -> Option<Moment> {
         let moment = match cell {
             Cell::Text(text) | Cell::Iso8601(text) => Moment::parse(text, form != Form::Time)?,
@@ -59,14 +69,14 @@ impl Moment {
             Cell::Float(x) => {
                 let seconds =
                     if (0.0..JULIAN_END).contains(x) { (x - JULIAN_1970) * DAY_S as f64 } else { *x };
-                // SQLite counts in milliseconds.
+                // Round to milliseconds, which is the precision of SQLite's date functions.
                 let ms = (seconds * 1000.0).round() as i64;
                 Moment::after_1970(ms.div_euclid(1000), ms.rem_euclid(1000) as u32 * 1_000_000)?
             }
             _ => return None,
         };
         let fits = match form {
-            // Go stores a date with midnight and an offset.
+            // Go's driver stores a date as midnight with an offset, so the offset is ignored here.
             Form::Date => moment.time == (0, 0, 0, 0),
             Form::Time | Form::Civil => moment.offset_min == 0,
             Form::Instant => true,
@@ -78,7 +88,8 @@ impl Moment {
         if !SECONDS.contains(&seconds) {
             return None;
         }
-        // The calendar repeats after 400 years. These years begin in March, so that the leap day is the last.
+        // The Gregorian calendar repeats every 400 years (an era). The calculation lets years start in March,
+        // so that the leap day is the last day of a year.
         let days = seconds.div_euclid(DAY_S) + 719_468;
         let rest = seconds.rem_euclid(DAY_S);
         let era = days.div_euclid(146_097);
@@ -123,7 +134,7 @@ impl Moment {
         text.0.is_empty().then_some(moment)
     }
 
-    /// Returns the parts of a form in the syntax of ISO 8601.
+    /// Formats the parts that `form` selects in ISO 8601 syntax.
     #[cfg(any(feature = "chrono", feature = "jiff"))]
     pub(crate) fn text(&self, form: Form) -> String {
         let Moment { date: (year, month, day), time: (hour, minute, second, nanosecond), offset_min } = *self;
@@ -141,11 +152,11 @@ impl Moment {
     }
 }
 
-/// Rest of a text.
+/// Cursor over the text that has not been parsed yet.
 struct Text<'a>(&'a [u8]);
 
 impl<'a> Text<'a> {
-    /// Removes the next byte if it is one of these.
+    /// Consumes the next byte if it is one of `any`.
     fn take(&mut self, any: &[u8]) -> Option<u8> {
         let (first, rest) = self.0.split_first().filter(|(first, _)| any.contains(first))?;
         self.0 = rest;
@@ -168,7 +179,7 @@ impl<'a> Text<'a> {
         Some(digits.iter().fold(0, |sum, digit| sum * 10 + u32::from(digit - b'0')))
     }
 
-    /// Removes a separator and two digits.
+    /// Consumes a separator and a two-digit number.
     fn pair_after(&mut self, separator: &[u8]) -> Option<u8> {
         self.take(separator)?;
         self.number(2, 2).map(|number| number as u8)

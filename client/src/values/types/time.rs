@@ -1,4 +1,9 @@
-//! Types of the crate time, stored as rusqlite stores them: `2026-12-26 19:05:00.25+00:00`.
+//! Converts the date and time types of the crate `time` to and from SQLite values.
+//!
+//! SQLite has no date type, so parameters are stored as text. The format is that of the crate `rusqlite`,
+//! such as `2026-12-26 19:05:00.25+00:00`, so databases that were written with either library are compatible.
+//! By default, the types of `time` deserialize from a tuple of numbers and not from text. So for reading,
+//! [`numbers`] parses the column and returns the numbers that the requested type expects.
 
 use time::{Date, OffsetDateTime, PrimitiveDateTime, Time, UtcDateTime, UtcOffset};
 
@@ -16,13 +21,16 @@ fn form<T>() -> Option<Form> {
     }
 }
 
-/// Whether `T` is one of these types.
+/// Whether `T` is one of the supported types of the crate `time`.
 pub(crate) fn has<T>() -> bool {
     form::<T>().is_some()
 }
 
-/// Returns the numbers from which `serde` makes a `T`, if it is one of these types and the cell fits. The
-/// crate reads texts only with features that would change its forms for the whole program.
+/// Returns the numbers from which `serde` builds a `T`. Returns `None` if `T` is not a type of the crate
+/// `time`, or if the value does not fit.
+///
+/// That crate can also deserialize from text, but only with Cargo features that would change its `serde`
+/// format for the whole application.
 pub(crate) fn numbers<T>(cell: &Cell) -> Option<Vec<i64>> {
     let form = form::<T>()?;
     let Moment { date: (year, month, day), time: (hour, minute, second, nanosecond), offset_min } =
