@@ -1,19 +1,31 @@
-//! Plan for a text of several statements: in which pieces it is sent, and where the client adds a
-//! transaction.
+//! Plans how SQL text with several statements is sent: how it is split into requests, and where the client
+//! adds BEGIN and COMMIT.
 //!
-//! A text with its own BEGIN or COMMIT is a script, and runs as it does in sqlite3. Every other text is one
-//! transaction. But some statements fail or do nothing in a transaction, such as `PRAGMA foreign_keys`. They
-//! run outside, and divide the text into parts that are a transaction each.
+//! If such text ran in autocommit mode, a failover in the middle would leave it half applied, and the client
+//! could not retry it. So the client normally wraps the text in one transaction. There are two exceptions:
+//!
+//! * Text with its own BEGIN or COMMIT is a *script*, and runs as written, as it would in the `sqlite3`
+//!   shell.
+//! * Some statements fail or do nothing inside a transaction, such as `PRAGMA foreign_keys` and VACUUM. They
+//!   run outside, and split the text into parts that are one transaction each.
+//!
+//! For example, `INSERT …; UPDATE …; VACUUM; DELETE …` is planned as:
+//!
+//! ```text
+//! BEGIN IMMEDIATE | INSERT …; UPDATE … | COMMIT | VACUUM | BEGIN IMMEDIATE | DELETE … | COMMIT
+//! ```
+//!
+//! Each `|` separates two requests. Consecutive statements that return no rows share a request.
 
 use super::user::User;
 use crate::sql_tokens::next_token;
 use crate::values::sql::{Control, Kind, pieces, statements};
 use crate::values::{BEGIN, CallError, Origin, Statement, Want, refuse_nul};
 
-/// Longest text whose statements are sent in one request with their transaction, in bytes.
+/// Maximum length in bytes of SQL text that is sent in a single request together with its BEGIN and COMMIT.
 const ONE_REQUEST_SIZE_MAX: usize = 64 << 10;
 
-/// Returns the statements of a text.
+/// Returns the requests that execute `sql`, in order, including any BEGIN and COMMIT that the client adds.
 pub(super) fn plan(sql: &str, is_in_transaction: bool, user: User) -> Result<Vec<Statement<'_>>, CallError> {
     refuse_nul(sql)?;
     let pieces: Vec<Statement> = pieces(sql).into_iter().map(Statement::piece).collect();
@@ -26,7 +38,8 @@ pub(super) fn plan(sql: &str, is_in_transaction: bool, user: User) -> Result<Vec
     let mut plan = Vec::new();
     for part in pieces.split_inclusive(|piece| piece.outline.needs_autocommit) {
         let end = part.iter().position(|piece| piece.outline.needs_autocommit).unwrap_or(part.len());
-        // Reads and settings need no lock, and one of the settings may be needed to get it.
+        // Leading reads and settings run before the BEGIN. They need no write lock, and a setting such as
+        // `PRAGMA query_only = OFF` may be required to get the lock.
         let is_passive = |piece: &&Statement| matches!(piece.outline.kind, Kind::Read | Kind::Setting);
         let start = part[..end].iter().take_while(is_passive).count();
         plan.extend(&part[..start]);
@@ -38,10 +51,12 @@ pub(super) fn plan(sql: &str, is_in_transaction: bool, user: User) -> Result<Vec
     Ok(plan)
 }
 
-/// Plans a script. Statements that may commit are sent one by one, so that it is known which has failed.
+/// Plans a script. Statements that may commit are sent one by one, so that the client knows which of them has
+/// failed.
 fn script<'a>(pieces: &[Statement<'a>], mut is_in_transaction: bool) -> Vec<Statement<'a>> {
     let mut plan = Vec::new();
-    // A RELEASE ends a transaction that a SAVEPOINT has begun, which may have been before this text.
+    // Only a BEGIN in this text proves that a transaction is still open after a RELEASE. A transaction that
+    // was open before this text may have been started by a SAVEPOINT, and then the RELEASE commits it.
     let mut is_begun_here = false;
     for piece in pieces {
         match piece.outline.kind {
@@ -61,8 +76,11 @@ fn script<'a>(pieces: &[Statement<'a>], mut is_in_transaction: bool) -> Vec<Stat
     plan
 }
 
-/// Returns the single statements of a plan that is one short transaction of plain changes, and otherwise
-/// none. In one request, they hold the write lock for no round trip.
+/// Returns the plan as single statements if the whole plan can be sent in one request, and an empty list
+/// otherwise.
+///
+/// That is possible for one short transaction that consists only of plain INSERT, UPDATE and DELETE
+/// statements. Sent in one request, the transaction does not hold the write lock during a network round trip.
 pub(super) fn one_request<'a>(plan: &[Statement<'a>]) -> Vec<Statement<'a>> {
     let [begin, piece, _] = plan else { return Vec::new() };
     if begin.origin != Origin::Client || piece.sql.len() > ONE_REQUEST_SIZE_MAX {
@@ -75,14 +93,15 @@ pub(super) fn one_request<'a>(plan: &[Statement<'a>]) -> Vec<Statement<'a>> {
             && !outline.reads_row_id
             && !outline.reads_changes
     };
-    // In a text they are NULL, but a batch demands values.
+    // Unbound parameters are NULL when SQL text is executed, but the batch request demands a value for each
+    // parameter.
     let mut rest = piece.sql.as_bytes();
     let has_parameters =
         std::iter::from_fn(|| next_token(&mut rest)).any(|token| b"?:@$#".contains(&token.text()[0]));
     if parts.iter().all(is_plain) && !has_parameters { atomically(&parts) } else { Vec::new() }
 }
 
-/// Returns statements with a transaction around them.
+/// Returns `plan` with BEGIN IMMEDIATE before it and COMMIT after it.
 pub(super) fn atomically<'a>(plan: &[Statement<'a>]) -> Vec<Statement<'a>> {
     [&[Statement::implicit(BEGIN, Want::Nothing)], plan, &[Statement::implicit("COMMIT", Want::Nothing)]]
         .concat()

@@ -1,16 +1,32 @@
-//! One call of a program: executes its statements, retries them as long as that is safe, and settles a commit
-//! whose answer is lost.
+//! Runs one API call of the application: sends its statements, and retries them for as long as that is safe.
+//!
+//! A request can fail because the leader changes or the connection breaks. A read, or a write that was never
+//! sent, can simply be retried. But a write whose response is lost may have been committed, and a blind retry
+//! could apply it twice. So the client first asks the current leader for the outcome of that request. Every
+//! request that executes SQL has an id, which the Raft log entry of its commit carries, so a later leader can
+//! look the request up.
+//!
+//! For example, the client sends an INSERT with the id 107 to the leader S1, which crashes before it
+//! responds. The client finds the new leader S2 and sends the request OUTCOME for the id 107:
+//!
+//! * If S2 finds the id in its log, it returns the row id and the change count, and the call succeeds.
+//! * If S2 reports that the request is not committed and never can be, the client retries the INSERT on S2.
+//! * If no leader can tell before the deadline, the call fails with `Error::Unknown`.
+//!
+//! # Structure
+//!
+//! Each function calls the one below it:
 //!
 //! ```text
-//! statement, batch, commit    what the program asks for
-//!   script                    several statements; retries a transaction that begins among them
-//!     run                     one statement; retries it
-//!       attempt               connects and sends it once
-//!         settle              asks the leader if it may have committed
+//! statement, batch, commit    entry points for the API types
+//!   script                    runs several statements; restarts a lost transaction that began among them
+//!     run                     runs one statement; retries it with backoff
+//!       attempt               connects if necessary, and sends the statement once
+//!         settle              after a failure, asks the leader whether the statement was committed
 //! ```
 //!
-//! `Database`, `Transaction`, `Connection` and the C client share this path; [`super::user`] has what
-//! differs.
+//! `Database`, `Transaction`, `Connection` and the C API all use this code. [`super::user`] lists how they
+//! differ.
 
 use tokio::task::yield_now;
 use tokio::time::Instant;
@@ -28,29 +44,32 @@ use crate::values::{
 };
 use crate::wire::failure::{UNEXPECTED_CHANGES, unexpected_changes};
 
-/// Number of statements after which a batch lets its caller look for an interruption. A socket that waits for
-/// its answers itself gives no occasion for that.
+/// Number of statements after which a batch yields to the runtime, so that its caller can notice an
+/// interruption. A `WaitingStream` blocks for each response, so the batch might otherwise never yield.
 const STATEMENTS_IN_A_ROW_MAX: usize = 16;
 
-/// Progress of a call.
+/// How far a call has got. This decides what must be cleaned up if the call is dropped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
     Idle,
     Running,
-    /// The request that is under way can commit.
+    /// The request in flight can commit a transaction.
     Committing,
 }
 
-/// Call on a session, with its deadline. If it is dropped before its end, it closes the socket, so that the
-/// statement stops and half a batch cannot be committed.
+/// One API call on a session, with its deadline.
+///
+/// If the call is dropped before it completes, it closes the socket. This stops the running statement, and
+/// ensures that a half-executed batch cannot be committed later.
 pub(crate) struct Call<'a> {
     database: &'a Database,
     pub(crate) session: &'a mut Session,
     pub(crate) retry: Retry,
     progress: Progress,
-    /// Whether the open transaction was begun by this call, so that the program does not know it yet.
+    /// Whether this call has begun the open transaction, so that the application does not know about the
+    /// transaction yet.
     owns_transaction: bool,
-    /// Position of the statement that a script has sent last.
+    /// Position of the statement that `script` sent last.
     position: Option<usize>,
 }
 
@@ -87,11 +106,12 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Executes one statement.
+    /// Executes one statement, with retries, and returns the rows that the statement asks for.
     pub(crate) async fn statement(&mut self, statement: &Statement<'_>) -> Result<RowBatch, Error> {
         self.begin().await?;
-        // C servers before 1.15.1 do not replicate what a query writes, but the transaction around it. It
-        // also ensures that nothing is committed whose rows do not arrive.
+        // Wrap a write with RETURNING in a transaction. C dqlite before 1.15.1 does not replicate what a
+        // query writes, but it does replicate a transaction around the query. The transaction also ensures
+        // that the write is committed only after its rows have arrived.
         let result = if statement.outline.returning && !statement.outline.only_reads && self.owns_transaction
         {
             let results = Box::pin(self.script(&batch::atomically(&[*statement]))).await;
@@ -102,7 +122,7 @@ impl<'a> Call<'a> {
         self.end(result)
     }
 
-    /// Executes a text of any number of statements.
+    /// Executes SQL text with any number of statements, as planned by [`batch::plan`].
     pub(crate) async fn batch(&mut self, sql: &str) -> Result<(), Error> {
         self.begin().await?;
         let result = match batch::plan(sql, self.session.is_in_transaction(), self.session.user) {
@@ -115,7 +135,8 @@ impl<'a> Call<'a> {
         self.end(result)
     }
 
-    /// Executes a batch as one transaction. Returns `None` if it is committed, but its results are lost.
+    /// Executes a batch as one transaction. Returns `None` if the transaction is committed but its results
+    /// were lost.
     pub(crate) async fn commit(&mut self, batch: &Batch) -> Result<Option<Vec<Received>>, BatchError> {
         let parts = batch.statements()?;
         if self.session.is_in_transaction() {
@@ -136,8 +157,11 @@ impl<'a> Call<'a> {
         self.end(result)
     }
 
-    /// Sends the statements of a transaction in one request. Returns `None` if they must be sent one by one:
-    /// to an old server, or because the session has lost something for which it checks each statement.
+    /// Sends all statements of a transaction in one request.
+    ///
+    /// Returns `None` if the caller must send the statements one by one instead. That is the case if the
+    /// server does not support batch requests. It is also the case if the session has lost a temporary table
+    /// or the value of `changes()`, because each statement must then be checked for a use of the lost state.
     async fn at_once(&mut self, parts: &[Statement<'_>]) -> Option<Result<(), Error>> {
         if parts.is_empty() || self.session.memory.lacks_changes || self.session.temporary.has_lost() {
             return None;
@@ -147,7 +171,7 @@ impl<'a> Call<'a> {
         (!is_old || !matches!(sent, Err(Error::Misuse(_)))).then(|| sent.map(drop))
     }
 
-    /// Lets the server check one statement. Returns the number of its parameters.
+    /// Prepares one statement on the server, which checks its text. Returns the number of its parameters.
     pub(crate) async fn parameters(&mut self, sql: &str) -> Result<usize, Error> {
         self.begin().await?;
         let result = loop {
@@ -163,7 +187,7 @@ impl<'a> Call<'a> {
         self.end(result)
     }
 
-    /// Only deals with what the last call has left: see [`Session::review`].
+    /// Cleans up after the previous call without executing a statement. See [`Session::review`].
     pub(crate) async fn review(&mut self) -> Result<(), Error> {
         let result = self.begin().await;
         self.end(result)
@@ -173,13 +197,15 @@ impl<'a> Call<'a> {
     pub(crate) async fn end_transaction(&mut self, sql: &str) -> Result<(), Error> {
         self.session.end_rows(self.retry.deadline).await.map_err(CallError::for_read)?;
         if self.session.transaction == TransactionState::Aborted {
-            // SQLite has its own error for this.
+            // Send the statement although SQLite has rolled the transaction back, so that SQLite reports its
+            // own error for this case.
             self.session.transaction = TransactionState::Open { is_savepoint: false, has_written: true };
         }
         self.run(&Statement::implicit(sql, Want::Nothing)).await.map(drop)
     }
 
-    /// Ends the transaction, if there is one, and closes the socket if nothing else helps.
+    /// Rolls back the open transaction, if there is one. If the ROLLBACK fails, closes the socket, which has
+    /// the same effect.
     pub(crate) async fn roll_back(&mut self) {
         let progress = std::mem::replace(&mut self.progress, Progress::Running);
         self.owns_transaction = true;
@@ -195,7 +221,8 @@ impl<'a> Call<'a> {
         self.progress = Progress::Running;
         if self.session.socket.as_ref().is_some_and(|socket| !socket.is_ready() || socket.has_failed) {
             let reviewed = Box::pin(self.session.review(self.retry.deadline)).await;
-            // The others may go on with another socket, or with the ROLLBACK of the lost transaction.
+            // Only a `Transaction` depends on this socket. The other users can continue on a new socket, or
+            // with the ROLLBACK that ends their lost transaction.
             if self.session.user == User::Transaction {
                 reviewed.map_err(CallError::for_read)?;
             }
@@ -220,8 +247,11 @@ impl<'a> Call<'a> {
         count.map_err(CallError::for_read)
     }
 
-    /// Executes statements until one fails. Retries a transaction that begins among them if it is lost.
-    /// Returns the results of the statements that want rows, all of which must be in one transaction.
+    /// Executes statements in order until one of them fails. If a transaction that began among these
+    /// statements is lost, retries from the start of that transaction.
+    ///
+    /// Returns the results of the statements that want rows. All such statements must belong to one
+    /// transaction.
     async fn script(&mut self, statements: &[Statement<'_>]) -> Result<Vec<Received>, Error> {
         let mut next = 0;
         let mut start = None;
@@ -254,7 +284,8 @@ impl<'a> Call<'a> {
             };
             let is_for_program = statements[first].origin != Origin::Client && !self.session.user.is_pooled();
             if is_for_program && !matches!(error, Error::NotCommitted(_) | Error::Unknown(_)) {
-                // As in SQLite, the transaction stays open unless the error has ended it.
+                // The application wrote this BEGIN itself. As in SQLite, its transaction stays open unless
+                // the error has rolled it back.
                 if self.session.is_transaction_lost() {
                     self.session.transaction = TransactionState::None;
                 }
@@ -280,7 +311,8 @@ impl<'a> Call<'a> {
         Ok(wanted)
     }
 
-    /// Returns the error of a batch, which must not claim that nothing has changed if a part is committed.
+    /// Adjusts the error of a batch whose earlier statements are already committed. Such an error must not
+    /// claim that nothing has changed.
     fn explain(&self, error: Error) -> Error {
         const PARTLY: &str = "earlier statements of the batch are committed";
         match error {
@@ -294,7 +326,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Executes a statement, and retries it as long as that is safe.
+    /// Executes one statement, and retries it for as long as that is safe and the deadline allows.
     async fn run(&mut self, statement: &Statement<'_>) -> Result<RowBatch, Error> {
         let mut statement = *statement;
         let kind = statement.outline.kind;
@@ -314,7 +346,8 @@ impl<'a> Call<'a> {
             }
             let wants_lock = statement.origin == Origin::Client && statement.sql == BEGIN;
             if wants_lock && error.sql().is_some_and(SqlError::is_read_only) {
-                // The transaction may only read, for which it needs no lock.
+                // This connection may not write, so BEGIN IMMEDIATE is refused. The transaction can still
+                // read, which needs no write lock.
                 statement = Statement::implicit("BEGIN", Want::Nothing);
                 continue;
             }
@@ -322,14 +355,14 @@ impl<'a> Call<'a> {
                 return Err(error);
             }
             if !was_in_transaction && !self.session.user.has_memory() {
-                // Other calls get the connection meanwhile.
+                // Give up the socket, so that other calls can use its place in the pool during the backoff.
                 self.session.socket = None;
             }
             self.retry.after(error).await?;
         }
     }
 
-    /// Whether a statement that has failed can be retried in its transaction.
+    /// Whether a failed statement can be retried without restarting its transaction.
     fn retries_in_transaction(&self, statement: &Statement<'_>, error: &Error) -> bool {
         let Some(refusal) = error.sql() else { return false };
         let is_worth_it = match self.session.user {
@@ -340,7 +373,7 @@ impl<'a> Call<'a> {
         is_worth_it && is_ready && self.session.is_transaction_open()
     }
 
-    /// Executes a statement once.
+    /// Executes a statement once, after connecting if the session has no socket.
     async fn attempt(&mut self, statement: &Statement<'_>) -> Result<RowBatch, Error> {
         self.session.check_transaction()?;
         let deadline = self.retry.deadline;
@@ -367,13 +400,16 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Notes that the request is not under way any more. Returns whether it could commit.
+    /// Records that the request is no longer in flight. Returns whether the request was one that can commit.
     fn end_request(&mut self) -> bool {
         std::mem::replace(&mut self.progress, Progress::Running) == Progress::Committing
     }
 
-    /// Returns the true result of a statement that has ended with an error, although it may have committed.
-    /// It has no rows then: those of RETURNING arrive before the commit.
+    /// Determines the true result of a statement that ended with `error`. If the statement may have been
+    /// committed, asks the leader for its outcome.
+    ///
+    /// A statement that turns out to be committed has no rows to return. A statement with RETURNING runs
+    /// inside a transaction, so its rows arrive before the request that commits.
     async fn settle(&mut self, statement: &Statement<'_>, mut error: CallError) -> Result<(), Error> {
         let deadline = self.retry.deadline;
         let is_in_doubt = self.progress == Progress::Committing && error.is_in_doubt();
@@ -389,7 +425,7 @@ impl<'a> Call<'a> {
                         self.session.disconnect();
                         return Ok(());
                     };
-                    // The statement has failed and kept some changes.
+                    // The statement failed, but committed some of its changes, as with `INSERT OR FAIL`.
                     self.session.memory.count(counters, true);
                     CallError::Refused(refusal)
                 }
@@ -401,7 +437,8 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Fails as the server does in a batch, if a statement has changed another number of rows than it demands.
+/// Fails if a statement has changed a different number of rows than it expects. The error is the one that the
+/// server returns for the same case in a batch request.
 fn check_changes(statement: &Statement<'_>, found: u64) -> Result<(), Error> {
     let Some(expected) = statement.expected_changes.filter(|expected| *expected != found) else {
         return Ok(());

@@ -1,42 +1,62 @@
-//! State of a connection that the client remembers, to restore it on another socket or to report its loss.
+//! Tracks the state of a server-side SQLite connection, so that the client can restore that state after a
+//! reconnect or report its loss.
+//!
+//! An SQLite connection has state outside the database: PRAGMA settings, the last row id, the change count,
+//! temporary tables and attached databases. Raft does not replicate this state, so it disappears when the
+//! leader changes. If the client reconnected silently, later statements could do the wrong thing without any
+//! error.
+//!
+//! * [`Memory`] holds the state that can be restored. It records each statement that changes a setting, so
+//!   that the statement can be replayed on the new connection. It also keeps the row id and the change count
+//!   that the application has seen.
+//! * [`Temporary`] tracks the state that cannot be restored: temporary objects and attached databases. After
+//!   their loss, the next statement fails with an explanation.
+//!
+//! The dangerous case is a temporary table that shadows a real table. Suppose that the application has
+//! created `temp.jobs` while `main.jobs` exists, and then the leader changes. On the new connection,
+//! `DELETE FROM jobs` would empty the real table. So `Temporary` refuses every statement with the unqualified
+//! name `jobs`, until the application creates the temporary table again or drops it. `DROP TABLE jobs`
+//! succeeds without being sent.
 
 use crate::values::sql::{Control, Kind, Outline, Pragma, created_name, has_unqualified_name};
 use crate::values::{Error, SqlError, Statement};
 use crate::wire::response::ExecResult;
 use crate::wire::result_code::int::ABORT;
 
-/// Returns the error for state that was lost with a socket.
+/// Returns the error that reports state which was lost with a socket.
 fn lost(message: String) -> Error {
     Error::Sql(SqlError { code: ABORT, message })
 }
 
-/// State that can be restored.
+/// Connection state that the client can restore on a new socket.
 #[derive(Clone, Default)]
 pub(crate) struct Memory {
-    /// Names of the settings with the statements that have changed them last, in the order of execution.
+    /// The name of each changed setting with the statement that last changed it, in execution order.
     pub(super) settings: Vec<(String, String)>,
-    /// Counters as the program knows them.
+    /// The last row id and change count, as the application has seen them.
     pub(crate) counters: ExecResult,
-    /// Counters of the current socket. They differ from the others until it has changed rows.
+    /// The last row id and change count of the current socket's SQLite connection. After a reconnect, they
+    /// can differ from `counters` until a statement changes rows.
     on_server: ExecResult,
-    /// Whether `changes()` would return the count of an earlier socket.
+    /// Whether the value that the application expects from `changes()` was lost with an earlier socket.
     pub(super) lacks_changes: bool,
 }
 
 impl Memory {
-    /// Notes that there is a new socket with these counters.
+    /// Records that the session has a new socket, whose SQLite connection has the counters `on_server`.
     pub(super) fn connected(&mut self, on_server: ExecResult) {
         self.lacks_changes |= self.on_server.rows_affected != on_server.rows_affected;
         self.on_server = on_server;
     }
 
-    /// Begins with the counters of a socket that others have used before.
+    /// Starts from the counters of a pooled socket, which earlier calls may have used.
     pub(super) fn adopt(&mut self, on_server: ExecResult) {
         self.counters = on_server;
         self.on_server = on_server;
     }
 
-    /// Takes over the counters that a statement has changed.
+    /// Records the counters that the server reports after a statement. Only the counters that the statement
+    /// has changed become visible to the application.
     pub(super) fn count(&mut self, now: ExecResult, has_changed_rows: bool) {
         let before = std::mem::replace(&mut self.on_server, now);
         if now.last_insert_id != before.last_insert_id {
@@ -48,7 +68,8 @@ impl Memory {
         }
     }
 
-    /// Refuses a statement that would read a counter which the socket does not have.
+    /// Refuses a statement that calls `changes()` or `last_insert_rowid()` if the current socket does not
+    /// have the value that the application expects.
     pub(super) fn check(&self, statement: &Statement<'_>) -> Result<(), Error> {
         let function = if statement.outline.reads_changes && self.lacks_changes {
             "changes()"
@@ -65,16 +86,19 @@ impl Memory {
         )))
     }
 
-    /// Notes a statement that has succeeded.
+    /// Records a statement that has succeeded. If it changed a setting, remembers it for replay on a new
+    /// socket.
     pub(super) fn note(&mut self, statement: &Statement<'_>, is_in_transaction: bool) {
         if statement.outline.kind == Kind::Vacuum {
-            // The mode is in the database from now on, where others may change it.
+            // VACUUM has stored the `auto_vacuum` mode in the database, where other clients may change it. So
+            // the mode must not be replayed.
             self.settings.retain(|(name, _)| !name.ends_with("auto_vacuum"));
         }
         let pragma = (statement.outline.kind == Kind::Setting).then(|| Pragma::parse(statement.sql));
         let Some(pragma) = pragma.flatten() else { return };
         let is_ignored = is_in_transaction && pragma.is("foreign_keys");
-        // This one ends with the next transaction.
+        // SQLite resets `defer_foreign_keys` at the end of the next transaction, so there is nothing to
+        // restore.
         if is_ignored || pragma.is("defer_foreign_keys") || pragma.is_of_attached() {
             return;
         }
@@ -84,30 +108,34 @@ impl Memory {
     }
 }
 
-/// Knowledge about state that cannot be restored: temporary objects and attached databases.
+/// Tracks the connection state that cannot be restored: temporary objects and attached databases.
 #[derive(Default)]
 pub(super) struct Temporary {
-    /// Whether there are any that no rollback removes.
+    /// Whether the connection has temporary objects or attached databases that a rollback would not remove.
     exists: bool,
-    /// Whether statements may have created or dropped some since the server was asked.
+    /// Whether statements may have created or dropped such objects since the client last asked the server for
+    /// them.
     is_outdated: bool,
-    /// Names of temporary objects that hide objects of the database.
+    /// Names of the temporary objects that shadow an object of the main database.
     hiding: Vec<String>,
-    /// Such names whose objects were lost.
+    /// Names of shadowing objects that were lost with an earlier socket.
     lost: Vec<String>,
-    /// Lost names that the open transaction has created again or dropped. Without a commit they stay lost.
+    /// Lost names that the open transaction has created again or dropped. They count as lost again unless the
+    /// transaction commits.
     uncommitted: Vec<String>,
 }
 
-/// Decision about a statement that may name a lost temporary object.
+/// Decision about a statement that may refer to a lost temporary object.
 pub(super) enum Admission {
     Execute,
-    /// Success without execution: the statement drops the object, and must not drop the one that was hidden.
+    /// Report success without executing the statement. The statement drops the lost object, and on the server
+    /// it would drop the shadowed object of the main database instead.
     Skip,
 }
 
 impl Temporary {
-    /// Query for the temporary objects, each with its name and whether it hides another.
+    /// Query that returns the name of each temporary object, and whether the object shadows one of the main
+    /// database.
     pub(super) const OBJECTS: &str = "SELECT name, name COLLATE NOCASE IN \
         (SELECT name FROM main.sqlite_master) FROM sqlite_temp_master WHERE substr(name, 1, 7) != 'sqlite_'";
 
@@ -115,7 +143,7 @@ impl Temporary {
         self.exists
     }
 
-    /// Whether an object was lost that has hidden another one.
+    /// Whether a temporary object that shadowed an object of the main database has been lost.
     pub(super) fn has_lost(&self) -> bool {
         !self.lost.is_empty()
     }
@@ -124,7 +152,8 @@ impl Temporary {
         self.is_outdated
     }
 
-    /// Notes a statement that has succeeded, and whether a transaction is open after it.
+    /// Records a statement that has succeeded. `is_in_transaction` says whether a transaction is open after
+    /// the statement.
     pub(super) fn note(&mut self, statement: &Statement<'_>, is_in_transaction: bool) {
         let Outline { kind, control, statements, .. } = statement.outline;
         match kind {
@@ -136,9 +165,9 @@ impl Temporary {
                 self.lost = lost;
             }
             Kind::Attach => self.exists = true,
-            // ROLLBACK TO may have undone any of them.
+            // ROLLBACK TO may have undone any of the statements that created or dropped a lost name.
             Kind::Other if control == Control::Savepoint => self.lost.append(&mut self.uncommitted),
-            // A new or renamed table changes which names are hidden.
+            // A new or renamed table changes which names are shadowed.
             Kind::Drop | Kind::Detach | Kind::Other => self.is_outdated |= self.exists,
             _ => self.is_outdated |= self.exists && statements > 1,
         }
@@ -147,12 +176,13 @@ impl Temporary {
         }
     }
 
-    /// Assumes that the latest statements have left objects, until [`Temporary::update`] says otherwise.
+    /// Assumes that the latest statements have left temporary objects behind, until [`Temporary::update`] has
+    /// the server's list.
     pub(super) fn assume_committed(&mut self) {
         self.exists |= self.is_outdated;
     }
 
-    /// Takes over the rows of [`Temporary::OBJECTS`].
+    /// Replaces the tracked state with the result of the query [`Temporary::OBJECTS`].
     pub(super) fn update(&mut self, objects: Vec<(String, bool)>, has_attached: bool) {
         self.exists = has_attached || !objects.is_empty();
         self.is_outdated = false;
@@ -160,7 +190,8 @@ impl Temporary {
         self.hiding = objects.into_iter().filter_map(|(name, hides)| hides.then_some(name)).collect();
     }
 
-    /// Notes that the socket is gone. Returns an error if something went with it.
+    /// Records that the socket is gone. Returns an error if temporary objects or attached databases were lost
+    /// with it.
     pub(super) fn lose(&mut self) -> Result<(), Error> {
         self.is_outdated = false;
         self.lost.append(&mut self.hiding);
@@ -172,7 +203,8 @@ impl Temporary {
         Err(lost(text.into()))
     }
 
-    /// Checks that a statement does not reach an object of the database instead of a lost temporary one.
+    /// Checks that a statement which means a lost temporary object does not reach the shadowed object of the
+    /// main database instead.
     pub(super) fn check(
         &mut self,
         statement: &Statement<'_>,

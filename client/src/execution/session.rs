@@ -1,5 +1,16 @@
-//! State of one SQLite connection as its user sees it, although the socket below it is replaced whenever the
-//! leader changes: the transaction, and what [`super::memory`] remembers.
+//! Gives the application the view of one continuous SQLite connection, although the socket underneath is
+//! replaced whenever the leader changes.
+//!
+//! A [`Session`] follows the statements that pass through it, and so knows whether a transaction is open and
+//! whether that transaction has written. This knowledge serves two purposes:
+//!
+//! * It tells which requests can commit. Only those requests have an uncertain outcome if their response is
+//!   lost.
+//! * If the socket fails during a transaction, the session marks the transaction as lost and refuses all
+//!   statements until the application ends the transaction. Otherwise the remaining statements would run on
+//!   the new socket in autocommit mode, and half of a transaction would be committed.
+//!
+//! When it reconnects, the session also restores the PRAGMA settings that [`super::memory`] has recorded.
 
 use tokio::time::Instant;
 
@@ -11,31 +22,33 @@ use crate::values::{CallError, Cause, Error, Origin, Row, SqlError, Statement};
 use crate::wire::failure::{ENDED_BY_OPERATOR, EVICTED, TRANSACTION_ENDED};
 use crate::wire::response::ExecResult;
 
-/// Transaction of a session.
+/// State of a session's transaction, as the application must see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TransactionState {
     None,
     Open {
-        /// Whether SAVEPOINT has begun it, so that RELEASE can commit.
+        /// Whether SAVEPOINT started the transaction, in which case RELEASE can commit it.
         is_savepoint: bool,
         has_written: bool,
     },
-    /// The transaction has ended with its socket, and the program has not ended it yet.
+    /// The transaction was lost with its socket, and the application has not ended it yet.
     Lost,
-    /// SQLite has rolled it back, and the program has not ended it yet.
+    /// SQLite has rolled the transaction back after an error, and the application has not ended it yet.
     Aborted,
 }
 
-/// Connection of one user to a database. It connects when a call needs it.
+/// Logical connection to a database. It gets a socket when a call needs one, and replaces that socket after a
+/// failure.
 pub(crate) struct Session {
     pub(super) user: User,
     pub(crate) socket: Option<PooledConnection>,
     pub(crate) transaction: TransactionState,
     pub(crate) memory: Memory,
     pub(super) temporary: Temporary,
-    /// Counters with which the server has last answered a statement without rows.
+    /// Row id and change count from the server's last response to a statement without rows.
     pub(crate) last_result: ExecResult,
-    /// Whether the current or last call has committed something, or was dropped while it may have done so.
+    /// Whether the current or last call has committed something, or was dropped while a request that can
+    /// commit was in flight.
     pub(crate) has_committed: bool,
 }
 
@@ -60,12 +73,13 @@ impl Session {
         }
     }
 
-    /// Whether a transaction was begun and the program has not ended it.
+    /// Whether the application has begun a transaction and not ended it. The transaction may be lost or
+    /// aborted.
     pub(crate) fn is_in_transaction(&self) -> bool {
         self.transaction != TransactionState::None
     }
 
-    /// Whether the transaction has ended without the program.
+    /// Whether the transaction has ended on the server although the application has not ended it.
     pub(crate) fn is_transaction_lost(&self) -> bool {
         matches!(self.transaction, TransactionState::Lost | TransactionState::Aborted)
     }
@@ -74,12 +88,13 @@ impl Session {
         matches!(self.transaction, TransactionState::Open { .. })
     }
 
-    /// Whether another socket can replace this one without a loss.
+    /// Whether the socket can be replaced without losing a transaction, a temporary object or an attached
+    /// database.
     pub(crate) fn is_replaceable(&self) -> bool {
         !self.is_in_transaction() && !self.temporary.exists()
     }
 
-    /// Closes the socket, with which an open transaction is lost. The next call connects again.
+    /// Closes the socket, which loses an open transaction. The next call connects again.
     pub(crate) fn disconnect(&mut self) {
         if self.is_transaction_open() {
             self.transaction = TransactionState::Lost;
@@ -89,7 +104,8 @@ impl Session {
         }
     }
 
-    /// Closes the socket if it can take no further request.
+    /// Closes the socket if it cannot take another request, or if `error` says that the server has terminated
+    /// the transaction or the session.
     pub(super) fn close_if_ended(&mut self, error: Option<&CallError>) {
         let is_dismissed = error.is_some_and(|error| {
             [TRANSACTION_ENDED, ENDED_BY_OPERATOR, EVICTED].into_iter().any(|reason| error.says(reason))
@@ -99,12 +115,12 @@ impl Session {
         }
     }
 
-    /// Returns the socket of a session that has connected.
+    /// Returns the socket. Panics unless the session has connected.
     pub(super) fn connected(&mut self) -> &mut PooledConnection {
         self.socket.as_mut().expect("the session has connected")
     }
 
-    /// Gets a socket, and restores the settings on it.
+    /// Gets a socket from the pool or opens a dedicated one, and replays the recorded settings on it.
     pub(super) async fn connect(&mut self, database: &Database, deadline: Instant) -> Result<(), Error> {
         self.temporary.lose()?;
         let last_insert_id = self.memory.counters.last_insert_id;
@@ -136,7 +152,7 @@ impl Session {
         Ok(())
     }
 
-    /// Returns an error if the transaction has ended without the program.
+    /// Fails if the transaction is lost or aborted, and the application has not ended it yet.
     pub(crate) fn check_transaction(&self) -> Result<(), Error> {
         const LOST: &str = "the transaction is lost, because an earlier call failed or was not completed";
         let text = match self.transaction {
@@ -148,7 +164,7 @@ impl Session {
         Err(Error::NotCommitted(Cause::Connection(text)))
     }
 
-    /// Refuses a statement that would meet other state on the socket than the program expects.
+    /// Refuses a statement that depends on connection state which the current socket does not have.
     pub(super) fn admit(&mut self, statement: &Statement<'_>) -> Result<Admission, Error> {
         let reads_counters = statement.outline.reads_row_id || statement.outline.reads_changes;
         if reads_counters && self.user == User::Statement && !self.connected().has_latest_change {
@@ -160,7 +176,7 @@ impl Session {
         self.temporary.check(statement, self.transaction != TransactionState::None)
     }
 
-    /// Whether a statement can make changes to the database permanent.
+    /// Whether executing this statement in the current state can commit changes to the database.
     pub(super) fn can_commit(&self, statement: &Statement<'_>) -> bool {
         match (self.transaction, statement.outline.kind) {
             (_, Kind::Commit) if self.user == User::Transaction => true,
@@ -173,18 +189,21 @@ impl Session {
         }
     }
 
-    /// Stops a statement whose rows were not all read, and closes a socket that takes no further request.
+    /// Interrupts a statement whose rows were not all read, and closes the socket if it cannot take another
+    /// request.
     pub(super) async fn end_rows(&mut self, deadline: Instant) -> Result<(), CallError> {
         let is_replaceable = self.is_replaceable();
         let Some(socket) = &mut self.socket else { return Ok(()) };
-        // C servers send all rows before they notice an interruption.
+        // C dqlite sends all remaining rows before it notices an interruption. With such a server, closing
+        // the socket is cheaper, provided that no state is lost with it.
         let is_worth_it = socket.is_sending_rows() && (socket.state().is_some() || !is_replaceable);
         let ended = if is_worth_it { socket.interrupt(deadline).await } else { Ok(()) };
         self.close_if_ended(None);
         ended
     }
 
-    /// Deals with what the last call has left: unread rows, or a failure that may have ended the transaction.
+    /// Cleans up after the previous call. Discards unread rows, and finds out whether a failed statement has
+    /// made SQLite roll back the transaction.
     pub(super) async fn review(&mut self, deadline: Instant) -> Result<(), CallError> {
         self.end_rows(deadline).await?;
         if self.socket.as_ref().is_some_and(|socket| socket.has_failed) && self.has_ended(deadline).await? {
@@ -193,7 +212,8 @@ impl Session {
         Ok(())
     }
 
-    /// Asks whether SQLite has ended the open transaction, if there is one. Without an answer it is lost.
+    /// Asks the server whether SQLite has ended the open transaction, if there is one. If the server does not
+    /// respond, the transaction is lost.
     async fn has_ended(&mut self, deadline: Instant) -> Result<bool, CallError> {
         let is_open = self.is_transaction_open();
         let Some(socket) = &mut self.socket else { return Ok(false) };
@@ -202,7 +222,7 @@ impl Session {
         answer.map(|is_still_open| !is_still_open).inspect_err(|_| self.disconnect())
     }
 
-    /// Notes a statement that has succeeded.
+    /// Updates the state of the session after a statement has succeeded.
     pub(super) async fn note_success(
         &mut self,
         statement: &Statement<'_>,
@@ -214,7 +234,8 @@ impl Session {
         if kind == Kind::Read {
             return;
         }
-        // The call may be dropped while the server is asked whether a RELEASE has committed.
+        // Assume a commit for now, because the call may be dropped while `has_ended` asks the server whether
+        // a RELEASE has committed.
         let had_committed = self.has_committed;
         self.has_committed |= can_commit;
         self.memory.note(statement, self.is_transaction_open());
@@ -247,7 +268,8 @@ impl Session {
         }
     }
 
-    /// Notes a statement that has failed, and returns its error for the program.
+    /// Updates the state of the session after a statement has failed, and returns the error for the
+    /// application.
     pub(super) async fn note_failure(
         &mut self,
         error: CallError,
@@ -267,7 +289,7 @@ impl Session {
             self.memory.count(state.counters, false);
         }
         if let Error::Sql(refusal) | Error::NotCommitted(Cause::Refused(refusal)) = &error {
-            // A run of statements that fails may have written before.
+            // The request may have contained several statements, of which the earlier ones have written.
             if let TransactionState::Open { has_written, .. } = &mut self.transaction {
                 *has_written |= !refusal.is_read_only();
             }
@@ -279,7 +301,8 @@ impl Session {
         error
     }
 
-    /// Takes over the counters of the server after a statement that has succeeded.
+    /// Updates the row id and the change count after a statement has succeeded. If the server does not report
+    /// them, they may have to be queried.
     async fn count(&mut self, statement: &Statement<'_>, deadline: Instant) {
         let changes_rows = statement.outline.changes_rows;
         let Some(state) = self.socket.as_ref().map(|socket| socket.state()) else { return };
@@ -299,18 +322,19 @@ impl Session {
         }
     }
 
-    /// Asks which temporary objects and attached databases there are.
+    /// Asks the server which temporary objects and attached databases the connection has.
     async fn list_temporary(&mut self, deadline: Instant) -> Option<()> {
         let objects = self.ask(Temporary::OBJECTS, deadline).await?;
         let objects = objects.iter().map(Row::to).collect::<Result<_, _>>().ok()?;
         let schemas = self.ask("PRAGMA database_list", deadline).await?;
-        // The numbers 0 and 1 are those of main and temp.
+        // The schemas with the numbers 0 and 1 are `main` and `temp`.
         let has_attached = schemas.iter().any(|schema| !matches!(schema.get::<i64>(0), Ok(0 | 1)));
         self.temporary.update(objects, has_attached);
         Some(())
     }
 
-    /// Executes a query of the client itself. Its failure is none of the program's statement.
+    /// Executes a query for the client's own bookkeeping. A failure returns `None`, because it must not be
+    /// reported as a failure of the application's statement.
     async fn ask(&mut self, sql: &str, deadline: Instant) -> Option<Vec<Row>> {
         let rows = self.socket.as_mut().filter(|socket| socket.is_ready())?.collect(sql, deadline).await;
         self.close_if_ended(rows.as_ref().err());
@@ -318,7 +342,7 @@ impl Session {
     }
 }
 
-/// Whether a statement can change the database. Of the settings, only `auto_vacuum` can.
+/// Whether a statement can change the database. Among the settings, only `auto_vacuum` can.
 fn writes(statement: &Statement<'_>) -> bool {
     match statement.outline.kind {
         Kind::Change | Kind::Drop | Kind::Vacuum | Kind::Other => true,

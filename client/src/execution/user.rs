@@ -1,36 +1,44 @@
-//! Users of the statement path, and all that it does differently for them.
+//! Lists the client APIs that execute SQL, and the ways in which their behaviour differs.
+//!
+//! `Database`, `Transaction`, `Connection` and the C API share one implementation of connecting and retrying.
+//! They differ in a few details, such as whether the socket comes from the pool and whether PRAGMA settings
+//! are restored after a reconnect. The shared code checks the [`User`] enum for these details, and the table
+//! on that enum shows them all in one place.
 
-/// User of a session.
+/// The API on whose behalf a session executes statements.
 ///
 /// | | `Statement` | `Transaction` | `Batch` | `Connection` | `C` |
 /// |---|---|---|---|---|---|
-/// | socket | of the pool | of the pool | of the pool | own | own |
-/// | keeps it during a backoff | no | once begun | yes | yes | yes |
-/// | restores its state on the next one | no | no | yes | yes | yes |
-/// | retries in a transaction | | only COMMIT | if busy | if busy | if busy |
-/// | looks at a failure or a dropped call | at once | at the next call | at once | at once | at once |
+/// | socket | pooled | pooled | pooled | dedicated | dedicated |
+/// | keeps the socket during a backoff | no | once begun | yes | yes | yes |
+/// | restores its state on a new socket | no | no | yes | yes | yes |
+/// | retries inside a transaction | | only COMMIT | if busy | if busy | if busy |
+/// | handles a failure or a dropped call | at once | at the next call | at once | at once | at once |
 /// | transaction that SQLite rolls back | | stays aborted | ends | ends | stays aborted |
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum User {
-    /// One statement of a `Database`. It may read the counters only of the client's latest change.
+    /// A single statement on a `Database`. It may call `changes()` or `last_insert_rowid()` only if it gets
+    /// the connection that made the client's latest change.
     Statement,
-    /// A `Transaction`. Its COMMIT counts as a write, whatever it has done.
+    /// A `Transaction`. Its COMMIT is treated as a write even if the transaction has only read.
     Transaction,
-    /// One call of a `Database` that takes several statements.
+    /// One call on a `Database` that executes several statements.
     Batch,
-    /// A `Connection`, whose program can ask whether its transaction is still open.
+    /// A `Connection`. The application can ask it whether its transaction is still open.
     Connection,
-    /// The C client, whose program cannot ask. It must end a transaction that SQLite has rolled back.
+    /// The C API, which offers no way to ask whether a transaction is still open. So the application must
+    /// explicitly end a transaction that SQLite has rolled back.
     C,
 }
 
 impl User {
-    /// Whether the socket belongs to the pool.
+    /// Whether the session takes its socket from the pool.
     pub(super) fn is_pooled(self) -> bool {
         !matches!(self, User::Connection | User::C)
     }
 
-    /// Whether the session has state outside of a transaction, for which it keeps or replaces its socket.
+    /// Whether the session keeps state outside of transactions, such as settings. Such a session holds on to
+    /// its socket, and restores the state when the socket is replaced.
     pub(super) fn has_memory(self) -> bool {
         !matches!(self, User::Statement | User::Transaction)
     }

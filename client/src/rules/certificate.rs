@@ -1,16 +1,24 @@
-//! Error for servers that cannot be asked because of a certificate: theirs, the client's, or a missing one.
+//! Builds a clear error message when the client cannot reach a cluster because of a TLS certificate.
 //!
-//! Causes are recognised by their texts, because a connect function of the application has its own errors.
+//! A failed search for the leader yields one error text for each server. If the cause is a certificate, a
+//! message such as "no leader found" would mislead the operator, and retrying would not help. The certificate
+//! may be the server's or the client's, or one side may lack a certificate altogether. So this module picks
+//! out the certificate errors, merges identical ones, and puts them first: "CAUSE (at ADDRESS, ADDRESS).
+//! Other servers: …".
+//!
+//! Certificate errors are recognised by the word "certificate" in their text, because the application may
+//! supply its own connect function with its own error types.
 
-/// Words before the problems that no certificate has caused.
+/// Separates the certificate errors in a message from the errors with other causes.
 const OTHER_PROBLEMS: &str = ". Other servers: ";
 
-/// Returns the address and the cause in a problem "ADDRESS: TEXT", if that is a certificate.
+/// Splits an error text of the form "ADDRESS: TEXT" into the address and the cause. Returns `None` unless the
+/// cause is a certificate.
 fn refusal_in(problem: &str) -> Option<(&str, String)> {
     let (address, text) = problem.split_once(": ").filter(|(address, _)| !address.contains(' '))?;
     let text = text.trim_start_matches(&format!("cannot connect to {address}: "));
     let text = text.trim_start_matches("the connection to the server failed: ");
-    // A host may have the word in its name.
+    // Match only the whole word, because a host name may contain "certificate".
     if !text.split([' ', ',', ':']).any(|word| word == "certificate") {
         return None;
     }
@@ -22,8 +30,9 @@ fn refusal_in(problem: &str) -> Option<(&str, String)> {
     Some((address, cause))
 }
 
-/// Returns the text of the error if a certificate has caused one of these problems. It has each such
-/// cause once, with the addresses, and then the other problems.
+/// Combines the errors of several servers into one message, or returns `None` if no certificate caused any of
+/// them. The message has each certificate error once, with the affected addresses, followed by the other
+/// errors.
 pub fn cause_among(problems: &[String]) -> Option<String> {
     let mut refusals: Vec<(String, &str)> = Vec::new();
     let mut others = Vec::new();
@@ -49,7 +58,8 @@ pub fn cause_among(problems: &[String]) -> Option<String> {
     Some(text)
 }
 
-/// Whether such a text names no other problem, such as a server that is down.
+/// Returns whether a message from [`cause_among`] has only certificate errors, and no other error such as a
+/// server that is down.
 pub fn is_sole_cause(text: &str) -> bool {
     !text.contains(OTHER_PROBLEMS)
 }

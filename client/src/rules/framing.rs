@@ -1,4 +1,10 @@
-//! Frames of responses in the bytes that a connection has received.
+//! Splits the bytes that a client receives from a server into response frames.
+//!
+//! Each frame of the client protocol is a fixed-size header followed by a body whose size the header states.
+//! A socket delivers these bytes in arbitrary chunks. [`first_frame`] tells the caller whether a complete
+//! frame has arrived, or how many more bytes to read. It refuses an oversized frame as soon as the header is
+//! there, so a faulty server cannot exhaust the client's memory. The module does no I/O, so both the async
+//! and the blocking connections of this crate can use it.
 
 use std::io;
 
@@ -7,16 +13,17 @@ use crate::wire::frame::{HEADER_SIZE, Header, TooLarge};
 use crate::wire::handshake;
 use crate::wire::response::Response;
 
-/// Progress of the first frame in a buffer.
+/// Says whether the first frame in a buffer is complete.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Frame {
-    /// The frame lacks at least this number of bytes.
+    /// At least this many more bytes are needed.
     Missing(usize),
-    /// The frame has arrived, with this header and a body of this size.
+    /// The frame is complete. It has this header, and a body of this size.
     Complete(Header, usize),
 }
 
-/// Looks at the first frame. Refuses a body above `limit` as soon as its header is there.
+/// Examines the first frame in `received`. Refuses a body larger than `limit` as soon as the header has
+/// arrived.
 pub(crate) fn first_frame(received: &[u8], limit: u64) -> Result<Frame, TooLarge> {
     let Some((header, body)) = received.split_first_chunk() else {
         return Ok(Frame::Missing(HEADER_SIZE - received.len()));
@@ -30,7 +37,7 @@ pub(crate) fn first_frame(received: &[u8], limit: u64) -> Result<Frame, TooLarge
     Ok(if body.len() < size { Frame::Missing(size - body.len()) } else { Frame::Complete(header, size) })
 }
 
-/// Turns the response FAILURE into an error.
+/// Turns a FAILURE response into an error, and passes any other response through.
 pub(crate) fn refusal_as_error(response: Response) -> Result<Response, CallError> {
     match response {
         Response::Failure { code, message } => Err(CallError::Refused(SqlError::new(code, &message))),
@@ -38,7 +45,8 @@ pub(crate) fn refusal_as_error(response: Response) -> Result<Response, CallError
     }
 }
 
-/// Returns the error for a stream that has ended after these bytes of a frame.
+/// Returns the error for a stream that has ended in the middle of a frame, of which the bytes `received` have
+/// arrived. If those bytes are a TLS alert, the error says that the server needs TLS.
 pub(crate) fn end_of_stream(received: &[u8]) -> io::Error {
     match handshake::is_tls_alert(received) {
         true => io::Error::other(handshake::NEEDS_TLS),

@@ -1,6 +1,16 @@
-//! Outcome of a statement that can commit and has no answer, because the connection, the leadership or the
-//! time has ended. The client asks the leader, which first makes sure that the statement cannot run any more:
-//! see [`crate::wire::outcome`].
+//! Decides the result of an SQL statement that may have been committed although its response never arrived.
+//!
+//! The response is missing if the connection fails, the leader changes or the call times out. Retrying such a
+//! statement blindly could apply it twice. So the client sends the request OUTCOME with the statement's id to
+//! the current leader. That leader first makes sure that the statement can no longer be committed, and then
+//! searches the ids of the committed entries (see [`crate::wire::outcome`]). This module interprets the
+//! leader's response, without doing any I/O:
+//!
+//! | response | result of the statement |
+//! |---|---|
+//! | committed | success, with the row id and the change count that the log entry has recorded |
+//! | not committed | an error that is safe to retry |
+//! | the leader's history is too short, or it does not support OUTCOME | an error with an unknown outcome |
 
 use crate::values::sql::Pragma;
 use crate::values::{CallError, Cause, SqlError, Statement, Want};
@@ -9,10 +19,10 @@ use crate::wire::outcome::{Outcome, Receipt};
 use crate::wire::response::{ExecResult, Response};
 use crate::wire::result_code::CONSTRAINT;
 
-/// Outcome that a leader has told, or the reason why none can.
+/// The outcome that a leader has reported, or the reason why no leader can report it.
 pub(crate) type Told = Result<Outcome, &'static str>;
 
-/// Reads the answer to OUTCOME. Returns `None` if the question is worth a retry.
+/// Interprets the response to OUTCOME. Returns `None` if the request should be retried.
 pub(crate) fn told(answer: Result<Response, CallError>) -> Option<Told> {
     const TOO_OLD: &str = "the leader cannot tell, because it runs C dqlite or an earlier release";
     Some(match answer {
@@ -30,8 +40,11 @@ pub(crate) fn told(answer: Result<Response, CallError>) -> Option<Told> {
     })
 }
 
-/// Decides what has become of a statement whose `error` leaves it [in doubt](CallError::is_in_doubt). Returns
-/// the counters of one that has committed, perhaps with an error of SQLite. Otherwise returns its error.
+/// Decides the result of a statement that `error` has left [in doubt](CallError::is_in_doubt), given the
+/// leader's report.
+///
+/// If the statement was committed, returns its row id and change count, together with SQLite's error if the
+/// statement failed after it had made some changes. Otherwise returns the error for the caller.
 pub(crate) fn settle(
     statement: &Statement<'_>,
     error: CallError,
@@ -55,7 +68,8 @@ pub(crate) fn settle(
                 the name of the constraint was lost with the connection to the leader";
             Ok((receipt.counters(), Some(SqlError::new(code.into(), message.as_bytes()))))
         }
-        // `PRAGMA optimize` may commit after each table, and a retry does the rest.
+        // `PRAGMA optimize` may commit after each table. It is safe to retry, and the retry does the
+        // remaining work.
         _ if Pragma::parse(statement.sql).is_some_and(|pragma| pragma.is("optimize")) => {
             Err(error.before_execution())
         }
@@ -63,7 +77,8 @@ pub(crate) fn settle(
     }
 }
 
-/// Adds to an error why the outcome is unknown. Causes that programs compare stay as they are.
+/// Appends to an error the reason why the outcome is unknown. Only a `Cause::Connection` is changed, because
+/// applications match on the other causes.
 fn unknown(error: CallError, why: &str) -> CallError {
     match error {
         CallError::Lost(Cause::Connection(text)) => CallError::lost(format!("{text}; {why}")),

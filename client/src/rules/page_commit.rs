@@ -1,7 +1,39 @@
-//! Rule for retrying a COMMIT of pages. All copies have the same id and base, so at most one is committed.
+//! Decides whether a page client sends its commit again after a failure, and whether that commit may have
+//! succeeded.
 //!
-//! As long as every copy has an answer, a refusal means "not committed". Once a copy has none, it may still
-//! be on its way, and only "committed" and "the version is old" are final.
+//! A page client runs its own SQLite, and commits a transaction by sending the changed pages to the leader in
+//! a COMMIT request. If the response is lost, the client does not know whether the transaction is committed.
+//! Reporting a failure would be wrong if it is committed, and the application might then repeat the
+//! transaction.
+//!
+//! So the client sends the identical request again, to whichever server leads by then. Every copy of the
+//! request has the same random id and the same *base*, which is the version of the database that the
+//! transaction has read. A leader accepts a commit only if the database has not changed since its base. Once
+//! one copy is committed, the database has changed, so at most one copy is ever committed. A leader that
+//! receives a later copy recognises the id and responds "committed".
+//!
+//! # When a refusal is final
+//!
+//! As long as every copy has received a response, a refusal means that the transaction is not committed. Once
+//! a copy has gone unanswered, the commit is *in doubt*: that copy may be committed already, or may still be
+//! on its way. From then on, only two responses are final: "committed", and "the base is outdated". The
+//! second is final because an outdated base also rules out every copy that is still on its way.
+//!
+//! # Example
+//!
+//! A client sends a commit with the id 77 and the base index 40 to the leader S1, which crashes before it
+//! responds. The commit is now in doubt. The client sends a second copy to the new leader S2:
+//!
+//! | state of S2 | response | decision |
+//! |---|---|---|
+//! | has the first copy, at index 41 | committed | success |
+//! | has no write after index 40 | commits this copy | success |
+//! | has another client's write at index 41 | `BUSY_SNAPSHOT` | [`Decision::Conflict`]: never committed |
+//! | refuses for another reason | for example `FULL` | [`Decision::Retry`]: still in doubt |
+//! | no longer has the ids back to index 40 | `CODE_FORGOTTEN` | [`Decision::Unknown`] |
+//!
+//! A large commit is uploaded in several PART requests. [`after_part`] decides how to continue after each of
+//! them.
 
 use std::io;
 
@@ -16,24 +48,27 @@ use crate::wire::pages::{Commit, Version};
 use crate::wire::response::Response;
 use crate::wire::result_code::{AUTH, BUSY, BUSY_SNAPSHOT, IOERR};
 
-/// Returns a COMMIT without its pages, with a new id. The kernel gives a parent and its child different ones.
+/// Returns a commit with a new random id and without its page contents. The id comes from the kernel, so a
+/// parent and its forked child get different ids.
 pub(crate) fn new_commit(base: Version, size: u32, numbers: Vec<u32>) -> io::Result<Commit> {
     let mut id = [0; 8];
     rustix::io::retry_on_intr(|| getrandom(&mut id, GetRandomFlags::empty()))?;
     Ok(Commit { base, id: u64::from_le_bytes(id).max(1), size, numbers, images: Bytes::new() })
 }
 
-/// Request that follows a PART which was not the last one.
+/// The request to send after a PART that was not the last part of its commit.
 pub(crate) enum AfterPart {
-    /// The next part.
+    /// Send the next part.
     Next,
-    /// The last part, only to learn what has become of earlier copies.
+    /// Skip to the last part. This copy of the commit will be refused, but only the response to the last part
+    /// says what has become of earlier copies.
     Last,
-    /// A COMMIT with all pages, because the server knows no parts.
+    /// Send one COMMIT with all pages, because the server does not support PART.
     Whole,
 }
 
-/// Decides what follows the answer to such a part. After an error, this copy is not committed.
+/// Decides how to continue after the response to a part other than the last. An error means that this copy of
+/// the commit is not committed.
 pub(crate) fn after_part(
     part: &CommitPart,
     answer: Result<Response, CallError>,
@@ -55,14 +90,14 @@ pub(crate) fn after_part(
     Err(CallError::Refused(SqlError::new(refusal.code, refusal.text.as_bytes())))
 }
 
-/// Fate of a copy of a COMMIT that was not answered with "committed".
+/// Result of sending one copy of a COMMIT, if the response was anything but "committed".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Attempt {
-    /// The server has not received it completely.
+    /// The server has not received the complete request.
     NotSent,
-    /// The copy was sent and has no answer.
+    /// The copy was sent, and there is no response that says whether it is committed.
     Lost,
-    /// The server has returned a failure with this code.
+    /// The server has responded with a failure that has this code.
     Failed(u64),
 }
 
@@ -76,36 +111,39 @@ impl From<&CallError> for Attempt {
     }
 }
 
-/// Decision about a COMMIT.
+/// Next step after a copy of a COMMIT has failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
-    /// Send it again, to the current leader. At the time limit, ask [`CommitRetry::is_in_doubt`].
+    /// Send another copy, to the current leader. If the time is up, [`CommitRetry::is_in_doubt`] says whether
+    /// the transaction may be committed.
     Retry,
-    /// Not committed, now or later, because the database has changed or may have.
+    /// The transaction is not committed and never will be, because the database has changed since the base,
+    /// or may have.
     Conflict,
-    /// Not committed, now or later, for the reason in the failure.
+    /// The transaction is not committed and never will be, for the reason that the failure states.
     Refused,
-    /// The leader's ids do not tell whether it is committed.
+    /// The commit is in doubt, and the commit ids that the leader remembers do not reach back far enough to
+    /// decide it.
     Unknown,
 }
 
-/// Knowledge about the copies of one COMMIT.
+/// Tracks whether any copy of one COMMIT may have been committed.
 #[derive(Debug, Default)]
 pub struct CommitRetry {
     is_in_doubt: bool,
 }
 
 impl CommitRetry {
-    /// Returns the knowledge about a COMMIT that another process may have sent.
+    /// Returns the state for a COMMIT that another process may already have sent.
     pub(crate) fn in_doubt() -> CommitRetry {
         CommitRetry { is_in_doubt: true }
     }
 
-    /// Notes the fate of a copy, and decides what follows.
+    /// Records the result of one copy, and decides the next step.
     pub fn decide(&mut self, attempt: Attempt) -> Decision {
         match attempt {
             Attempt::NotSent | Attempt::Failed(CODE_NOT_LEADER | BUSY) => Decision::Retry,
-            // A node that stops returns IOERR, whether or not it has proposed the transaction.
+            // A node that is stopping returns IOERR whether or not it has proposed the transaction.
             Attempt::Lost | Attempt::Failed(CODE_LEADERSHIP_LOST | IOERR) => {
                 self.is_in_doubt = true;
                 Decision::Retry
@@ -118,7 +156,8 @@ impl CommitRetry {
         }
     }
 
-    /// Whether a copy may be committed. Otherwise a client that gives up knows that nothing is.
+    /// Returns whether a copy may have been committed. If not, a client that gives up knows that nothing is
+    /// committed.
     pub fn is_in_doubt(&self) -> bool {
         self.is_in_doubt
     }

@@ -1,4 +1,12 @@
-//! Backoff, and the decision whether a call tries again after an error.
+//! Decides whether a failed call is retried, and how long the client pauses before the retry.
+//!
+//! During a failover, calls fail for a short time, and the application should not have to notice. But a retry
+//! is safe only if the failed attempt has certainly changed nothing. So [`Retry`] retries only after
+//! `Error::NotCommitted`, with exponential backoff, until the call's deadline. It gives up at once if the
+//! servers belong to the wrong cluster, because waiting cannot fix that.
+//!
+//! At the deadline, the last attempt has often just been cut short. `Retry` then reports the error of the
+//! previous attempt, which names the real cause.
 
 use std::time::Duration;
 
@@ -6,10 +14,10 @@ use tokio::time::Instant;
 
 use crate::values::{Cause, Error};
 
-/// Time that an attempt needs to learn that servers refuse a certificate.
+/// Time that an attempt needs to find out that the servers refuse a certificate.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
 
-/// Pauses between attempts: the next one, and the range within which they double.
+/// Exponential backoff: the next pause, and the range within which later pauses double.
 pub(crate) struct Backoff {
     next: Duration,
     min: Duration,
@@ -17,12 +25,12 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// Pauses of the SQL client.
+    /// Backoff of the SQL client.
     const SQL: Backoff = Backoff::from_millis(2, 2, 200);
-    /// Pauses of the page client, whose first retry follows at once.
+    /// Backoff of the page client, whose first retry follows immediately.
     #[cfg(target_os = "linux")]
     pub(crate) const PAGES: Backoff = Backoff::from_millis(0, 5, 100);
-    /// Pauses of a page client that waits beyond its timeout.
+    /// Backoff of a page client that keeps waiting for the outcome of a commit after its timeout.
     #[cfg(target_os = "linux")]
     pub(crate) const PAGES_IN_OUTAGE: Backoff = Backoff::from_millis(100, 100, 500);
 
@@ -31,7 +39,7 @@ impl Backoff {
         Backoff { next, min: Duration::from_millis(min), max: Duration::from_millis(max) }
     }
 
-    /// Returns the next pause.
+    /// Returns the next pause, and doubles the one after it.
     pub(crate) fn take(&mut self) -> Duration {
         let pause = self.next;
         self.next = (2 * pause).clamp(self.min, self.max);
@@ -39,33 +47,37 @@ impl Backoff {
     }
 }
 
-/// Returns the last part of a time limit, which is left for the way of a refusal from the server: a tenth,
-/// but enough for a busy machine, and no more than any network needs.
+/// Returns how much of a timeout is reserved for a refusal to travel from the server to the client.
+///
+/// The margin is a tenth of `limit`. It is at least 50 ms for the sake of busy machines (or half of `limit`,
+/// if that is less), and at most 1 s, which is enough for any network.
 pub(crate) fn answer_margin(limit: Duration) -> Duration {
     (limit / 10).clamp(Duration::from_millis(50).min(limit / 2), Duration::from_secs(1))
 }
 
-/// Retries of a call until its deadline.
+/// Deadline and backoff of one call.
 pub(crate) struct Retry {
     pub(crate) deadline: Instant,
     timeout: Duration,
     backoff: Backoff,
-    /// Error of the previous attempt, which says more than that the time is over.
+    /// Cause of the previous failure, which is more informative than a timeout of the last attempt.
     previous: Option<Cause>,
 }
 
 impl Retry {
-    /// Begins a call with this time limit, which ends at `deadline`.
+    /// Starts a call that has this `timeout` and must end at `deadline`.
     pub(crate) fn until(deadline: Instant, timeout: Duration) -> Retry {
         Retry { deadline, timeout, backoff: Backoff::SQL, previous: None }
     }
 
-    /// Returns the pause before the next attempt, or the error if a retry is not safe, useless or too late.
+    /// Returns the pause before the next attempt. Returns the error instead if a retry would be unsafe,
+    /// useless or too late.
     pub(crate) fn decide(&mut self, error: Error, now: Instant) -> Result<Duration, Error> {
         let Error::NotCommitted(cause) = error else { return Err(error) };
         let cause = match (cause, self.previous.take()) {
             (Cause::Timeout, Some(previous)) => previous,
-            // The last attempts may be too short for a handshake.
+            // Keep a certificate error, because the last attempts before the deadline may be too short for a
+            // TLS handshake.
             (Cause::Connection(_) | Cause::NoLeader(_), Some(previous))
                 if previous.is_certificate() && now + HANDSHAKE_TIME > self.deadline =>
             {
@@ -73,7 +85,8 @@ impl Retry {
             }
             (cause, _) => cause,
         };
-        // A write may wait for other writers again. An answer that comes too late leaves it unknown.
+        // A retried write may have to wait for other writers again. If its response then arrived after the
+        // deadline, the outcome would be unknown. So stop early enough.
         let is_busy = matches!(&cause, Cause::Refused(error) if error.is_busy());
         let margin = if is_busy { answer_margin(self.timeout) } else { Duration::ZERO };
         match self.next_pause(now + margin) {
@@ -85,7 +98,8 @@ impl Retry {
         }
     }
 
-    /// Returns the pause before the next attempt, unless that would be too late.
+    /// Returns the pause before the next attempt, or `None` if that attempt would start at or after the
+    /// deadline.
     pub(crate) fn next_pause(&mut self, now: Instant) -> Option<Duration> {
         Some(self.backoff.take()).filter(|pause| now + *pause < self.deadline)
     }

@@ -1,29 +1,35 @@
-//! Watch on a server that has not answered yet. One that is stopped or cut off never answers, so the client
-//! waits for a while, checks whether the cluster has another leader, and waits again.
+//! Schedules the checks that a client makes while it waits for a server's response.
+//!
+//! A leader that is frozen or cut off from the network never responds and closes no connection. From the
+//! outside it looks the same as a leader that is executing a long statement. So the client waits for a while,
+//! then asks the other servers whether the cluster has a new leader, and keeps waiting if it has none. This
+//! lets the client follow a failover quickly without aborting long statements.
+//!
+//! Each check contacts all servers, so checks become rarer as the wait goes on. The first check is after 250
+//! ms. Later, the interval is a quarter of the time waited so far, but between 250 ms and 1 s.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// Silence of a server after which a client first looks for another one. No cluster replaces a silent leader
-/// sooner.
+/// Time without a response after which the client first checks for a new leader. No cluster replaces a silent
+/// leader sooner.
 pub(crate) const CHECK_AFTER: Duration = Duration::from_millis(250);
-/// Longest time between two checks.
+/// Maximum time between two checks.
 const CHECK_PERIOD_MAX: Duration = Duration::from_secs(1);
 
-/// Schedule of the waits and checks for one answer. `T` is a time on the clock of the caller.
+/// Schedule of the checks during the wait for one response. `T` is a point in time on the caller's clock.
 pub(crate) struct Silence<T> {
     since: T,
     deadline: T,
 }
 
 impl<T: Add<Duration, Output = T> + Sub<Output = Duration> + Ord + Copy> Silence<T> {
-    /// Begins the wait for an answer.
+    /// Starts the wait for a response.
     pub(crate) fn new(now: T, deadline: T) -> Silence<T> {
         Silence { since: now, deadline }
     }
 
-    /// Returns the end of a wait that begins now. Each check asks all servers, so they become rarer while a
-    /// long statement runs.
+    /// Returns the time of the next check, or the deadline if that comes first.
     pub(crate) fn wait_end(&self, now: T) -> T {
         self.deadline.min(now + ((now - self.since) / 4).clamp(CHECK_AFTER, CHECK_PERIOD_MAX))
     }

@@ -1,7 +1,21 @@
-//! Connection to a server. Sends one request at a time and reads the response.
+//! Speaks the dqlite client protocol on one connection to one server.
 //!
-//! All futures may be dropped at any time. A connection with an incomplete response stays busy for good, and
-//! must then be closed.
+//! [`ServerConnection`] encodes a request, sends it, and decodes the response, one request at a time. It
+//! caches prepared statements, so that a repeated statement costs only one round trip. When it opens a
+//! database, it negotiates this library's protocol extensions. A server that runs C dqlite (Canonical's
+//! original implementation) grants none of them, and the connection then falls back to the plain protocol.
+//!
+//! The connection never retries. But it records whether the last statement was sent completely, so that its
+//! caller can tell a statement that cannot have run from one that may have been committed.
+//!
+//! # Cancellation
+//!
+//! Every future may be dropped at any time. If a response is still outstanding then, the connection stays
+//! marked as busy forever, and its owner must close it. Otherwise the next request would receive the response
+//! to the cancelled one.
+//!
+//! The submodule `batches` sends a whole transaction in one request, and `backups` has the requests that
+//! backups need.
 
 mod backups;
 mod batches;
@@ -44,18 +58,18 @@ use crate::wire::rights::Right;
 use crate::wire::rows::{Rows, RowsEnd};
 use crate::wire::tuple::{Params, Schema};
 
-/// Smallest free size of the buffer into which a client reads, in bytes.
+/// Minimum free space in the receive buffer before a read, in bytes.
 const RECEIVE_SIZE: usize = 16 << 10;
-/// Smallest free size of this buffer while a client receives a copy of a database, in bytes.
+/// Minimum free space in the receive buffer while the client downloads a dump, in bytes.
 const DUMP_RECEIVE_SIZE: usize = 256 << 10;
-/// Largest response that a client accepts, in bytes: a row of `ROW_SIZE_MAX` with its column names.
+/// Maximum size of a response in bytes: a row of `ROW_SIZE_MAX` plus its column names.
 const RESPONSE_SIZE_MAX: u64 = crate::config::ROW_SIZE_MAX as u64 + (64 << 20);
 
-/// Number of frames of a result after which the caller can look at its deadline and for an interruption.
-/// Frames that are there already give no occasion for that.
+/// Number of frames of a result after which the connection yields, so that its caller can check the deadline
+/// and notice an interruption. Reading frames that have already arrived would otherwise never yield.
 const FRAMES_IN_A_ROW_MAX: usize = 64;
 
-/// Connection to a server, with at most one database.
+/// Connection to one server, on which at most one database is open.
 pub(crate) struct ServerConnection {
     stream: Box<dyn AnyTransport>,
     /// Address of the server.
@@ -63,55 +77,61 @@ pub(crate) struct ServerConnection {
     received: BytesMut,
     out: BytesMut,
     phase: Phase,
-    /// Whether a FAILURE has arrived since the last statement was sent, and nobody has dealt with it.
+    /// Whether a FAILURE has arrived since the last statement was sent, and the session has not yet checked
+    /// its effect on the transaction.
     pub(crate) has_failed: bool,
-    /// Time at which the last response was complete.
+    /// Time at which the last response was completely received.
     pub(crate) used_at: Instant,
     /// Time at which the last statement was sent.
     pub(crate) sent_at: Instant,
-    /// Extensions of the protocol that the server has granted.
+    /// Protocol extensions that the server has granted.
     options: Options,
-    /// Limit for waits that was sent last.
+    /// Limit on waiting for other writers that was last sent to the server.
     max_wait: Option<Duration>,
-    /// State that the server has reported last.
+    /// Last state of its SQLite connection that the server has reported.
     state: ConnectionState,
-    /// Last report of the server about the ids of statements; `None` if it does not track commits.
+    /// The server's last TRACKING report, from which the ids of statements are derived. `None` if the server
+    /// does not track commits.
     tracking: Option<Tracking>,
-    /// Number of requests that execute SQL. The server counts them too.
+    /// Number of requests on this connection that execute SQL. The server keeps the same count, and both
+    /// sides derive the id of a statement from it.
     executions: u64,
     sent: Sent,
     pub(crate) sight: Sight,
-    /// Last response to EXEC or EXEC_SQL.
+    /// Row id and change count from the last response to EXEC or EXEC_SQL.
     pub(crate) last_result: ExecResult,
-    /// Results of the last batch, until its caller takes them.
+    /// Results of the last batch request, until the caller takes them.
     pub(crate) batch_results: Option<Vec<Received>>,
-    /// Position of the statement at which the last batch has failed.
+    /// Position of the statement at which the last batch request failed.
     pub(crate) failed_at: Option<usize>,
-    /// Prepared statements with their texts. The first one was used last.
+    /// Cache of prepared statements with their SQL text, most recently used first.
     statements: Vec<(Box<str>, Prepared)>,
-    /// Statements that the server can forget. This is sent with the next PREPARE.
+    /// Ids of prepared statements that are no longer needed. The requests that finalize them are sent with
+    /// the next PREPARE.
     unneeded: Vec<u32>,
-    /// Names of the columns in the last frame of rows.
+    /// Column names of the last frame of rows.
     columns: Arc<[Bytes]>,
 }
 
 /// Progress of the current request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The server has answered everything.
+    /// The server has answered every request.
     Ready,
-    /// A response is due, or the connection is given up.
+    /// A response is outstanding, or the connection has been abandoned.
     Busy,
-    /// The response is a result of which more frames follow.
+    /// The server is sending a result, of which more frames follow.
     SendingRows,
 }
 
-/// Last request, as far as it matters for its outcome.
+/// Says whether the last request may have had an effect on the database.
 #[derive(Clone, Copy)]
 enum Sent {
     /// The request executes no SQL, or was not sent completely.
     NoStatement,
-    /// The server may have executed it. It has a ticket until its final answer, if commits are tracked.
+    /// The request is a statement that the server may have executed. If the server tracks commits, the ticket
+    /// identifies the statement when the client asks for its outcome. The ticket is dropped once a conclusive
+    /// response arrives.
     Statement(Option<Ticket>),
 }
 
@@ -121,7 +141,8 @@ struct Prepared {
     params: u64,
 }
 
-/// Checks that this is how C dqlite answers a request that only this library knows.
+/// Checks that `answer` is one of the ways in which C dqlite responds to a request that only this library
+/// knows. Any other response or error is returned as an error.
 fn only_from_c(answer: Result<Response, CallError>) -> Result<(), CallError> {
     match answer {
         Ok(Response::Servers(_)) => Ok(()),
@@ -130,7 +151,7 @@ fn only_from_c(answer: Result<Response, CallError>) -> Result<(), CallError> {
     }
 }
 
-/// Returns the frame of rows that a response must be.
+/// Extracts the frame of rows from a response. Any other response is an error.
 pub(crate) fn rows_in(response: Response) -> Result<Rows, CallError> {
     match response {
         Response::Rows(rows) => Ok(rows),
@@ -177,7 +198,7 @@ impl ServerConnection {
         })
     }
 
-    /// Returns the socket of an idle connection that a built-in dialer has made.
+    /// Extracts the socket, if the connection is idle and a built-in dialer has opened it.
     #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only the page client needs it"))]
     pub(crate) fn into_stream(self) -> Option<Stream> {
         let is_idle = self.is_ready() && self.received.is_empty() && self.out.is_empty();
@@ -185,17 +206,17 @@ impl ServerConnection {
         is_idle.then_some(*stream)
     }
 
-    /// Whether the server has answered everything.
+    /// Whether the server has answered every request, so that the connection can take the next one.
     pub(crate) fn is_ready(&self) -> bool {
         self.phase == Phase::Ready
     }
 
-    /// Whether the server has answered everything except for further rows of a result.
+    /// Whether the only outstanding responses are further rows of a result.
     pub(crate) fn is_sending_rows(&self) -> bool {
         self.phase == Phase::SendingRows
     }
 
-    /// Returns the state of the server's connection to SQLite, or `None` if the server does not report it.
+    /// Returns the state of the server's SQLite connection, or `None` if the server does not report it.
     pub(crate) fn state(&self) -> Option<ConnectionState> {
         self.options.reports_state.then_some(self.state)
     }
@@ -206,8 +227,8 @@ impl ServerConnection {
         matches!(self.sent, Sent::Statement(_))
     }
 
-    /// Gives the connection up. Returns the ticket of the statement that has no answer, if the server tracks
-    /// commits.
+    /// Marks the connection as unusable. Returns the ticket with which the client can ask for the outcome of
+    /// the unanswered statement, if the server tracks commits.
     pub(crate) fn give_up(&mut self) -> Option<Ticket> {
         self.phase = Phase::Busy;
         match &mut self.sent {
@@ -216,14 +237,14 @@ impl ServerConnection {
         }
     }
 
-    /// Notes that the statement without an answer has committed, and has left these counters.
+    /// Records that the unanswered statement turned out to be committed, with this row id and change count.
     pub(crate) fn note_commit(&mut self, counters: ExecResult) {
         self.state = ConnectionState { counters, is_in_transaction: false };
         self.last_result = counters;
         self.sight.note_unknown();
     }
 
-    /// Whether the server has not closed the idle connection, as far as this host knows.
+    /// Whether the idle connection is still open, as far as this machine's kernel knows.
     pub(crate) fn is_open(&mut self) -> bool {
         let mut byte = [0];
         let mut context = Context::from_waker(Waker::noop());
@@ -231,8 +252,8 @@ impl ServerConnection {
         self.received.is_empty() && matches!(read, Poll::Pending)
     }
 
-    /// Opens the database of this connection, and asks for the extensions of the protocol. A server that has
-    /// them also takes over the row id of the last INSERT.
+    /// Opens the database of this connection, and asks for the protocol extensions. A server that supports
+    /// them also restores `last_insert_id` on its SQLite connection.
     pub(crate) async fn open(&mut self, database: &str, last_insert_id: i64) -> Result<(), CallError> {
         let name = Bytes::copy_from_slice(database.as_bytes());
         let options = Options {
@@ -259,7 +280,7 @@ impl ServerConnection {
         }
     }
 
-    /// Asks the server to read its own copy of a database. Fails if it cannot do so at the moment.
+    /// Asks the server to serve reads of a database from its own copy. Fails if the server currently cannot.
     pub(crate) async fn read_locally(&mut self, database: &str) -> Result<(), CallError> {
         let freshness = self.sight.take_news().expect("the connection is new, and has a maximum staleness");
         let name = Bytes::copy_from_slice(database.as_bytes());
@@ -272,15 +293,17 @@ impl ServerConnection {
         }
     }
 
-    /// Tells the server what the next statement accepts: the oldest state, and the longest wait.
+    /// Queues the limits for the next statement: how long it may wait for other writers, and how stale a
+    /// state it may read. Only limits that have changed are sent.
     pub(crate) fn set_limits(&mut self, deadline: Instant) -> Result<(), CallError> {
         self.limit_wait(deadline);
         let news = self.sight.take_news();
         news.map_or(Ok(()), |freshness| self.push(&Request::Reads(ReadRequest::Age(freshness))))
     }
 
-    /// Lets the next statement wait for other writers only so long that its refusal arrives before the
-    /// deadline. That names the cause, and a timeout would leave open whether the statement is committed.
+    /// Limits how long the next statement may wait for other writers, so that the server's refusal arrives
+    /// before the deadline. A refusal names the cause, whereas a timeout would leave open whether the
+    /// statement is committed.
     fn limit_wait(&mut self, deadline: Instant) {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let margin = answer_margin(remaining);
@@ -292,14 +315,14 @@ impl ServerConnection {
         }
     }
 
-    /// Sends a request and returns the response, for ROWS the first frame.
+    /// Sends a request and returns its response. If the response has rows, returns their first frame.
     pub(crate) async fn call(&mut self, request: &Request) -> Result<Response, CallError> {
         self.push(request)?;
         self.send(false).await?;
         self.response().await
     }
 
-    /// Sends two requests in one flight, and returns the first response. [`Self::response`] reads the second.
+    /// Sends two requests together, and returns the first response. [`Self::response`] reads the second one.
     pub(crate) async fn call_both(
         &mut self,
         first: &Request,
@@ -311,7 +334,8 @@ impl ServerConnection {
         response
     }
 
-    /// Executes a prepared statement and returns the response, for ROWS the first frame.
+    /// Prepares a statement unless it is cached, executes it, and returns the response. If the response has
+    /// rows, returns their first frame.
     async fn run_prepared(
         &mut self,
         kind: RequestType,
@@ -334,8 +358,9 @@ impl ServerConnection {
 
     /// Executes a statement and returns the first frame of its rows.
     pub(crate) async fn query(&mut self, sql: &str, params: &[Value]) -> Result<Rows, CallError> {
-        // C dqlite takes the columns before the first step, in which SQLite notices another schema. So a
-        // query whose columns depend on the schema is prepared anew, after a statement that loads it.
+        // C dqlite determines the columns before the statement's first step, but SQLite notices a changed
+        // schema only in that step. So a query whose columns depend on the schema is prepared again, after a
+        // dummy statement has loaded the current schema.
         if !self.options.reports_state && has_wildcard(sql) {
             if let Some(position) = self.statements.iter().position(|(text, _)| **text == *sql) {
                 self.unneeded.push(self.statements.remove(position).1.id);
@@ -347,7 +372,7 @@ impl ServerConnection {
         rows_in(self.run_prepared(RequestType::Query, sql, params).await?)
     }
 
-    /// Returns the next frame of rows. Must be called after a frame that is not the last one.
+    /// Returns the next frame of rows. The previous frame must not have been the last one.
     pub(crate) async fn more_rows(&mut self) -> Result<Rows, CallError> {
         if !self.is_sending_rows() {
             return Err(CallError::not_sent("the result has ended with an error"));
@@ -355,7 +380,7 @@ impl ServerConnection {
         rows_in(self.response().await?)
     }
 
-    /// Executes a text of any number of statements that return no rows.
+    /// Executes SQL text with any number of statements that return no rows, without preparing it.
     async fn run_text(&mut self, sql: &str) -> Result<Response, CallError> {
         let sql = Bytes::copy_from_slice(sql.as_bytes());
         self.push(&Request::ExecSql(Sql { db: 0, sql, schema: Schema::V0, params: Params::none() }))?;
@@ -363,7 +388,8 @@ impl ServerConnection {
         self.response().await
     }
 
-    /// Executes a statement with the request that every server replicates, and returns the wanted rows.
+    /// Executes a statement, and returns the rows that it asks for. A statement without rows is sent as EXEC
+    /// rather than QUERY, because every server replicates what an EXEC writes.
     pub(crate) async fn run(&mut self, statement: &Statement<'_>) -> Result<RowBatch, CallError> {
         let Statement { sql, outline, params, want, origin, parts, .. } = *statement;
         if !parts.is_empty() {
@@ -400,14 +426,16 @@ impl ServerConnection {
         Ok(rows)
     }
 
-    /// Ends a query whose rows were not all read. C servers send all rows before they notice the request.
+    /// Stops a query whose rows were not all read. C dqlite sends all remaining rows before it notices this
+    /// request.
     pub(crate) async fn interrupt(&mut self) -> Result<(), CallError> {
         self.push(&Request::Interrupt { db: 0 })?;
         self.send(false).await?;
         loop {
             match self.response().await {
                 Ok(Response::Empty) => return Ok(()),
-                // An EMPTY follows in either case.
+                // The query may end with rows or with a failure. In both cases the EMPTY response to the
+                // interruption follows.
                 Ok(Response::Rows(_)) | Err(CallError::Refused(_)) => self.phase = Phase::Busy,
                 other => {
                     self.phase = Phase::Busy;
@@ -417,14 +445,14 @@ impl ServerConnection {
         }
     }
 
-    /// Asks for the files of a database. They must all be read with [`Self::next_part`]. Returns their
-    /// position unless the server runs C dqlite.
+    /// Requests a dump of a database. The caller must read all its files with [`Self::next_part`]. Also
+    /// returns the log position of the dump, unless the server runs C dqlite.
     pub(crate) async fn dump(
         &mut self,
         database: &str,
     ) -> Result<(Option<Position>, FilesDecoder), CallError> {
         let name = Bytes::copy_from_slice(database.as_bytes());
-        // With a wait, the server confirms that it is the leader and has the newest state.
+        // A nonzero wait makes the server confirm that it is the leader and has the newest state.
         let with_position = Request::Changes { after: Position::NONE, wait_ms: 1, name: name.clone() };
         let Some(mut files) = self.files(&with_position).await? else {
             let files = self.files(&Request::Dump { name }).await?;
@@ -442,7 +470,8 @@ impl ServerConnection {
         Ok((Some(position), files))
     }
 
-    /// Sends a request whose response has files. Returns `None` if the server does not know it.
+    /// Sends a request whose response consists of files. Returns `None` if the server does not know the
+    /// request.
     async fn files(&mut self, request: &Request) -> Result<Option<FilesDecoder>, CallError> {
         self.push(request)?;
         self.send(false).await?;
@@ -456,7 +485,7 @@ impl ServerConnection {
         }
     }
 
-    /// Returns the next part of the files of a database.
+    /// Returns the next part of a response that consists of files.
     pub(crate) async fn next_part(&mut self, files: &mut FilesDecoder) -> Result<FilesPart, CallError> {
         loop {
             match files.next(&mut self.received).map_err(invalid)? {
@@ -473,12 +502,12 @@ impl ServerConnection {
         }
     }
 
-    /// Returns the number of parameters of a statement.
+    /// Prepares a statement, and returns the number of its parameters.
     pub(crate) async fn parameters(&mut self, sql: &str) -> Result<usize, CallError> {
         Ok(self.prepared(sql).await?.params as usize)
     }
 
-    /// Returns a prepared statement, which it prepares if this is its first use.
+    /// Returns the prepared statement for `sql`, from the cache if possible.
     async fn prepared(&mut self, sql: &str) -> Result<Prepared, CallError> {
         match self.statements.iter().position(|(text, _)| **text == *sql) {
             Some(position) => {
@@ -486,9 +515,9 @@ impl ServerConnection {
                 Ok(self.statements[0].1)
             }
             None => match self.prepare_new(sql).await {
-                // C dqlite 1.11 prepares statements before it has applied its log, so that a new leader may
-                // not know a table yet (canonical/dqlite#210). It applies the log before it executes any
-                // statement.
+                // C dqlite 1.11 prepares statements before it has applied its log, so a new leader may not
+                // know a table yet (canonical/dqlite#210). It does apply the log before it executes a
+                // statement, so execute a dummy statement and try again.
                 Err(CallError::Refused(_)) if self.is_ready() && self.executions == 0 => {
                     self.run_text("SELECT 1 WHERE 0").await?;
                     self.prepare_new(sql).await
@@ -507,15 +536,17 @@ impl ServerConnection {
         for statement in &finalized {
             self.push(&Request::Finalize { db: 0, statement: *statement })?;
         }
-        // Schema 0 refuses a text with several statements, and is known to all releases of dqlite.
+        // With schema 0 of PREPARE, the server refuses text with several statements. All releases of dqlite
+        // know that schema.
         let text = Bytes::copy_from_slice(sql.as_bytes());
-        // The connection is lost if it cannot send the text, because other requests may be in the buffer.
+        // If the PREPARE cannot be encoded, the connection must count as unusable, because FINALIZE requests
+        // may already be in the send buffer.
         self.phase = Phase::Busy;
         self.push(&Request::Prepare { db: 0, sql: text, schema: Schema::V0 })?;
         self.send(false).await?;
         for _ in finalized {
             let finalized = self.response().await;
-            // The response to PREPARE follows.
+            // The response to PREPARE is still outstanding.
             self.phase = Phase::Busy;
             finalized?;
         }
@@ -532,15 +563,17 @@ impl ServerConnection {
         Ok(prepared)
     }
 
-    /// Adds a request to those that are sent next.
+    /// Appends a request to the send buffer.
     fn push(&mut self, request: &Request) -> Result<(), CallError> {
         if let Request::Prepare { sql, .. } | Request::ExecSql(Sql { sql, .. }) = request {
-            // Otherwise the NUL after a long text would double the size of the buffer.
+            // Reserve the whole size at once. Otherwise the NUL after a long text would double the size of
+            // the buffer.
             self.out.reserve(sql.len() + 4 * HEADER_SIZE);
         }
         let start = self.out.len();
         self.push_with(|out| request.encode(out))?;
-        // One of these precedes every write transaction of a connection.
+        // Attach the name and the process id of the application, which operators see in reports. One of these
+        // two requests precedes every write transaction of a connection.
         if let Request::Options { .. }
         | Request::Pages(PageRequest { operation: Operation::Lock { .. }, .. }) = request
         {
@@ -549,8 +582,10 @@ impl ServerConnection {
         Ok(())
     }
 
-    /// Adds the request that a function encodes. Refuses one for which the server would close the connection,
-    /// because that looks like a failure after which the request can be retried.
+    /// Appends the request that `encode` produces to the send buffer.
+    ///
+    /// A request above the server's size limit is refused here. The server would close the connection, and
+    /// that would look like a failure that is worth a retry.
     fn push_with(
         &mut self,
         encode: impl FnOnce(&mut BytesMut) -> Result<(), EncodeError>,
@@ -559,7 +594,7 @@ impl ServerConnection {
         encode(&mut self.out).map_err(|error| CallError::Misuse(error.to_string()))?;
         let size = (self.out.len() - start - HEADER_SIZE) as u64;
         if size > REQUEST_SIZE_MAX {
-            // Otherwise the buffer would keep the memory of the request.
+            // Replace the buffer, which would otherwise keep the memory of the oversized request.
             self.out = BytesMut::from(&self.out[..start]);
             let text = format!("the request has {size} bytes, and servers accept at most {REQUEST_SIZE_MAX}");
             return Err(CallError::Misuse(text));
@@ -569,7 +604,7 @@ impl ServerConnection {
         Ok(())
     }
 
-    /// Sends the requests. `executes_sql` is about the last one.
+    /// Sends the buffered requests. `executes_sql` says whether the last of them executes SQL.
     async fn send(&mut self, executes_sql: bool) -> Result<(), CallError> {
         self.phase = Phase::Busy;
         self.sent = Sent::NoStatement;
@@ -577,11 +612,12 @@ impl ServerConnection {
             self.has_failed = false;
             self.sent_at = Instant::now();
         }
-        // Requests whose sending is cancelled must not be sent with the next one.
+        // Take the buffer, so that after a cancellation its content is not sent along with a later request.
         let mut out = std::mem::take(&mut self.out);
-        // After an error the last bytes are missing, so the server cannot execute the last request.
+        // After a write error at least the last byte is missing, so the server cannot execute the last
+        // request.
         self.stream.write_all(&out).await.map_err(|error| lost(&error).before_execution())?;
-        // The buffer does not keep the memory of a large request.
+        // Reuse the buffer only if it is small, so that a large request does not keep its memory allocated.
         if out.len() <= RECEIVE_SIZE {
             out.clear();
             self.out = out;
@@ -592,14 +628,14 @@ impl ServerConnection {
         self.stream.flush().await.map_err(|error| lost(&error))
     }
 
-    /// Sends a part of an encoded request that executes no SQL.
+    /// Sends one part of an already encoded request that executes no SQL.
     #[cfg(target_os = "linux")]
     pub(crate) async fn send_part(&mut self, part: BytesMut) -> Result<(), CallError> {
         self.out.unsplit(part);
         self.send(false).await
     }
 
-    /// Reads the next response, and the state before it.
+    /// Reads the next response, and processes the reports about the connection's state that precede it.
     pub(crate) async fn response(&mut self) -> Result<Response, CallError> {
         let response = loop {
             let (header, body) = self.frame().await.map_err(|error| lost(&error))?;
@@ -639,11 +675,11 @@ impl ServerConnection {
         answer
     }
 
-    /// Decodes a frame of rows. Keeps the names of its columns for the next one, which mostly has the same.
+    /// Decodes a frame of rows. Keeps its column names for the next frame, which usually has the same names.
     fn rows(&mut self, body: Bytes) -> Result<Rows, CallError> {
         let mut rows = Rows::decode_after(Reader::new(body), &self.columns).map_err(invalid)?;
         if !Arc::ptr_eq(&rows.columns, &self.columns) {
-            // Copies, because the names would keep the memory of the whole frame.
+            // Copy the names, because slices would keep the memory of the whole frame allocated.
             self.columns = rows.columns.iter().map(|name| Bytes::copy_from_slice(name)).collect();
             rows.columns = self.columns.clone();
         }
@@ -661,13 +697,14 @@ impl ServerConnection {
         self.received.advance(HEADER_SIZE);
         let body = self.received.split_to(size).freeze();
         if size > RECEIVE_SIZE {
-            // Otherwise the buffer would keep the memory of a large response.
+            // Replace the buffer, which would otherwise keep the memory of a large response.
             self.received = BytesMut::from(&self.received[..]);
         }
         Ok((header, body))
     }
 
-    /// Reads some bytes. Memory grows with the bytes received, not with the size in a header.
+    /// Reads more bytes into the receive buffer. The buffer grows with the bytes actually received, not with
+    /// the size that a header claims.
     fn fill(&mut self, missing: usize) -> impl Future<Output = io::Result<()>> + Send {
         if self.received.capacity() - self.received.len() < missing.min(RECEIVE_SIZE) {
             self.received.reserve(missing.min(self.received.len()).max(RECEIVE_SIZE));

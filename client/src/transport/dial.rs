@@ -1,4 +1,8 @@
-//! Connections to servers: the built-in TCP function, or a function of the application.
+//! Opens the byte stream from the client to a server.
+//!
+//! The client knows servers only by address strings, and deployments differ in how an address is reached.
+//! [`Dialer`] hides this from the rest of the client. It has built-in methods for TCP, abstract Unix sockets
+//! and TLS. An application can also supply its own function, for example to connect through a proxy.
 
 use std::any::Any;
 use std::fmt;
@@ -18,12 +22,13 @@ use crate::net::resolver;
 use crate::net::stream::Stream;
 use crate::net::tls::Tls;
 
-/// Byte stream to a server.
+/// Byte stream to a server, as returned by the function of a [`Dialer`]. It is implemented for every suitable
+/// async stream.
 pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
-/// [`Transport`] that can be turned back into its own type.
+/// [`Transport`] that can be downcast to its concrete type.
 pub(crate) trait AnyTransport: Transport {
     fn into_any(self: Box<Self>) -> Box<dyn Any>;
 }
@@ -36,29 +41,37 @@ impl<T: Transport + 'static> AnyTransport for T {
 
 type Dialed = Pin<Box<dyn Future<Output = io::Result<Box<dyn AnyTransport>>> + Send>>;
 
-/// Method of connecting to the address of a server.
+/// Says how a client connects to the address of a server: with TCP, with TLS, or with a function of the
+/// application.
 #[derive(Clone)]
 pub struct Dialer {
     dial: Arc<dyn Fn(String) -> Dialed + Send + Sync>,
-    /// Whether names go to [`resolver`]. A function of the application may give them another meaning.
+    /// Whether host names are resolved by [`resolver`]. A function of the application may give names a
+    /// different meaning.
     uses_resolver: bool,
 }
 
 impl Dialer {
-    /// Returns the built-in method: TCP to `HOST:PORT` or a numeric address. Names are looked up. `@NAME` is
-    /// an abstract Unix socket of this host.
+    /// Returns the default dialer, which connects with plain TCP to addresses of the form `HOST:PORT`. The
+    /// host may be a name or an IP address. An address of the form `@NAME` is an abstract Unix socket on this
+    /// machine.
     pub fn tcp() -> Dialer {
         Dialer::new(dial).with_resolver()
     }
 
-    /// Returns the built-in method for a client whose thread waits for each answer.
+    /// Works like [`Dialer::tcp`], with lower latency for a client whose thread blocks for each response. See
+    /// [`WaitingStream`].
     #[doc(hidden)]
     pub fn waiting() -> Dialer {
         Dialer::new(|address| async { WaitingStream::new(dial(address).await?) }).with_resolver()
     }
 
-    /// Connects as the node with the address `own` does. The node itself may be reachable only at the address
-    /// on which it listens. `adapt` converts the connection.
+    /// Returns a dialer for a client in the same process as a node, which connects in the same way as that
+    /// node.
+    ///
+    /// `own` is the node's address in the cluster. From its own machine, the node may be reachable only at
+    /// the address on which it is `listening`, so connections to `own` go there. `adapt` wraps each new
+    /// stream.
     #[doc(hidden)]
     pub fn of_node<S: Transport + 'static>(
         connect: Connect,
@@ -81,7 +94,8 @@ impl Dialer {
         })
     }
 
-    /// Uses a function of the application, for instance for TLS or a proxy. Its future must be safe to drop.
+    /// Returns a dialer that calls a function of the application, for example for a proxy or a custom TLS
+    /// setup. The function receives the address of the server. Its future must be safe to drop at any time.
     ///
     /// ```
     /// use dqlite::Dialer;
@@ -101,9 +115,8 @@ impl Dialer {
         Dialer { dial: Arc::new(dial), uses_resolver: false }
     }
 
-    /// Returns the method for a cluster whose servers encrypt their connections, see
-    /// `NodeBuilder::tls`. The files `cluster.crt` and `cluster.key` of the
-    /// cluster must be in `directory`. Needs the feature `tls`.
+    /// Returns a dialer for a cluster whose servers use TLS (see `NodeBuilder::tls`). `directory` must
+    /// contain the cluster's files `cluster.crt` and `cluster.key`. Requires the feature `tls`.
     ///
     /// ```no_run
     /// use dqlite::{Client, Dialer};
@@ -115,22 +128,22 @@ impl Dialer {
     /// ```
     ///
     /// # Errors
-    /// Fails if one of the files cannot be used. The text names the file.
+    /// Fails if one of the files cannot be used. The error message names the file.
     pub fn tls(directory: impl AsRef<Path>) -> io::Result<Dialer> {
         let directory = directory.as_ref();
         Dialer::tls_files(directory.join("cluster.crt"), directory.join("cluster.key"))
     }
 
-    /// Does the same as [`Dialer::tls`] with two files of any name. A client with a certificate of its own
-    /// adds that of the cluster to the first file.
+    /// Works like [`Dialer::tls`], with a certificate file and a key file of any name. If the client has a
+    /// certificate of its own, the certificate file must also contain the cluster's certificate.
     ///
     /// # Errors
-    /// Fails if one of the files cannot be used. The text names the file.
+    /// Fails if one of the files cannot be used. The error message names the file.
     pub fn tls_files(certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> io::Result<Dialer> {
         Dialer::encrypted(&certificate.into(), &key.into(), Ok).map_err(io::Error::other)
     }
 
-    /// Returns the method that encrypts connections with these files. `adapt` converts each connection.
+    /// Returns a dialer that uses TLS with these files. `adapt` wraps each new stream.
     #[doc(hidden)]
     pub fn encrypted<S: Transport + 'static>(
         certificate: &Path,
@@ -145,12 +158,12 @@ impl Dialer {
         Ok(Dialer::new(dial).with_resolver())
     }
 
-    /// Marks a method that connects with [`open_tcp`].
+    /// Marks a dialer as one that connects with [`open_tcp`], and so resolves host names with [`resolver`].
     fn with_resolver(self) -> Dialer {
         Dialer { uses_resolver: true, ..self }
     }
 
-    /// Waits for at most `limit` until the name in `address`, if there is one, was looked up once.
+    /// Waits at most `limit` until the host name in `address`, if it has one, has been resolved once.
     pub(crate) async fn await_name(&self, address: &str, limit: Duration) -> io::Result<()> {
         if self.uses_resolver && address.parse::<BindAddress>().is_err() {
             resolver::look_up(address, limit).await?;

@@ -1,41 +1,65 @@
-//! Newest state that a client has seen, so that no follower read of it goes back to an older one.
+//! Tracks the highest Raft log index that a client has seen, so that its reads from followers never go back
+//! in time.
+//!
+//! A follower can lag behind the leader. Without precautions, an application could write a row through the
+//! leader and then fail to find that row on a follower. So servers report the log index of the state behind
+//! each response, and [`Horizon`] keeps the maximum over all connections of the client. Before a follower
+//! read, the client sends that index, and the follower does not read until it has applied its log up to
+//! there.
+//!
+//! For example, the leader S1 reports the index 120 for an INSERT. The client then reads from the follower
+//! S2, which has applied only 118. The client sends 120 along with the read, so S2 first waits for the
+//! entries 119 and 120.
+//!
+//! # Results without an index
+//!
+//! Sometimes the client learns of a result but not of its index, for example after a lost response. Only the
+//! newest state is certain to include such a result. So the client sends `u64::MAX` as the index. The
+//! follower then obtains the leader's newest state and reports the actual index, which the client uses from
+//! then on. The same exchange lowers the client's index if an operator has recovered the cluster from an
+//! older state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::wire::reads::{Freshness, Seen};
 
-/// Newest state that any connection of a client has read or written.
+/// The newest state that any connection of a client has read or written.
 #[derive(Default)]
 pub(crate) struct Horizon {
-    /// Highest index of the log that a server has reported.
+    /// Highest log index that a server has reported.
     index: AtomicU64,
-    /// Number of results that came without an index. Only the newest state is sure to include them.
+    /// Number of results so far that came without an index. Only the newest state is certain to include such
+    /// a result.
     unknowns: AtomicU64,
-    /// Number of those that `index` includes, because the newest state was read after them.
+    /// Number of those results that `index` is known to cover, because the newest state was read after them.
     cleared: AtomicU64,
 }
 
-/// Horizon at one moment.
+/// The state that a follower read must include, as sampled from a [`Horizon`] at one moment.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mark {
+    /// The log up to this index.
     Index(u64),
+    /// The newest state, because some results have no index. The number is the value of `Horizon::unknowns`.
     Unknowns(u64),
 }
 
 impl Horizon {
-    /// Notes a state that includes the log up to this index.
+    /// Records that the client has seen a state that includes the log up to `index`.
     pub(crate) fn note(&self, index: u64) {
         self.index.fetch_max(index, Ordering::SeqCst);
     }
 
-    /// Notes a result whose index is unknown: the answer was lost, or the server runs C dqlite.
+    /// Records a result whose index is unknown, because its response was lost or the server runs C dqlite.
     pub(crate) fn note_unknown(&self) {
         self.unknowns.fetch_add(1, Ordering::SeqCst);
     }
 
     fn mark(&self) -> Mark {
-        // The order matters: `lower` raises the index before it clears, and counts before it lowers.
+        // The order of these loads matters. `lower` raises `index` before it updates `cleared`, and it
+        // increments `unknowns` before it lowers `index`. Loading in the opposite order therefore never
+        // yields too old a state.
         let cleared = self.cleared.load(Ordering::SeqCst);
         let index = self.index.load(Ordering::SeqCst);
         match self.unknowns.load(Ordering::SeqCst) {
@@ -44,15 +68,16 @@ impl Horizon {
         }
     }
 
-    /// Notes that the newest state, which was read after `mark` was taken, has this lower index.
+    /// Records that the newest state has only this `index`, although `mark` asked for more. That state was
+    /// read after `mark` was sampled.
     fn lower(&self, mark: Mark, index: u64) {
         match mark {
             Mark::Unknowns(unknowns) => {
                 self.note(index);
                 self.cleared.fetch_max(unknowns, Ordering::SeqCst);
             }
-            // The cluster was recovered from an older state. The old index has hidden what other connections
-            // have reported meanwhile.
+            // The cluster has been recovered from an older state. While the old, higher index was stored, it
+            // hid the indexes that other connections reported. So count those as a result without an index.
             Mark::Index(old) => {
                 self.note_unknown();
                 let _ = self.index.compare_exchange(old, index, Ordering::SeqCst, Ordering::SeqCst);
@@ -61,13 +86,15 @@ impl Horizon {
     }
 }
 
-/// Part of one connection in the horizon of its client.
+/// One connection's link to the [`Horizon`] of its client. It records the server's reports, and knows what
+/// the server has been told.
 #[derive(Default)]
 pub(crate) struct Sight {
     horizon: Option<Arc<Horizon>>,
-    /// Maximum staleness that the current user accepts; `None` on a connection to the leader.
+    /// Maximum staleness that the connection's current user accepts, in milliseconds. `None` on a connection
+    /// to the leader.
     pub(crate) max_staleness_ms: Option<u64>,
-    /// Values that the server has.
+    /// The maximum staleness and the required state that were last sent to the server.
     sent: Option<(u64, Mark)>,
 }
 
@@ -76,7 +103,8 @@ impl Sight {
         Sight { horizon: Some(horizon), max_staleness_ms, sent: None }
     }
 
-    /// Returns the oldest state that the next read accepts, unless the server knows it.
+    /// Returns the freshness that the next read requires, or `None` if the server already has these values or
+    /// the connection is to the leader.
     pub(crate) fn take_news(&mut self) -> Option<Freshness> {
         let max_staleness_ms = self.max_staleness_ms?;
         let mark = self.horizon.as_ref()?.mark();
@@ -85,7 +113,7 @@ impl Sight {
             .then_some(Freshness { max_age_ms: max_staleness_ms, seen })
     }
 
-    /// Notes a report of the server.
+    /// Records the log index that the server has reported with a response.
     pub(crate) fn note(&mut self, seen: Seen) {
         let Some(horizon) = &self.horizon else { return };
         if let (true, Some((_, mark))) = (seen.is_lowered, self.sent) {

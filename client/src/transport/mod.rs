@@ -1,4 +1,14 @@
-//! Connection to one server, on the async runtime of the caller.
+//! Implements the SQL client's connection to a single server, on the async runtime of the caller.
+//!
+//! This layer sends requests and reads responses. It does not choose the server and does not retry a failed
+//! request: the higher layers `routing` and `execution` do that.
+//!
+//! * `connection` speaks the client protocol, and caches prepared statements.
+//! * `dial` opens the byte stream, with TCP, TLS or a function of the application.
+//! * `waiting` provides a byte stream with lower latency for callers that block, such as the C API.
+//! * `horizon` tracks the highest log index that the client has seen, so that reads from followers never go
+//!   back in time.
+//! * `clock` computes deadlines and sleeps between retries.
 
 mod clock;
 mod connection;

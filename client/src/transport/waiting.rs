@@ -1,11 +1,13 @@
-//! Byte stream for a client whose thread has nothing else to do than to wait for an answer.
+//! Provides a byte stream with low latency for a client whose thread has nothing to do but wait for the
+//! response, as with the C API.
 //!
-//! After a request, the thread first waits in the system call that reads. An async runtime would try to read,
-//! wait for an event, and read again, which are two system calls more. Only if the answer takes longer does
-//! the runtime wait for it, together with time limits and interruptions. With TLS, the runtime always waits.
+//! After a request, an async runtime tries to read, waits for readiness, and reads again. That is two system
+//! calls more than one blocking read. [`WaitingStream`] therefore blocks in the read, for up to 10 ms. Only
+//! if the response takes longer does it hand the wait over to the runtime, which also handles timeouts and
+//! interruptions. With TLS, the runtime always does the waiting.
 //!
-//! A node on the same machine answers a point read sooner than a sleeping processor wakes up. So after such
-//! an answer, the thread polls for the next one for a moment before it sleeps.
+//! A node on the same machine answers a point query faster than a sleeping CPU wakes up. So if the previous
+//! response arrived within 60 µs, the thread busy-polls for that long before it sleeps.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -20,29 +22,32 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::net::stream::{NO_SIGNAL, Stream};
 
-/// Time for which a C client waits for an answer without looking at time limits and interruptions, in
-/// milliseconds. Longer than nearly all requests take.
+/// Time for which the thread blocks for a response without checking for timeouts and interruptions, in
+/// milliseconds. Nearly all requests take less.
 const DIRECT_WAIT_MS: u64 = 10;
-/// Time for which a C client polls for an answer if the last one took less, in microseconds. Writes and
-/// answers over a network take longer, so the client sleeps for them.
+/// Time for which the thread busy-polls for a response if the previous response took less, in microseconds.
+/// Writes and responses over a network take longer, so the thread sleeps for those.
 const ANSWER_POLLING_US: u64 = 60;
 
-/// Size of most answers in bytes. The rest of a larger one is read next.
+/// Maximum number of bytes that one read returns. Most responses are smaller, and a larger response takes
+/// several reads.
 const ANSWER_SIZE: usize = 4096;
 
-/// Connected socket, in blocking mode unless it is encrypted.
+/// Connected socket whose first read after a request blocks briefly. The socket is in blocking mode unless it
+/// uses TLS.
 pub struct WaitingStream {
     stream: Stream,
-    /// Whether a request was sent after the last read.
+    /// Whether a request has been sent since the last read.
     awaits_answer: bool,
-    /// Whether the last answer has come within [`ANSWER_POLLING_US`].
+    /// Whether the last response arrived within [`ANSWER_POLLING_US`].
     was_quick: bool,
-    /// Received bytes before they are copied. A buffer of the caller would have to be cleared for each read.
+    /// Buffer for received bytes. Reading directly into the caller's buffer would require zeroing that buffer
+    /// for each read.
     answer: Box<[u8; ANSWER_SIZE]>,
 }
 
 impl WaitingStream {
-    /// Takes over a connected socket.
+    /// Wraps a connected socket, and switches it to blocking mode unless it uses TLS.
     pub fn new(stream: Stream) -> io::Result<WaitingStream> {
         if !stream.is_encrypted() {
             rustix::io::ioctl_fionbio(stream.as_fd(), false)?;
@@ -59,13 +64,13 @@ impl WaitingStream {
 
 impl Drop for WaitingStream {
     fn drop(&mut self) {
-        // A forked child keeps the socket open, and with it the transaction of this connection. This fails
-        // only if the connection has ended already.
+        // Closing the descriptor is not enough: a forked child would keep the socket open, and with it the
+        // transaction on this connection. The shutdown fails only if the connection has already ended.
         let _ = rustix::net::shutdown(&self.stream, Shutdown::Both);
     }
 }
 
-/// Reads the beginning of an answer, and returns its size. Waits for at most [`DIRECT_WAIT_MS`].
+/// Reads the first bytes of a response, and returns their number. Blocks for at most [`DIRECT_WAIT_MS`].
 fn await_answer(stream: &Stream, answer: &mut [u8], was_quick: &mut bool) -> Result<usize, Errno> {
     let end = Instant::now() + Duration::from_micros(ANSWER_POLLING_US);
     loop {
@@ -76,7 +81,7 @@ fn await_answer(stream: &Stream, answer: &mut [u8], was_quick: &mut bool) -> Res
         if !polls || read != Err(Errno::AGAIN) {
             return read;
         }
-        // The node may need this processor.
+        // The node may need this CPU to produce the response.
         std::thread::yield_now();
     }
 }
@@ -108,7 +113,7 @@ impl AsyncWrite for WaitingStream {
         if !this.awaits_answer {
             return Pin::new(&mut this.stream).poll_write(context, bytes);
         }
-        // There nearly always is room for a request, so the runtime is asked only if there is none.
+        // The socket buffer nearly always has room for a request, so involve the runtime only if it is full.
         match rustix::net::send(&this.stream, bytes, NO_SIGNAL | SendFlags::DONTWAIT) {
             Err(Errno::AGAIN) => Pin::new(&mut this.stream).poll_write(context, bytes),
             sent => Poll::Ready(Ok(sent?)),

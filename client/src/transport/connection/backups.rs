@@ -1,4 +1,11 @@
-//! Requests of backups: changes that do not fit into memory, and notices about many databases.
+//! Implements the requests that a continuous backup sends on a connection to the leader.
+//!
+//! A backup asks the leader for the pages that recent transactions have changed. One transaction can be
+//! larger than the backup's memory. So a response above 4 MiB can be decoded while it arrives, with each page
+//! passed to a callback that writes it to a temporary file.
+//!
+//! A backup also reports its progress on each database to the leader. With many databases, one round trip for
+//! each report would be slow, so these requests can be pipelined.
 
 use std::io;
 use std::time::Duration;
@@ -15,12 +22,13 @@ use crate::wire::frame::{HEADER_SIZE, Header};
 use crate::wire::request::Request;
 use crate::wire::response::{Response, ResponseType};
 
-/// Size in bytes above which a response is spooled.
+/// Size in bytes above which a response is written to a temporary file instead of being held in memory.
 const SPOOLED_SIZE: u64 = 4 << 20;
 
 impl ServerConnection {
-    /// Sends a request for changes. Returns `None` if it allows any size, and the response is so large that
-    /// it must be read with [`Self::spool_changes`].
+    /// Sends a request for changes, and returns the response. Returns `None` if the request allows
+    /// transactions of any size and the response is large. The caller must then read the response with
+    /// [`Self::spool_changes`].
     pub(crate) async fn changes(&mut self, request: &Request) -> Result<Option<Changes>, CallError> {
         self.push(request)?;
         self.send(false).await?;
@@ -39,8 +47,8 @@ impl ServerConnection {
         }
     }
 
-    /// Reads a large response, and gives the contents of all pages but the first of the database to `spool`.
-    /// `silence_max` limits each wait for the server.
+    /// Reads a large response to a request for changes. Passes the content of each page to `spool`, except
+    /// for page 1 of the database, which stays in the result. `silence_max` limits each wait for more bytes.
     pub(crate) async fn spool_changes(
         &mut self,
         silence_max: Duration,
@@ -84,7 +92,8 @@ impl ServerConnection {
         Ok(Changes { position, changes, databases: None, has_backlog: false })
     }
 
-    /// Sends requests together, and fails if one is refused. Their responses must be short.
+    /// Sends all requests before it reads any response, and fails if one of them is refused. The responses
+    /// must be small enough to fit into the socket buffers together.
     pub(crate) async fn call_all(&mut self, requests: &[Request]) -> Result<(), CallError> {
         requests.iter().try_for_each(|request| self.push(request))?;
         self.send(false).await?;
@@ -94,7 +103,7 @@ impl ServerConnection {
         Ok(())
     }
 
-    /// Returns the header of the next response, which stays unread.
+    /// Waits for the header of the next response, and returns it without consuming it.
     pub(super) async fn next_header(&mut self) -> Result<Header, CallError> {
         loop {
             match self.received.first_chunk() {

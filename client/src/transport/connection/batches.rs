@@ -1,4 +1,9 @@
-//! Request with all statements of a transaction.
+//! Sends all statements of a transaction to the server in a single request.
+//!
+//! With one request for each statement, a transaction holds the database's write lock during every round
+//! trip, and other writers wait. A batch request lets the server execute BEGIN, the statements and COMMIT
+//! without waiting for the network. This request is a protocol extension, so the caller must check
+//! [`ServerConnection::runs_batches`], and send the statements one by one to a server that lacks it.
 
 use super::ServerConnection;
 use crate::values::{CallError, Received, RowBatch, Statement, Value};
@@ -6,12 +11,13 @@ use crate::wire::batch::{StatementResult, encode_request};
 use crate::wire::response::Response;
 
 impl ServerConnection {
-    /// Whether the server takes a list of statements in one request.
+    /// Whether the server accepts a list of statements in one request.
     pub(crate) fn runs_batches(&self) -> bool {
         self.options.runs_batches
     }
 
-    /// Executes statements in one request. Keeps the results of those that want any.
+    /// Executes the statements in one request. Stores the results of the statements that want rows in
+    /// `batch_results`.
     pub(super) async fn run_batch(&mut self, parts: &[Statement<'_>]) -> Result<(), CallError> {
         self.failed_at = None;
         if !self.runs_batches() {
