@@ -1,24 +1,32 @@
-//! Time limits that leave out the stalls of this process.
+//! Provides timeouts that do not count the time for which this process was suspended.
 //!
-//! A search passes over servers that are silent. A client that was stopped or throttled has not listened, so
-//! that time is no silence of theirs: it would let the first answer decide, also that of another cluster.
+//! When the client searches for the leader, it asks several servers in parallel and ignores those that do not
+//! respond in time. If the client itself is stopped or CPU-throttled during that wait, an ordinary timeout
+//! expires although the servers never had a fair chance. The first response would then decide the search
+//! alone, even if it came from a misconfigured server that belongs to a different cluster.
+//!
+//! [`AwakeClock`] therefore wakes up every 25 ms to read the real clock. A gap of more than 50 ms between two
+//! readings means that the process was not running, and counts as only 25 ms. For example, if the process is
+//! stopped for 2 s at the start of a 500 ms wait, the servers still get 475 ms after it resumes.
 
 use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-/// Interval at which a wait reads the clock. Twice this time between two readings is a stall.
+/// Interval at which a wait reads the real clock. A gap of more than twice this interval between two readings
+/// is a stall of the process.
 const TICK: Duration = Duration::from_millis(25);
 
-/// Clock on which a stall takes one tick. Its owner must wait only through it.
+/// Clock on which a stall of the process takes only one [`TICK`]. Its user must do all its waiting through
+/// [`AwakeClock::wait`], because any other long wait would look like a stall.
 pub(super) struct AwakeClock {
     read_at: Instant,
     now: Instant,
 }
 
 impl AwakeClock {
-    /// Returns a clock that begins at the real time.
+    /// Returns a clock that starts at the current real time.
     pub(super) fn start() -> AwakeClock {
         let now = Instant::now();
         AwakeClock { read_at: now, now }
@@ -31,7 +39,7 @@ impl AwakeClock {
         self.now
     }
 
-    /// Waits for a future. Returns `None` if this clock reaches `end` first.
+    /// Waits for a future. Returns `None` if this clock reaches `end` before the future completes.
     pub(super) async fn wait<T>(
         &mut self,
         end: Option<Instant>,
@@ -51,10 +59,11 @@ impl AwakeClock {
     }
 }
 
-/// Waits for a future. Returns `None` once this process has been awake for `limit`.
+/// Waits for a future. Returns `None` if the future is still pending after this process has been running for
+/// `limit`.
 pub(super) async fn timeout_awake<T>(limit: Duration, future: impl Future<Output = T>) -> Option<T> {
     let mut clock = AwakeClock::start();
     let end = clock.now() + limit;
-    // The box keeps the future from being stored three times in that of the caller.
+    // Boxing prevents the caller's future from containing three copies of this future.
     clock.wait(Some(end), Box::pin(future)).await
 }

@@ -1,16 +1,41 @@
-//! Census of servers: sorts them into clusters by what each of them says, and finds the cluster that a client
-//! follows.
+//! Groups servers into clusters by what each server reports, and decides which of those clusters a client
+//! belongs to.
 //!
-//! Clusters are told apart by their ids, and the client's own servers say which id is meant. Servers of C
-//! and of 0.1.0 tell none, and then their lists of servers decide ([`crate::cluster_id`]). A copy
-//! of a cluster has its id, but a leader of its own.
+//! The addresses that a client knows can lead to more than one cluster. For example, a server that has lost
+//! its disk may have bootstrapped a new cluster, or an address may have been reassigned. A client that simply
+//! followed the first leader to respond could then read and write the wrong database. So the search for the
+//! leader collects a [`ServerClaim`] from each server (its leader, its list of servers and its cluster id),
+//! and this module evaluates the claims. It does no I/O.
 //!
-//! The servers of a client are those that it names, and the voters and stand-bys that it has stored or
-//! learned. A new client takes their id, even while that cluster has no leader. If they have two ids, it
-//! takes the cluster that lists more of them, or else the one for which more answer. A tie is an error, which
-//! is retried until the timeout if the two list a common address. A recovered cluster wins against the
-//! servers that it left out, however many they are. So a cluster whose servers all answer later than the
-//! search waits can lose against a faster one.
+//! # Grouping
+//!
+//! A cluster id is a random number that identifies a cluster, and servers with different ids belong to
+//! different clusters. C dqlite (Canonical's original implementation) and release 0.1.0 report no id. Such
+//! servers are grouped by comparing their lists of servers ([`crate::cluster_id`]). A cluster that was
+//! started from copied data directories has the same id as the original. It is recognised by having a leader
+//! of its own, whom a majority of its voters follows.
+//!
+//! # Choosing
+//!
+//! The choice is made by the client's own servers, the [`Electorate`]. These are the addresses that the
+//! application has named, plus the servers with a copy of the data (voters and stand-bys) that the client has
+//! stored or learned. A client that knows no cluster id yet adopts the id that these servers report, even
+//! while that cluster has no leader. If they report two ids, the first of these rules that applies decides:
+//!
+//! 1. A cluster that an operator has recovered from a lost quorum wins against the servers that the recovery
+//!    left out, however many those are.
+//! 2. The cluster whose list of servers contains more of the client's servers wins.
+//! 3. The cluster for which more of the client's servers have responded wins.
+//! 4. Otherwise the result is a tie, which is an error. If the two clusters list a common address, the client
+//!    retries until its timeout, because one of the leaders may be about to step down.
+//!
+//! For example, an application names S1, S2 and S3. S1 and S2 report the id X and list all three servers, but
+//! are in the middle of an election. S3 was wiped, and now leads a cluster of its own with the id Y. X lists
+//! three of the client's servers and Y lists one. So the client ignores S3, and waits for X to elect a
+//! leader.
+//!
+//! Only responses that arrive in time count. So if all servers of a cluster respond later than the search
+//! waits, that cluster can lose against a faster one.
 
 use std::cmp::Reverse;
 
@@ -18,32 +43,33 @@ use crate::cluster_id::{ClusterId, Kinship, Lineage, compare, lists_agree};
 use crate::values::{Row, Server};
 use crate::wire::role::Role;
 
-/// Knowledge of one server about its cluster.
+/// One server's report about its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerClaim {
     /// Address at which the server was asked.
     pub address: String,
-    /// Address of the leader that it names.
+    /// Address of the leader, according to this server.
     pub leader: Option<String>,
-    /// Servers of its cluster. Empty if it knows none.
+    /// The servers of the cluster, according to this server. Empty if it knows none.
     pub servers: Vec<Server>,
-    /// Ids of its cluster, if it tells them.
+    /// Current and former ids of the cluster, if the server reports them.
     pub lineage: Option<Lineage>,
 }
 
-/// Answer of a server to MEMBERS.
+/// A server's response to the request MEMBERS, which asks for the servers and the id of its cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Listing {
-    /// Its list of servers.
+    /// The servers of the cluster, according to this server.
     pub servers: Vec<Server>,
-    /// Ids of its cluster, if it has one.
+    /// Current and former ids of the cluster, if the server reports them.
     pub lineage: Option<Lineage>,
-    /// Whether the cluster is so new that it has no id yet.
+    /// Whether the cluster has only just been bootstrapped and has no id yet.
     pub is_new: bool,
 }
 
 impl Listing {
-    /// Fails if the server belongs to another cluster than the `known` one. The text follows its address.
+    /// Fails if the server belongs to a different cluster than the `known` one. The error text is meant to
+    /// follow the server's address in a sentence.
     pub fn check(&self, known: Option<ClusterId>) -> Result<(), String> {
         match known {
             Some(known) if self.is_new => {
@@ -53,21 +79,25 @@ impl Listing {
         }
     }
 
-    /// Returns the id of the cluster, if the server tells it.
+    /// Returns the current id of the cluster, if the server reports one.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.lineage.as_ref().map(|lineage| lineage.id)
     }
 
-    /// Whether a client that knows this id and these servers must ask its other servers before it reads the
-    /// copy of this one. The answer must have passed [`Listing::check`].
+    /// Returns whether a client must consult its other servers before it reads from this server. That is
+    /// necessary unless the response shows that the server belongs to the client's `cluster` or, without ids,
+    /// matches the client's list of `servers`. The response must have passed [`Listing::check`].
     pub fn needs_census(&self, cluster: Option<ClusterId>, servers: &[Server]) -> bool {
         let has_no_ids = self.lineage.is_none() && !self.is_new;
         let seems_same = || has_no_ids && lists_agree(entries(servers), entries(&self.servers));
         !compare(cluster, self.lineage.as_ref()).is_same_or(seems_same)
     }
 
-    /// Whether a client that knows this id and these servers can take the answer without a search. After any
-    /// change but a new server it cannot: a copy of its cluster may have the address by now.
+    /// Returns whether a client that knows this `cluster` id and these `servers` can accept the response
+    /// without a new search for the leader.
+    ///
+    /// The only change that is accepted is an added server. After any other change, a clone of the client's
+    /// cluster may have taken over the address.
     pub fn is_unchanged(&self, cluster: Option<ClusterId>, servers: &[Server]) -> bool {
         self.check(cluster).is_ok()
             && cluster.zip(self.cluster()).is_none_or(|(known, told)| known == told)
@@ -75,7 +105,8 @@ impl Listing {
     }
 }
 
-/// Fails if a server has told the id of another cluster than the `known` one. The text follows its address.
+/// Fails if a server has reported the id of a different cluster than the `known` one. The error text is meant
+/// to follow the server's address in a sentence.
 pub fn check_cluster(known: Option<ClusterId>, met: Option<&Lineage>) -> Result<(), String> {
     match (compare(known, met), known, met) {
         (Kinship::Different, Some(known), Some(met)) => {
@@ -85,43 +116,46 @@ pub fn check_cluster(known: Option<ClusterId>, met: Option<&Lineage>) -> Result<
     }
 }
 
-/// Servers that belong together.
+/// Group of responding servers that belong to the same cluster.
 #[derive(Debug)]
 pub struct Cluster<'a> {
-    /// Claims of the servers that answer. If any of them leads, the first one is that with the most
-    /// followers.
+    /// Claims of the servers in this group. If any of them claims to lead, the first claim is that of the
+    /// leader with the most followers.
     pub claims: Vec<&'a ServerClaim>,
 }
 
-/// Result of a census for a client.
+/// Decision about which leader a client follows. See [`Electorate::verdict`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum LeaderVerdict<'a> {
-    /// This server leads the cluster of the client.
+    /// This server leads the client's cluster.
     Leader(&'a ServerClaim),
-    /// The cluster of the client has no leader. The text names another cluster that has one.
+    /// The client's cluster has no leader. If a different cluster has one, the text describes that cluster.
     NoLeader(Option<String>),
-    /// Clusters have the same number of the client's servers.
+    /// Several clusters have equal support among the client's servers.
     Tie {
-        /// Names the clusters.
+        /// Description of the tied clusters.
         text: String,
-        /// Whether they have no server in common. Otherwise one leader may be about to step down.
+        /// Whether the clusters have no server in common. If they do have one, the tie may resolve itself,
+        /// because one of the leaders may be about to step down.
         is_lasting: bool,
     },
 }
 
 impl ServerClaim {
-    /// Whether the server names itself as the leader.
+    /// Returns whether the server names itself as the leader.
     pub fn leads(&self) -> bool {
         self.leader.as_ref() == Some(&self.address)
     }
 
-    /// Whether the list of the server has this address.
+    /// Returns whether the server's list of servers contains this address.
     pub fn lists(&self, address: &str) -> bool {
         lists(&self.servers, address)
     }
 
-    /// Whether both servers belong to one cluster. Those that a recovery has left out do not belong to its
-    /// result, so each must accept the other.
+    /// Returns whether the cluster ids show that both servers belong to the same cluster.
+    ///
+    /// The check is made in both directions. A recovered cluster continues the former one, but a server that
+    /// the recovery left out does not belong to the recovered cluster.
     pub fn kinship(&self, other: &ServerClaim) -> Kinship {
         let accepts = |one: &ServerClaim, other: &ServerClaim| {
             compare(one.lineage.as_ref().map(|lineage| lineage.id), other.lineage.as_ref())
@@ -136,7 +170,7 @@ impl ServerClaim {
         self.kinship(other).is_same_or(|| lists_agree(entries(&self.servers), entries(&other.servers)))
     }
 
-    /// Whether more than half of the voters in the list of this server make a claim with this property.
+    /// Whether more than half of the voters in this server's list have made a claim that satisfies `agrees`.
     fn has_majority(&self, claims: &[&ServerClaim], agrees: impl Fn(&ServerClaim) -> bool) -> bool {
         let voters = self.servers.iter().filter(|server| server.role == Role::Voter);
         let is_agreed = |voter: &&Server| claims.iter().any(|c| c.address == voter.address && agrees(c));
@@ -148,7 +182,7 @@ impl ServerClaim {
     }
 }
 
-/// Converts a row of the table `dqlite_servers`.
+/// Converts a row of the status table `dqlite_servers` to a [`Server`].
 pub fn server_in(row: &Row) -> Option<Server> {
     let role = match &*row.get::<String>("role").ok()? {
         "voter" => Role::Voter,
@@ -158,12 +192,12 @@ pub fn server_in(row: &Row) -> Option<Server> {
     Some(Server { id: row.get::<i64>("id").ok()? as u64, address: row.get("address").ok()?, role })
 }
 
-/// Whether a list has a server with this id and address, in any role.
+/// Returns whether `servers` contains a server with the id and the address of `wanted`, in any role.
 pub fn has(servers: &[Server], wanted: &Server) -> bool {
     servers.iter().any(|server| server.id == wanted.id && server.address == wanted.address)
 }
 
-/// Returns the ids and addresses of servers.
+/// Returns the id and the address of each server.
 pub fn entries(servers: &[Server]) -> impl Iterator<Item = (u64, &str)> {
     servers.iter().map(|server| (server.id, &*server.address))
 }
@@ -177,32 +211,34 @@ fn overlap(one: &[Server], other: &[Server]) -> bool {
 }
 
 impl<'a> Cluster<'a> {
-    /// Returns the claim of the leader, if it answers.
+    /// Returns the claim of the cluster's leader, if the leader has responded.
     pub fn leader(&self) -> Option<&'a ServerClaim> {
         Some(self.claims[0]).filter(|claim| claim.leads())
     }
 
-    /// Returns the list of servers, which is that of the leader if there is one.
+    /// Returns the cluster's list of servers. It is the leader's list if the leader has responded.
     pub fn servers(&self) -> &'a [Server] {
         &self.claims[0].servers
     }
 
-    /// Returns the ids of the cluster, if one of its servers tells them.
+    /// Returns the current and former ids of the cluster, if any of its servers reports them.
     pub fn lineage(&self) -> Option<&'a Lineage> {
         self.claims.iter().find_map(|claim| claim.lineage.as_ref())
     }
 
-    /// Returns the id of the cluster, if one of its servers tells it.
+    /// Returns the current id of the cluster, if any of its servers reports one.
     pub fn id(&self) -> Option<ClusterId> {
         self.lineage().map(|lineage| lineage.id)
     }
 
-    /// Whether a recovery has made this cluster of the other one, whose servers it has left out.
+    /// Returns whether this cluster is the result of recovering `other`. The servers of `other` are then the
+    /// ones that the recovery left out.
     pub fn is_recovery_of(&self, other: &Cluster<'_>) -> bool {
         self.id() != other.id() && compare(other.id(), self.lineage()) == Kinship::Same
     }
 
-    /// Whether the cluster has this address. Without a leader, any of its lists may be the newest.
+    /// Whether this address is a member of the cluster. Without a leader, any server's list may be the
+    /// newest, so all lists count.
     fn lists(&self, address: &str) -> bool {
         match self.leader() {
             Some(leader) => leader.lists(address),
@@ -210,25 +246,28 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Whether the ids show that a server is none of this cluster.
+    /// Returns whether the cluster ids prove that a server does not belong to this cluster.
     pub fn excludes(&self, claim: &ServerClaim) -> bool {
         self.claims.iter().any(|member| member.kinship(claim) == Kinship::Different)
     }
 
-    /// Whether the server with this address has answered as a member.
+    /// Returns whether the server at this address has responded as a member of this cluster.
     pub fn has_answer_of(&self, address: &str) -> bool {
         self.claims.iter().any(|claim| claim.address == address)
     }
 
-    /// Whether the cluster has a leader or can elect one. Servers that were removed cannot: a list is
-    /// replaced only if a majority of its voters gets the next one.
+    /// Returns whether the cluster has a leader, or has enough responding voters to elect one.
+    ///
+    /// Servers that were removed from a cluster never count as alive. Their list of servers was replaced, and
+    /// a list is replaced only when a majority of its voters has received the next list. So no majority can
+    /// still have the old list.
     pub fn is_alive(&self) -> bool {
         let can_elect =
             |claim: &&ServerClaim| claim.has_majority(&self.claims, |c| c.servers == claim.servers);
         self.leader().is_some() || self.claims.iter().any(can_elect)
     }
 
-    /// Describes the cluster, as a part of a sentence.
+    /// Describes the cluster in a clause for an error message.
     pub fn describe(&self) -> String {
         match self.leader() {
             Some(leader) => format!("{} leads {}", leader.address, self.name()),
@@ -247,7 +286,7 @@ fn addresses(servers: &[Server]) -> String {
     format!("[{}]", addresses.join(", "))
 }
 
-/// Sorts servers into clusters. Omits those that know no servers.
+/// Groups servers into clusters. Servers that report an empty list of servers are omitted.
 pub fn clusters(claims: &[ServerClaim]) -> Vec<Cluster<'_>> {
     let all: Vec<&ServerClaim> = claims.iter().filter(|claim| !claim.servers.is_empty()).collect();
     let is_elected = |claim: &ServerClaim| claim.leads() && claim.has_majority(&all, |c| c.follows(claim));
@@ -257,8 +296,9 @@ pub fn clusters(claims: &[ServerClaim]) -> Vec<Cluster<'_>> {
     sorted.sort_by_cached_key(|claim| Reverse((is_elected(claim), followers(claim))));
     let mut clusters = Vec::<Cluster<'_>>::new();
     for claim in sorted {
-        // A leader that was replaced has lost its majority. Two that have one lead two clusters, as after a
-        // recovery whose lost servers have returned.
+        // A leader that has been replaced no longer has a majority, and joins the group of its successor. Two
+        // leaders that both have a majority lead two different clusters. That happens when the lost servers
+        // of a recovered cluster come back.
         let is_own = |cluster: &Cluster<'_>| {
             claim.is_related_to(cluster.claims[0]) && !is_elected(claim) && !cluster.excludes(claim)
         };
@@ -271,8 +311,10 @@ pub fn clusters(claims: &[ServerClaim]) -> Vec<Cluster<'_>> {
     clusters
 }
 
-/// Returns how many of these addresses belong to the cluster with this position. A server that has answered
-/// for no cluster that is alive belongs to all that list it.
+/// Returns how many of `addresses` belong to the cluster `clusters[position]`.
+///
+/// An address belongs to the cluster for which its server has responded. If the server has not responded for
+/// any cluster that is [alive](Cluster::is_alive), the address also belongs to every cluster that lists it.
 pub fn weight(clusters: &[Cluster<'_>], position: usize, addresses: &[String]) -> usize {
     let cluster = &clusters[position];
     let belongs = |address: &&String| {
@@ -282,29 +324,30 @@ pub fn weight(clusters: &[Cluster<'_>], position: usize, addresses: &[String]) -
     addresses.iter().filter(belongs).count()
 }
 
-/// Servers of a client, which decide between clusters.
+/// The servers that a client knows. When responses come from several clusters, these servers decide which
+/// cluster the client follows.
 #[derive(Debug, Default)]
 pub struct Electorate {
-    /// Addresses that the application has named, each once.
+    /// Addresses that the application has named, without duplicates.
     pub named: Vec<String>,
-    /// Those addresses, and the ones of the voters and stand-bys that the client has learned.
+    /// The addresses in `named`, plus those of the voters and stand-bys that the client has learned.
     pub all: Vec<String>,
     /// Servers of the cluster that the client has followed so far.
     pub followed: Vec<Server>,
-    /// Id of that cluster, or the one that the application has named.
+    /// Id of the cluster that the client has followed so far, or the id that the application has named.
     pub cluster: Option<ClusterId>,
 }
 
-/// Share of a cluster in the servers of a client. The first field counts most.
+/// Support for one cluster among the client's servers. Values are compared by `listed` first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Support {
-    /// Number of those that it lists, or that have answered for it.
+    /// Number of the client's servers that the cluster lists, or that have responded as its members.
     listed: usize,
-    /// Number of those that have answered for it.
+    /// Number of the client's servers that have responded as members of the cluster.
     answered: usize,
 }
 
-/// Returns the positions that have the highest key.
+/// Returns those of `positions` for which `key` has its maximum.
 fn highest<K: Ord>(mut positions: Vec<usize>, key: impl Fn(usize) -> K) -> Vec<usize> {
     let most = positions.iter().map(|at| key(*at)).max();
     positions.retain(|at| Some(key(*at)) == most);
@@ -312,16 +355,17 @@ fn highest<K: Ord>(mut positions: Vec<usize>, key: impl Fn(usize) -> K) -> Vec<u
 }
 
 impl Electorate {
-    /// Returns the position of the cluster of the client, with or without a leader, or several on a tie. The
-    /// clusters must have passed [`Listing::check`].
+    /// Returns the position in `clusters` of the client's cluster, whether or not that cluster has a leader.
+    /// Returns several positions on a tie. All claims must have passed [`Listing::check`].
     pub fn choose(&self, clusters: &[Cluster<'_>]) -> Vec<usize> {
         let is_left_out = |at: &usize| clusters.iter().any(|other| other.is_recovery_of(&clusters[*at]));
         let mut chosen: Vec<usize> = (0..clusters.len()).filter(|at| !is_left_out(at)).collect();
         let support = |at: usize| self.support(clusters, at);
         let has_id = |at: usize| clusters[at].id().is_some();
         if self.cluster.is_none() && chosen.iter().any(|at| has_id(*at) && support(*at).answered > 0) {
-            // An address that is only in a list may belong to anybody by now. Servers without an id that can
-            // elect nobody may have been removed.
+            // Require a response from one of the client's servers, because an address that only appears in a
+            // list may have been reassigned. Also drop groups without an id that cannot elect a leader,
+            // because they may consist of removed servers.
             chosen.retain(|at| support(*at).answered > 0 && (has_id(*at) || clusters[*at].is_alive()));
             chosen = highest(chosen, support);
             let ids: Vec<ClusterId> = chosen.iter().filter_map(|at| clusters[*at].id()).collect();
@@ -338,7 +382,8 @@ impl Electorate {
         chosen
     }
 
-    /// Returns the support of a cluster, with that of its copies and of the clusters that it continues.
+    /// Returns the support for a cluster. This includes the support for its clones, which have the same id,
+    /// and for the clusters from which it was recovered.
     fn support(&self, clusters: &[Cluster<'_>], position: usize) -> Support {
         let own = &clusters[position];
         let is_continued = |other: &&Cluster<'_>| compare(other.id(), own.lineage()) == Kinship::Same;
@@ -351,7 +396,7 @@ impl Electorate {
         }
     }
 
-    /// Decides which server the client follows. The clusters must have passed [`Listing::check`].
+    /// Decides which leader the client follows. All claims must have passed [`Listing::check`].
     pub fn verdict<'a>(&self, clusters: &[Cluster<'a>]) -> LeaderVerdict<'a> {
         let Some(led) = clusters.iter().find(|cluster| cluster.leader().is_some()) else {
             return LeaderVerdict::NoLeader(None);
@@ -375,7 +420,8 @@ impl Electorate {
         if compare(self.cluster, best.lineage()) == Kinship::Same {
             return LeaderVerdict::Leader(leader);
         }
-        // A cluster without an id that is down is still that of the client.
+        // The ids do not prove that `best` is the client's cluster. A cluster without an id that is down
+        // remains the client's cluster if it has more of the named addresses.
         let down = clusters.iter().filter(|cluster| !cluster.is_alive() && cluster.id().is_none());
         let named = weight(clusters, position, &self.named);
         let has_more = |servers: &&[Server]| {
@@ -388,7 +434,8 @@ impl Electorate {
         }
     }
 
-    /// Returns the cluster that is chosen instead of that of this server, or ties with it.
+    /// Returns a cluster that wins against, or ties with, the cluster of `server`. `None` means that the
+    /// client may use `server`.
     pub fn rival_of<'c, 'a>(
         &self,
         clusters: &'c [Cluster<'a>],
@@ -405,8 +452,9 @@ impl Electorate {
         chosen.chain(clusters.iter().filter(is_known)).find(is_rival)
     }
 
-    /// Whether more than half of the servers have answered for the cluster of this leader and name no other
-    /// one, so that only an id can change the verdict.
+    /// Returns whether more than half of the client's servers have responded as members of this leader's
+    /// cluster, without naming a different leader. After that, only a response with a different cluster id
+    /// can change the verdict.
     pub fn confirms(&self, clusters: &[Cluster<'_>], leader: &ServerClaim) -> bool {
         let own = clusters.iter().filter(|cluster| cluster.leader() == Some(leader));
         let agrees = |claim: &&&ServerClaim| claim.leader.is_none() || claim.leader == leader.leader;

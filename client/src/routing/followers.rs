@@ -1,5 +1,14 @@
-//! Choice of the node for the follower reads of a client: the first address of the application if that node
-//! can read its own copy, and otherwise another one, until the first one can again. This needs no leader.
+//! Chooses the node that serves a client's follower reads.
+//!
+//! A follower read runs on a node's own copy of the database instead of on the leader, and accepts a stated
+//! maximum staleness. The client prefers the first address that the application has named, which is typically
+//! the nearest node. But that node may be down, may have no copy of the data, or may be too far behind. The
+//! client then tries the other servers in turn, and stays with the first one that can serve the read. Every
+//! five seconds it tries the preferred node again.
+//!
+//! The choice does not depend on finding the leader, so reads that accept any staleness continue while the
+//! cluster has no leader. Before the client uses a node, it checks that the node belongs to the client's
+//! cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,16 +29,21 @@ use crate::wire::failure;
 use crate::wire::request::Request;
 use crate::wire::role::Role;
 
-/// Time after which a client tries the first address again, and for which a node that has failed comes last.
+/// Time after which the client tries its preferred (first) address again. For the same time, a node that has
+/// failed is tried last.
 const RETURN_AFTER: Duration = Duration::from_secs(5);
-/// Time that this attempt may add to a call, for each of its two requests.
+/// Timeout for each of the two requests that try the preferred address again. It limits the delay that such
+/// an attempt adds to a call.
 const RETURN_TIMEOUT: Duration = Duration::from_millis(300);
-/// Time for which a client waits for a silent node before it asks another one, and again after its answer.
+/// Time that an unresponsive node gets before the client asks another node, and once more after that other
+/// node has responded.
 const HEAD_START: Duration = Duration::from_millis(200);
-/// Time for the answer to LOCAL. A node waits for its leader for two seconds.
+/// Timeout for the request LOCAL, which asks a node to serve reads from its own copy. The node may wait two
+/// seconds for its leader before it responds.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Nodes that serve the follower reads of a client. The leader may be one of them.
+/// State of a client's follower reads: the chosen node, which may be the leader, and the highest log index
+/// that the client has seen.
 #[derive(Default)]
 pub(crate) struct Followers {
     pub(crate) horizon: Arc<Horizon>,
@@ -39,11 +53,11 @@ pub(crate) struct Followers {
 #[derive(Default)]
 struct Choice {
     current: Option<Arc<str>>,
-    /// Time at which the first address is tried again, while another node is the current one.
+    /// Time at which the preferred address is tried again. Set only while another node is the current one.
     return_at: Option<Instant>,
-    /// Nodes that have failed lately, with the time, oldest first.
+    /// Nodes that have failed recently, with the time of the failure, oldest first.
     failed: Vec<(String, Instant)>,
-    /// Servers that the last node has listed, and when it was asked.
+    /// List of servers from the node that was asked last. `listed_at` is the time of that request.
     listed: Vec<Server>,
     listed_at: Option<Instant>,
 }
@@ -54,7 +68,7 @@ impl Choice {
     }
 }
 
-/// Search for a node that can read a database.
+/// One search for a node that can serve follower reads of a database.
 pub(super) struct FollowerSearch<'a> {
     pub(super) followers: &'a Followers,
     pub(super) locator: &'a Arc<Locator>,
@@ -64,13 +78,14 @@ pub(super) struct FollowerSearch<'a> {
 }
 
 impl Followers {
-    /// Returns the node whose idle connections may be used; `None` if it is time to choose again.
+    /// Returns the address of the current node, whose idle connections may be reused. Returns `None` if a
+    /// node must be chosen first.
     pub(super) fn current(&self) -> Option<Arc<str>> {
         let choice = self.choice.lock();
         if choice.must_return() { None } else { choice.current.clone() }
     }
 
-    /// Notes that a node cannot answer, so that the next connection goes to another one.
+    /// Records that a node has failed, so that the next connection goes to another node.
     pub(super) fn note_failure(&self, address: &str) {
         let mut choice = self.choice.lock();
         choice.current.take_if(|current| **current == *address);
@@ -78,7 +93,9 @@ impl Followers {
         choice.failed.push((address.to_owned(), Instant::now()));
     }
 
-    /// Returns the best address that `is_eligible`.
+    /// Returns the best address for which `is_eligible` is true. The order is: the current node, the
+    /// addresses that the application has named, and the other voters and stand-bys. Nodes that have failed
+    /// recently come last.
     pub(super) fn best_address(
         &self,
         locator: &Locator,
@@ -97,7 +114,7 @@ impl Followers {
         all.filter(|address| is_eligible(address)).min_by_key(failed_at).map(str::to_owned)
     }
 
-    /// Asks for the list of servers if it is time, on a connection that is about to send a statement.
+    /// Refreshes the list of servers if it is old, using a connection that is about to send a statement.
     pub(super) async fn refresh_servers(
         &self,
         locator: &Locator,
@@ -123,7 +140,8 @@ impl Followers {
 }
 
 impl FollowerSearch<'_> {
-    /// Returns a connection to a node that has the database, fresh enough. The database is not open on it.
+    /// Returns a connection to a node that has a fresh enough copy of the database. The caller must still
+    /// open the database on that connection.
     pub(super) async fn run(self) -> Result<ServerConnection, CallError> {
         let locator = self.locator;
         let mut has_sought_leader = false;
@@ -132,7 +150,8 @@ impl FollowerSearch<'_> {
         let mut returning = {
             let mut choice = self.followers.choice.lock();
             let is_due = choice.must_return() && choice.current.is_some();
-            // Other calls keep their connections meanwhile.
+            // Taking `return_at` lets other calls keep using the current node while this call tries the
+            // preferred one.
             if is_due { choice.return_at.take().and(first.cloned()) } else { None }
         };
         while Instant::now() < self.deadline {
@@ -141,7 +160,8 @@ impl FollowerSearch<'_> {
             let is_untried = |address: &str| failures.iter().all(|(tried, _)| tried != address);
             let next = || self.followers.best_address(locator, &known, is_untried);
             let Some(address) = returning.take().or_else(next) else {
-                // A spare may know its leader, but no list.
+                // All known addresses have failed. A spare may know its leader but no list of servers, so
+                // search for the leader once to learn more addresses.
                 if has_sought_leader || !failures.iter().any(|(_, error)| error.says(failure::NO_COPY)) {
                     break;
                 }
@@ -170,7 +190,8 @@ impl FollowerSearch<'_> {
         Err(none_can_read(failures))
     }
 
-    /// Tries one node. `other` is the one that would be tried next.
+    /// Tries to use the node at `address`. `other` is the node that would be tried next. `is_hasty` selects
+    /// the short [`RETURN_TIMEOUT`].
     async fn attempt(
         &self,
         address: &str,
@@ -179,7 +200,8 @@ impl FollowerSearch<'_> {
         is_hasty: bool,
     ) -> Result<ServerConnection, CallError> {
         let limit = |usual: Duration| {
-            // A silent node must leave time for the next one.
+            // Use at most half of the remaining time, so that an unresponsive node leaves time for the next
+            // node.
             let share = self.deadline.saturating_duration_since(Instant::now()) / 2;
             if is_hasty { RETURN_TIMEOUT } else { usual }.min(share)
         };
@@ -202,7 +224,8 @@ impl FollowerSearch<'_> {
             return Err(stranger("belongs to another cluster"));
         }
         if listing.needs_census(cluster, if listed.is_empty() { known } else { &listed }) {
-            // The client keeps to its first cluster, also for writes. So the other addresses get a say.
+            // The client stays with the first cluster that it uses, also for writes. So consult the other
+            // addresses before accepting this node's cluster.
             self.locator
                 .admit(address, &listing, self.deadline)
                 .await
@@ -218,8 +241,11 @@ impl FollowerSearch<'_> {
     }
 }
 
-/// Waits for the answer of a node to a question that takes it no time. Returns `None` if it stays silent
-/// although the node at the address `other` answers.
+/// Waits for `answer`, a node's response to a request that needs no work. Returns `None` if the node stays
+/// silent although the node at `other` responds.
+///
+/// This detects a dead node long before a timeout would. If the network is slow for all nodes, `other` does
+/// not respond either, and the wait continues.
 pub(super) async fn unless_outrun<T>(
     locator: &Locator,
     other: Option<&str>,
@@ -239,7 +265,7 @@ pub(super) async fn unless_outrun<T>(
     }
 }
 
-/// Returns the error of a search in which no node could answer.
+/// Builds the error for a search in which no node could serve the read.
 fn none_can_read(mut failures: Vec<(String, CallError)>) -> CallError {
     if let Some(place) = failures.iter().position(|(_, e)| e.says(failure::DATABASE_NOT_HERE)) {
         return failures.swap_remove(place).1;
@@ -260,7 +286,7 @@ fn none_can_read(mut failures: Vec<(String, CallError)>) -> CallError {
     }
 }
 
-/// Whether every other node would give the same answer.
+/// Whether every other node would return the same error, so that trying them is useless.
 fn is_final(error: &CallError) -> bool {
     let answers = [failure::NO_SUCH_DATABASE, failure::NOT_PERMITTED, failure::LEADER_TOO_OLD];
     answers.into_iter().any(|failure| error.says(failure))

@@ -1,27 +1,32 @@
-//! Handle of a database: where its calls go, and for how long. Its methods for SQL are in `api`.
+//! Defines [`Database`], the handle through which an application uses one database of a cluster.
+//!
+//! The handle holds no connection. It only says where and how calls are made: it has the client's connection
+//! pool, the name of the database, the timeout of each call, and whether reads may go to a follower. The type
+//! is defined here because the routing layer needs these fields to choose a server. Its SQL methods are in
+//! the higher layer `api`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::pool::Pool;
 
-/// Database of a cluster. It is created by the first write.
+/// Handle of one database in a cluster. The database is created by the first write.
 ///
-/// Copies are cheap and share the connections of their [`Client`](crate::Client). Every method finds the
-/// leader by itself, and retries a call that certainly changed nothing, until the time limit: see
-/// [`Error`](crate::Error). A future may be dropped at any time, which ends the call.
+/// Clones are cheap and share the connections of their [`Client`](crate::Client). Every method finds the
+/// leader by itself. If a call fails and has certainly changed nothing, the method retries it until the
+/// timeout: see [`Error`](crate::Error). You may drop a future at any time, which cancels the call.
 ///
-/// Each call may use another connection. So a statement that would change its connection is refused: a PRAGMA
-/// that changes a setting, CREATE TEMP and ATTACH. Use [`Database::connection`] for these, or
-/// [`ClientBuilder::setup`](crate::ClientBuilder::setup) for settings of all connections. The SQL functions
-/// `last_insert_rowid()` and `changes()` are refused unless the call gets the connection of the latest
-/// change.
+/// Each call may use a different connection. So statements that would change the state of their connection
+/// are refused: a PRAGMA that changes a setting, CREATE TEMP and ATTACH. Use [`Database::connection`] for
+/// these statements, or [`ClientBuilder::setup`](crate::ClientBuilder::setup) for settings that all
+/// connections need. For the same reason, the SQL functions `last_insert_rowid()` and `changes()` are refused
+/// unless the call happens to get the connection that made the latest change.
 #[derive(Clone)]
 pub struct Database {
     pub(crate) pool: Arc<Pool>,
     pub(crate) name: Arc<str>,
     pub(crate) timeout: Duration,
-    /// Maximum staleness of follower reads, or `None` if the leader executes everything.
+    /// Maximum staleness of follower reads in milliseconds, or `None` if the leader executes everything.
     pub(crate) max_staleness_ms: Option<u64>,
 }
 
@@ -31,13 +36,14 @@ impl Database {
         &self.name
     }
 
-    /// Returns the same database with another time limit for each call, which includes the search for the
-    /// leader and all retries.
+    /// Returns a handle of the same database with a different timeout for each call. The timeout includes the
+    /// search for the leader and all retries.
     pub fn with_timeout(&self, timeout: Duration) -> Database {
         Database { timeout, ..self.clone() }
     }
 
-    /// Notes the index of a state that the program has seen, so that no follower read returns an older one.
+    /// Records the log index of a state that the application has seen, so that no later follower read returns
+    /// an older state. `None` means that the index is unknown.
     pub(crate) fn note_seen(&self, index: Option<u64>) {
         let horizon = &self.pool.router.followers.horizon;
         index.map_or_else(|| horizon.note_unknown(), |index| horizon.note(index));

@@ -1,8 +1,14 @@
-//! Knowledge of a client about the servers of its cluster and their leader.
+//! Caches the address of the leader and the list of servers for a client, and keeps both up to date.
 //!
-//! The list of servers must be current at the moment when the leader fails. So the client asks for it on each
-//! new connection, between its statements, and from a task while it is idle. That task needs a runtime that
-//! runs between the calls, which a C client and a blocking client do not have.
+//! A search for the leader asks many servers, which is too expensive for every new connection. So [`Locator`]
+//! remembers the last leader and connects to it directly. It starts a search only if that server fails, stays
+//! silent, or can no longer be trusted to lead the client's cluster. Concurrent calls share one search.
+//!
+//! A search can only ask the servers that the client knows, and the membership of a cluster changes. So the
+//! list of servers must already be current at the moment when the leader fails. The client therefore fetches
+//! the list on each new connection, before a statement if the list is older than two seconds, and from a
+//! background task while the client is idle. That task needs a runtime that keeps running between calls, so
+//! it does not help the C API or the blocking client.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
@@ -24,48 +30,52 @@ use crate::wire::failure::{self, Failure};
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
-/// Name of this part in log lines. Those of all our crates begin with `dqlite::`.
+/// Target of this module's log lines. The targets of all our crates begin with `dqlite::`.
 const LOG_TARGET: &str = "dqlite::client::leader::locator";
 
-/// Age of the list at which a client asks for it before a statement. This costs one round trip.
+/// Age of the list of servers at which the client refreshes it before a statement. The refresh costs one
+/// round trip.
 const BUSY_REFRESH_PERIOD: Duration = Duration::from_secs(2);
-/// Age of the list at which an idle client connects to ask for it.
+/// Interval at which an idle client connects to refresh the list of servers.
 const IDLE_REFRESH_PERIOD: Duration = Duration::from_millis(SERVER_REFRESH_PERIOD_MS);
-/// Age up to which a connection that was made ahead counts as new.
+/// Maximum age at which a connection from [`Locator::connect_ahead`] is still used instead of a new one.
 const SPARE_AGE_MAX: Duration = Duration::from_millis(500);
-/// Longest time by which a call exceeds its limit to find out what it has waited for.
+/// Maximum time by which a call may exceed its timeout in order to find out why it timed out.
 const EXPLANATION_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Servers of a cluster, as far as the client knows them.
+/// A client's knowledge of the servers and the leader of its cluster, shared by all its calls.
 pub(crate) struct Locator {
     dialer: Dialer,
-    /// Storage outside of this object. Without one, the client starts no thread to keep the list.
+    /// Persistent storage for the list of servers. Without a store, the client starts no thread to load or
+    /// save the list.
     store: Option<Arc<dyn ServerStore>>,
     /// Addresses that the application has named.
     pub(super) named: Vec<String>,
     known: Mutex<Known>,
-    /// Connection to the leader that was made ahead for the next call.
+    /// Connection to the leader that [`Locator::connect_ahead`] has opened for the next call.
     spare: Mutex<Option<ServerConnection>>,
-    /// Held during a search, so that many callers cause only one.
+    /// Held during a search for the leader, so that concurrent callers cause only one search.
     search: tokio::sync::Mutex<()>,
-    /// Whether the last search has met two clusters.
+    /// Whether the last search got responses from more than one cluster.
     is_contested: AtomicBool,
-    /// Task that refreshes the list of an idle client.
+    /// Task that refreshes the list of servers while the client is idle.
     refresher: OnceLock<AbortHandle>,
 }
 
 #[derive(Default)]
 struct Known {
     leader: Option<Arc<str>>,
-    /// Time at which a search has last found the leader.
+    /// Time at which a search last found the leader.
     found_at: Option<Instant>,
-    /// Servers of the last list, or `None` before the store was read.
+    /// Latest list of servers, or `None` until the store has been read or a leader has sent a list.
     servers: Option<Vec<Server>>,
-    /// Time of the last list from the leader.
+    /// Time at which the list was last received or requested from the leader.
     updated: Option<Instant>,
-    /// Ids of the cluster that the client has met first, or of what recoveries have made of it.
+    /// Current and former ids of the client's cluster. This is the first cluster that the client reached, or
+    /// a cluster that was recovered from it.
     lineage: Option<Lineage>,
-    /// Whether the cluster is about to get its id, for which the client asks before each statement.
+    /// Whether the cluster is new and about to get its id. The client then asks for the id before each
+    /// statement.
     awaits_id: bool,
 }
 
@@ -74,7 +84,7 @@ impl Known {
         self.lineage.as_ref().map(|lineage| lineage.id)
     }
 
-    /// Takes the ids that a server has told, unless they are those of another cluster.
+    /// Adopts the cluster ids that a server has reported. Fails if they belong to a different cluster.
     fn meet(&mut self, address: &str, listing: &Listing) -> Result<(), CallError> {
         listing
             .check(self.cluster())
@@ -86,7 +96,8 @@ impl Known {
         Ok(())
     }
 
-    /// Whether a recovery may have left out the known leader since its last list. It would answer as before.
+    /// Whether the cached leader could have been left out by a recovery of the cluster since its last list.
+    /// Such a server keeps responding as before, so only a search that asks the other servers can tell.
     fn may_be_left_out(&self) -> bool {
         let has_others = self.servers.as_ref().is_some_and(|servers| servers.len() > 1);
         self.lineage.is_some() && has_others && self.is_older_than(BUSY_REFRESH_PERIOD)
@@ -126,19 +137,20 @@ impl Locator {
         self.known.lock().cluster()
     }
 
-    /// Takes the ids that a server has told. Fails if they are those of another cluster.
+    /// Adopts the cluster ids that a server has reported. Fails if they belong to a different cluster.
     pub(crate) fn meet(&self, address: &str, listing: &Listing) -> Result<(), CallError> {
         self.known.lock().meet(address, listing)
     }
 
-    /// Makes the client keep to a cluster. Fails if it keeps to another one already.
+    /// Pins the client to a cluster. Fails if the client is already pinned to a different cluster.
     pub(crate) fn keep_to(&self, cluster: ClusterId) -> Result<(), Cause> {
         let mut known = self.known.lock();
         check_cluster(Some(cluster), Some(known.lineage.get_or_insert(cluster.into())))
             .map_err(|problem| Cause::OtherCluster(format!("the leader {problem}")))
     }
 
-    /// Checks by a census that the client may read the copy of a server: see [`Search::admit`].
+    /// Asks the client's other servers whether the server at `address` belongs to the client's cluster, so
+    /// that the client may read from it. See [`Search::admit`].
     pub(super) async fn admit(
         &self,
         address: &str,
@@ -150,12 +162,12 @@ impl Locator {
         timeout_at(deadline, census).await.map_err(|_| "may belong to another cluster")?
     }
 
-    /// Forgets the leader if it has this address, so that the next connection begins with a search.
+    /// Forgets the cached leader if it has this address, so that the next connection starts with a search.
     pub(crate) fn forget_leader(&self, address: &str) {
         self.known.lock().leader.take_if(|leader| **leader == *address);
     }
 
-    /// Connects to the leader. Searches for it if it is unknown or cannot be reached.
+    /// Connects to the leader. Searches for the leader if it is unknown or unreachable.
     pub(super) async fn connect(self: &Arc<Self>, deadline: Instant) -> Result<ServerConnection, CallError> {
         let spare = self.spare.lock().take();
         if let Some(spare) = spare.filter(|spare| spare.used_at.elapsed() < SPARE_AGE_MAX) {
@@ -167,18 +179,19 @@ impl Locator {
         Ok(connection)
     }
 
-    /// Connects to the leader for the next call. Returns its address.
+    /// Connects to the leader, and keeps the connection for the next call. Returns the leader's address.
     pub(crate) async fn connect_ahead(self: &Arc<Self>, deadline: Instant) -> Result<String, CallError> {
         let connection = self.connect(deadline).await?;
         Ok(self.spare.lock().insert(connection).address.to_string())
     }
 
-    /// Ends the task that refreshes the list, which may be using the locator.
+    /// Aborts the task that refreshes the list of servers. That task may hold a reference that keeps the
+    /// locator alive.
     pub(super) fn stop_refreshing(&self) {
         self.refresher.get().inspect(|task| task.abort());
     }
 
-    /// Sends a request to the server with this address.
+    /// Sends one request to the server at `address`, on a new connection.
     pub(crate) async fn ask(&self, address: &str, request: &Request) -> Result<Response, CallError> {
         self.dial(address).await?.call(request).await
     }
@@ -189,17 +202,19 @@ impl Locator {
         dialed.map_err(|error| not_connected(address, &error))
     }
 
-    /// Waits for at most `limit` until the name in `address`, if there is one, was looked up once.
+    /// Waits at most `limit` until the host name in `address`, if it has one, has been resolved once.
     pub(crate) async fn await_name(&self, address: &str, limit: Duration) -> Result<(), CallError> {
         self.dialer.await_name(address, limit).await.map_err(|error| not_connected(address, &error))
     }
 
-    /// Whether the cluster has another leader than the server with this address.
+    /// Returns whether a server other than the one at `address` leads the cluster. Runs a search unless a
+    /// recent one has settled the question.
     pub(crate) async fn has_other_leader(&self, address: &str) -> bool {
         let _turn = self.search.lock().await;
         {
             let known = self.known.lock();
-            // Many calls may wait for one server.
+            // Many calls may be waiting for the same server. Reuse a recent result, so that they do not each
+            // run a search.
             let is_confirmed = known.found_at.is_some_and(|at| at.elapsed() < CHECK_AFTER / 2);
             match &known.leader {
                 Some(leader) if **leader != *address => return true,
@@ -211,7 +226,7 @@ impl Locator {
         found.is_ok_and(|connection| *connection.address != *address)
     }
 
-    /// Asks for the list of servers if it is time, on a connection that is about to send a statement.
+    /// Refreshes the list of servers if it is old, using a connection that is about to send a statement.
     pub(crate) async fn refresh_servers(&self, connection: &mut ServerConnection) -> Result<(), CallError> {
         {
             let mut known = self.known.lock();
@@ -220,7 +235,7 @@ impl Locator {
             if !is_due || is_replaced() {
                 return Ok(());
             }
-            // Other connections need not ask meanwhile.
+            // Update the time now, so that other connections do not also ask for the list.
             known.updated = Some(Instant::now());
         }
         let refreshing = async {
@@ -230,7 +245,8 @@ impl Locator {
                     updated.inspect_err(|_| _ = connection.give_up())?;
                 }
                 Err(error) if error.is_unknown_format() => {}
-                // This may be the news that the server has ended a transaction.
+                // Report the error to the caller, because it may say that the server has terminated the
+                // connection's transaction.
                 Err(error) => return Err(error.before_execution()),
             }
             Ok(())
@@ -238,12 +254,15 @@ impl Locator {
         Box::pin(refreshing).await
     }
 
-    /// Returns the cause for a statement that has no answer at its deadline, and was sent at `sent`. Asks the
-    /// server what it waits for, so its connection must still be open.
+    /// Determines why a statement that was sent at `sent` has no response at its deadline.
+    ///
+    /// This asks the server, on a second connection, what the statement is waiting for. The statement's own
+    /// connection must still be open, or the server would already have stopped the statement.
     pub(crate) async fn explain_timeout(&self, address: &str, database: &str, sent: Instant) -> Cause {
         let asking = async { table_of(&mut self.dial(address).await?, "dqlite_statements").await };
         let Ok(Ok(rows)) = timeout(EXPLANATION_TIMEOUT, asking).await else { return Cause::Timeout };
-        // A client does not know the number of its connection, and recognises its statement by the age.
+        // The client does not know the server's id for its connection, so it identifies its statement by how
+        // long the statement has been running.
         let distance = |row: &Row| {
             let running = Duration::from_millis(row.get("running_ms").ok()?);
             (row.get::<String>("database").ok()? == database).then(|| running.abs_diff(sent.elapsed()))
@@ -265,7 +284,7 @@ impl Locator {
             return Ok(connection);
         }
         let _turn = self.search.lock().await;
-        // Another caller may have found it meanwhile.
+        // Another caller may have found the leader while this one waited for the lock.
         if let Some(connection) = self.connect_to_known().await {
             return Ok(connection);
         }
@@ -276,7 +295,8 @@ impl Locator {
         Ok(connection)
     }
 
-    /// Waits until the cluster has another leader than the known one, which is silent meanwhile.
+    /// Completes when the cluster has a different leader than the cached one. Runs concurrently with an
+    /// attempt to connect to the cached leader, which may never respond.
     async fn leader_replaced(&self) {
         let Some(address) = self.leader() else { return std::future::pending().await };
         loop {
@@ -287,8 +307,8 @@ impl Locator {
         }
     }
 
-    /// Connects to the known leader if it still has the known id and servers. Otherwise another cluster may
-    /// have its address by now, which only a search finds out.
+    /// Connects to the cached leader, provided that it still reports the known cluster id and servers.
+    /// Otherwise a different cluster may have taken over its address, and only a search can tell.
     async fn connect_to_known(&self) -> Option<ServerConnection> {
         let address = self.leader()?;
         if self.known.lock().may_be_left_out() {
@@ -306,7 +326,8 @@ impl Locator {
             let is_unchanged = listing.is_unchanged(known.cluster(), known.servers.as_deref().unwrap_or(&[]));
             is_unchanged.then_some((connection, listing))
         };
-        // This also happens if the call ends first: a silent server must not use up the time of the next one.
+        // The guard forgets the leader even if this future is dropped at the call's deadline. Otherwise an
+        // unresponsive server would also use up the time of the next call.
         let mut unconfirmed = Unconfirmed { locator: self, address: Some(&address) };
         let (connection, listing) = connecting.await?;
         unconfirmed.address = None;
@@ -330,7 +351,7 @@ impl Locator {
         Ok(connection)
     }
 
-    /// Returns the servers of the last list from a leader, or those of the store.
+    /// Returns the latest list of servers from a leader, or else the list in the store.
     pub(super) async fn servers(&self) -> Vec<Server> {
         let known = self.known.lock().servers.clone();
         match (known, self.store.clone()) {
@@ -348,8 +369,8 @@ impl Locator {
         }
     }
 
-    /// Takes the list of the leader, and saves it if it has changed. A failure of the store has no
-    /// consequence: the list is a help for later searches.
+    /// Adopts the leader's list of servers, and saves it to the store if it has changed. A failure of the
+    /// store is only logged, because the saved list merely helps later searches.
     async fn update(&self, leader: &str, listing: Listing) -> Result<(), CallError> {
         {
             let mut known = self.known.lock();
@@ -377,13 +398,15 @@ async fn refresh_while_idle(locator: Weak<Locator>) {
         sleep(IDLE_REFRESH_PERIOD).await;
         let Some(locator) = locator.upgrade() else { return };
         if locator.known.lock().is_older_than(IDLE_REFRESH_PERIOD / 2) {
-            // Each connection gets the list. After a failure, the next call or the next round searches.
+            // Connecting fetches the list of servers. After a failure, the next call or the next iteration
+            // searches for the leader.
             let _ = locator.connect_or_search(Instant::now() + ANSWER_TIMEOUT).await;
         }
     }
 }
 
-/// Guard that forgets the leader with this address when it is dropped.
+/// Guard that forgets the cached leader at `address` when it is dropped. Setting `address` to `None` disarms
+/// it.
 struct Unconfirmed<'a> {
     locator: &'a Locator,
     address: Option<&'a str>,
@@ -395,7 +418,8 @@ impl Drop for Unconfirmed<'_> {
     }
 }
 
-/// Checks that a server is still the leader. It answers some requests although it is not, with old data.
+/// Checks that a server is still the leader. A server that has lost its leadership still answers some
+/// requests, with stale data.
 pub(crate) async fn confirm_leader(connection: &mut ServerConnection) -> Result<(), CallError> {
     match connection.call(&Request::Leader).await? {
         Response::Server { address, .. } if address == connection.address.as_bytes() => Ok(()),

@@ -1,4 +1,20 @@
-//! Way to the right server: the leader, or a node for follower reads, and the pool of connections to them.
+//! Decides which server a request goes to, and provides a connection to that server.
+//!
+//! Most requests must go to the Raft leader, which changes over time. Reads may go to a follower if the
+//! application allows that. The addresses that the application passes in may be incomplete or out of date,
+//! and may even lead to a different cluster.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `handle` | defines `Database`, the handle through which an application makes its calls |
+//! | `pool`, `pooled` | keep idle connections, and lend them to calls |
+//! | `router` | connects to the right server, and abandons a server that stops responding |
+//! | `locator` | caches the leader's address and the list of servers, and keeps both up to date |
+//! | `search` | finds the leader by asking the servers |
+//! | `census` | groups the servers that respond by cluster, and picks the client's own cluster |
+//! | `followers` | chooses the node that serves follower reads |
+//! | `awake` | provides timeouts that do not count the time for which this process was suspended |
+//! | `server_list` | saves the list of servers, so that it survives a restart of the application |
 
 mod awake;
 pub mod census;

@@ -1,8 +1,13 @@
-//! Idle connections of a client, for all its databases, and the limit for those in use.
+//! Keeps a client's idle connections for reuse, and limits the number of connections in use.
 //!
-//! The client has this pool in place of adapters. SeaORM's interface for foreign databases can neither report
-//! a failed commit nor tell two tasks' transactions apart, and sqlx changes its driver interface without
-//! notice.
+//! Opening a connection costs several round trips, so a call returns its connection to this pool when it
+//! completes. One pool serves all databases of a client. An idle connection is reused only for the same
+//! database, and only while its server is still the one that the client wants to use. Connections for
+//! follower reads have a limit of their own, so that calls which wait for a leader cannot starve those reads.
+//!
+//! The client has its own pool instead of adapters for SeaORM or sqlx. SeaORM's interface for foreign
+//! databases can neither report a failed commit nor tell the transactions of two tasks apart, and sqlx
+//! changes its driver interface without notice.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -15,28 +20,29 @@ use super::locator::Locator;
 use super::router::Router;
 use crate::transport::ServerConnection;
 
-/// Everything that the copies of a client and its databases share.
+/// State that all clones of a client and all its database handles share.
 pub(crate) struct Pool {
     pub(crate) router: Router,
     for_leader: Places,
-    /// Places of all handles with a read mode. Calls that wait for a leader must not use them up.
+    /// Connections of all handles that read from followers. They are separate, so that calls which wait for a
+    /// leader cannot use them up.
     for_followers: Places,
-    /// Number of connections that each kind of places has.
+    /// Maximum number of connections in each of the two sub-pools.
     pub(super) size: usize,
     /// SQL text that each new connection executes first.
     pub(super) setup: Option<String>,
 }
 
-/// Places for connections.
+/// Sub-pool with its idle connections, and a semaphore that limits the connections in use.
 pub(super) struct Places {
-    /// Idle connections. The last one was used last.
+    /// Idle connections, with the most recently used one last.
     pub(super) idle: Mutex<Vec<Idle>>,
     pub(super) slots: Arc<Semaphore>,
-    /// Number of users that have changed rows and given their connection up.
+    /// Counts the calls that have changed rows and then released their connection.
     pub(super) writers: AtomicUsize,
 }
 
-/// Connection that nobody uses.
+/// Idle connection, with the database that is open on it.
 pub(super) struct Idle {
     pub(super) database: Arc<str>,
     pub(super) connection: ServerConnection,
@@ -55,12 +61,12 @@ impl Pool {
         if for_followers { &self.for_followers } else { &self.for_leader }
     }
 
-    /// Takes the idle connection of a database that was used last.
+    /// Takes the most recently used idle connection to a database.
     pub(super) fn take_idle(&self, for_followers: bool, database: &Arc<str>) -> Option<Idle> {
         let server =
             if for_followers { self.router.followers.current() } else { self.router.locator.leader() }?;
         let mut all = self.places(for_followers).idle.lock();
-        // Connections to former leaders and to nodes that have failed are useless.
+        // Close the connections to former leaders and to nodes that have failed.
         all.retain(|idle| idle.connection.address == server);
         let position = all.iter().rposition(|idle| idle.database == *database)?;
         Some(all.remove(position))

@@ -1,4 +1,13 @@
-//! Connection to the server of a database while somebody uses it.
+//! Wraps a connection to a server while a call is using it, and returns it to the client's pool afterwards.
+//!
+//! A connection may be reused only if the next call cannot notice its previous use. [`PooledConnection`]
+//! therefore tracks whether the server still owes a response, and whether the connection has state such as a
+//! changed setting. When it is dropped, a clean connection goes back to the pool and any other connection is
+//! closed.
+//!
+//! The wrapper also runs each request under the call's deadline. Before a request that can commit, it checks
+//! that an idle connection is still alive, because a commit that is sent on a dead connection has an unknown
+//! outcome.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -20,35 +29,42 @@ use crate::wire::request::Request;
 use crate::wire::result_code::int::ERROR;
 use crate::wire::rows::Rows;
 
-/// Idle time after which a connection must answer a request before it gets one that can commit. The server
-/// or a firewall may have forgotten it without notice, and the commit would wait in vain. The answer also
-/// brings a recent index, without which no leader might be able to tell the outcome of the commit.
+/// Idle time after which a connection must answer a cheap request before it is used for a request that can
+/// commit.
+///
+/// The server or a firewall may have dropped the connection without notice, and the commit would then wait in
+/// vain. The response also carries a recent log index. If the commit's response is lost, a leader searches
+/// its log from that index, and with an old index no leader might be able to determine the outcome.
 const PROOF_OF_LIFE: Duration = Duration::from_millis(500);
 
-/// Connection in use. When dropped, one with a place in the pool returns there if the server has answered
-/// everything and keeps no state of it. Any other is closed, which rolls a transaction back.
+/// Connection that a call is using.
+///
+/// When it is dropped, a connection from the pool returns to the pool, provided that the server has answered
+/// every request and the connection has no state. Any other connection is closed, which rolls back an open
+/// transaction.
 pub(crate) struct PooledConnection {
-    /// Connection, which only `drop` takes out.
+    /// The connection. It is `None` only during `drop`.
     connection: Option<ServerConnection>,
     peer: Peer,
     database: Arc<str>,
     pool: Arc<Pool>,
-    /// Place in the pool, which a dedicated connection does not have.
+    /// Permit that counts the connection toward the size of the pool. A dedicated connection has none.
     slot: Option<OwnedSemaphorePermit>,
-    /// Whether the server may have state that the next user must not see: a transaction, a setting or a
+    /// Whether the connection may have state that the next user must not see: a transaction, a setting or a
     /// temporary table.
     pub(crate) keeps_state: bool,
-    /// Whether the client's latest change of rows in this database was made on this connection, so that
-    /// `last_insert_rowid()` and `changes()` are about it.
+    /// Whether the client's latest change of rows in this database was made on this connection. Only then do
+    /// `last_insert_rowid()` and `changes()` refer to that change.
     pub(crate) has_latest_change: bool,
-    /// Whether this user has sent an INSERT, UPDATE or DELETE.
+    /// Whether the current user has sent an INSERT, UPDATE or DELETE.
     changes_rows: bool,
-    /// Number of writers of the pool when this user began.
+    /// Value of the pool's `writers` counter when the current user took the connection.
     writers: usize,
 }
 
 impl PooledConnection {
-    /// Returns a connection of the pool on which the database is open.
+    /// Takes a connection from the pool, or opens a new one. The database is open on it. Waits until
+    /// `deadline` if the pool is exhausted.
     pub(crate) async fn take(database: &Database, deadline: Instant) -> Result<PooledConnection, CallError> {
         let for_followers = database.max_staleness_ms.is_some();
         let slots = &database.pool.places(for_followers).slots;
@@ -74,7 +90,8 @@ impl PooledConnection {
         Ok(taken)
     }
 
-    /// Returns a new connection that never joins the pool. The database is open on it.
+    /// Opens a connection that does not belong to the pool, opens the database on it, and runs the client's
+    /// setup SQL.
     pub(crate) async fn dedicated(
         database: &Database,
         last_insert_id: i64,
@@ -95,7 +112,8 @@ impl PooledConnection {
         Ok(new)
     }
 
-    /// Returns a new connection that never joins the pool. It can copy the database, which is not open on it.
+    /// Opens a connection for downloading a dump. It does not belong to the pool, and the database is not
+    /// opened on it.
     pub(crate) async fn for_copy(
         database: &Database,
         deadline: Instant,
@@ -123,12 +141,13 @@ impl PooledConnection {
         }
     }
 
-    /// Returns the connection with what [`Router::supervise`] needs for a request on it.
+    /// Returns the connection, together with the router and the peer that [`Router::supervise`] needs for a
+    /// request.
     pub(crate) fn parts(&mut self) -> (&Router, &Peer, &mut ServerConnection) {
         (&self.pool.router, &self.peer, self.connection.as_mut().expect("only drop takes the connection"))
     }
 
-    /// Executes a statement and returns the rows that it wants.
+    /// Executes a statement once, and returns the rows that it asks for.
     pub(crate) async fn run(
         &mut self,
         statement: &Statement<'_>,
@@ -145,7 +164,8 @@ impl PooledConnection {
             connection.set_limits(deadline)?;
             connection.run(statement).await
         };
-        // It may have been given up before it was sent, or while it waited for another client.
+        // A request that was abandoned before it was sent has had no effect. After a timeout, find out
+        // whether the statement was waiting for another client's write lock.
         match router.supervise(peer, deadline, running).await {
             Err(CallError::Lost(cause)) if !self.has_sent_statement() => Err(CallError::NotSent(cause)),
             Err(CallError::Lost(Cause::Timeout)) => {
@@ -157,36 +177,38 @@ impl PooledConnection {
         }
     }
 
-    /// Executes a statement of the client itself, and returns all its rows.
+    /// Executes a statement that the client needs for itself, and returns all its rows.
     pub(crate) async fn collect(&mut self, sql: &str, deadline: Instant) -> Result<Vec<Row>, CallError> {
         self.run(&Statement::implicit(sql, Want::Everything), deadline).await?.into_rows()
     }
 
-    /// Returns the frame of rows after one that is not the last.
+    /// Receives the next frame of rows. The previous frame must not have been the last one.
     pub(crate) async fn next_frame(&mut self, deadline: Instant) -> Result<Rows, CallError> {
         let (router, peer, connection) = self.parts();
         router.supervise(peer, deadline, connection.more_rows()).await
     }
 
-    /// Ends a query whose rows were not all read.
+    /// Stops a query whose rows were not all read.
     pub(crate) async fn interrupt(&mut self, deadline: Instant) -> Result<(), CallError> {
         let (router, peer, connection) = self.parts();
         router.supervise(peer, deadline, connection.interrupt()).await
     }
 
-    /// Checks that the server is still there, before a request whose loss would leave a commit in doubt.
-    /// `is_fresh` says that the connection was just taken or opened, which has looked at its socket.
+    /// Checks that the server is still reachable, before a request whose lost response would leave a commit
+    /// in doubt. `is_fresh` says that the connection was just taken from the pool or opened, so its socket
+    /// has already been checked.
     pub(crate) async fn check_idle(&mut self, is_fresh: bool, deadline: Instant) -> Result<(), CallError> {
         let (router, peer, connection) = self.parts();
         if connection.used_at.elapsed() < PROOF_OF_LIFE && (is_fresh || is_open(connection).await) {
             return Ok(());
         }
-        // This also gets the reason if the server has ended a transaction.
+        // If the server has terminated the transaction, this request also receives the reason.
         let asking = Box::pin(router.supervise(peer, deadline, connection.call(&Request::Leader)));
         asking.await.map(drop).map_err(CallError::before_execution)
     }
 
-    /// Whether a transaction is open. A server that does not report it refuses a BEGIN then.
+    /// Returns whether a transaction is open on the server. If the server does not report its state, this
+    /// probes with BEGIN, which fails inside a transaction.
     pub(crate) async fn is_in_transaction(&mut self, deadline: Instant) -> Result<bool, CallError> {
         if let Some(state) = self.state() {
             return Ok(state.is_in_transaction);
@@ -199,12 +221,12 @@ impl PooledConnection {
     }
 }
 
-/// Whether the server has not closed an idle connection, as far as this host knows.
+/// Whether an idle connection is still open, as far as this machine's kernel knows.
 async fn is_open(connection: &mut ServerConnection) -> bool {
     if connection.used_at.elapsed() > Duration::from_millis(CONNECTION_CHECK_MS) {
-        // A runtime that runs only during calls has not looked at the sockets meanwhile. It does so before it
-        // continues here. The first poll of a C client's call comes before the runtime runs, and does not
-        // count.
+        // A runtime that runs only during calls has not polled the sockets since the last call. Yielding
+        // makes it poll them. Yield twice, because the C API polls a call once before it starts the runtime,
+        // and that first poll does not count.
         yield_now().await;
         yield_now().await;
     }

@@ -1,4 +1,13 @@
-//! Connects to the server that a call needs, and gives it up when it stays silent.
+//! Connects to the server that a call needs, and abandons that server if it stops responding.
+//!
+//! A leader that has crashed or is cut off from the network often closes no connection, so a request to it
+//! would simply hang until the call's deadline. A short fixed timeout is no solution, because a legitimate
+//! statement can run for a long time. So [`Router::supervise`] keeps waiting for the response, and meanwhile
+//! checks from time to time whether the cluster has elected a different leader. If it has, the request fails
+//! at once, and the caller can continue on the new leader. A follower that serves reads is probed on a second
+//! connection instead.
+//!
+//! If the abandoned request may have committed, [`Router::ask_outcome`] asks the new leader whether it did.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -20,19 +29,20 @@ use crate::wire::outcome::{Outcome, Ticket};
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
-/// Least time to ask for an outcome, by which a call may exceed its limit. Enough for a leader that works.
+/// Minimum time that the client spends on asking for the outcome of a statement, even if the call then
+/// exceeds its timeout. This is enough for a healthy leader.
 const OUTCOME_TIMEOUT_MIN: Duration = Duration::from_millis(200);
 
-/// Servers of one client.
+/// Chooses the servers for one client: the leader, or a node for follower reads.
 pub(crate) struct Router {
     pub(crate) locator: Arc<Locator>,
     pub(crate) followers: Followers,
 }
 
-/// Server of a connection, with the reason for which it was chosen.
+/// The server at the other end of a connection, and the role for which it was chosen.
 pub(crate) struct Peer {
     pub(super) address: Arc<str>,
-    /// Whether it reads its own copy. Otherwise it is taken for the leader.
+    /// Whether the server was chosen for follower reads. Otherwise the client believes it to be the leader.
     pub(super) is_follower: bool,
 }
 
@@ -49,7 +59,8 @@ impl Drop for Router {
 }
 
 impl Router {
-    /// Connects to the leader, or with a maximum staleness to a node that can read this database.
+    /// Connects to the leader or, if `max_staleness_ms` is set, to a node that can serve follower reads of
+    /// this database.
     pub(super) async fn connect(
         &self,
         database: &str,
@@ -66,7 +77,8 @@ impl Router {
         Ok(connection)
     }
 
-    /// Connects to a server that confirms that it leads. Requests without a database would not show that.
+    /// Connects to the leader, and has the server confirm that it leads. This is for requests that open no
+    /// database, which a former leader would answer without an error.
     pub(crate) async fn connect_to_leader(&self, deadline: Instant) -> Result<ServerConnection, CallError> {
         let mut connection = self.locator.connect(deadline).await?;
         let peer = Peer::of(&connection);
@@ -85,7 +97,8 @@ impl Router {
         self.supervise(&Peer::of(&connection), deadline, connection.call(request)).await
     }
 
-    /// Asks one leader after the other what has become of a statement, until one answers.
+    /// Asks the leader whether the statement that `ticket` identifies was committed. Retries with each new
+    /// leader until one responds or the time is up.
     pub(crate) async fn ask_outcome(&self, ticket: Ticket, deadline: Instant) -> Told {
         if ticket.first_id == 0 {
             return Ok(Outcome::NotCommitted);
@@ -102,8 +115,10 @@ impl Router {
         }
     }
 
-    /// Waits for the response of a server. Returns an error at the deadline, and as soon as the server is
-    /// given up. A server whose connection has ended is not chosen for the next one.
+    /// Waits for `work`, which exchanges a request and a response with `peer`.
+    ///
+    /// Fails at the deadline, or earlier if the server is unresponsive and the cluster has moved on without
+    /// it. If the connection fails, the server is not chosen for the next connection.
     pub(crate) async fn supervise<T>(
         &self,
         peer: &Peer,
@@ -111,7 +126,8 @@ impl Router {
         work: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, CallError> {
         let mut work = pin!(work);
-        // A connection that waits for its responses itself has most of them at once, and needs no timers.
+        // Fast path: a `WaitingStream` blocks for its response, so the first poll usually completes and no
+        // timer is needed.
         if let Poll::Ready(outcome) = poll_fn(|context| Poll::Ready(work.as_mut().poll(context))).await {
             return outcome.inspect_err(|error| self.note_failure(peer, error));
         }
@@ -133,8 +149,8 @@ impl Router {
         outcome.inspect_err(|error| self.note_failure(peer, error))
     }
 
-    /// Does the same as [`Router::supervise`] for a request that lets the server wait. That time does not
-    /// count as silence.
+    /// Works like [`Router::supervise`], for a request that the server may hold for `wait`. During that time
+    /// the server does not count as unresponsive.
     pub(crate) async fn supervise_after<T>(
         &self,
         wait: Duration,
@@ -151,7 +167,8 @@ impl Router {
         self.supervise(peer, deadline, work).await
     }
 
-    /// Returns the reason to give up a server that has not responded for long, if there is one.
+    /// Checks on a server that has not responded for a while. Returns the reason for abandoning the server,
+    /// or `None` to keep waiting.
     async fn why_to_leave(&self, peer: &Peer) -> Option<&'static str> {
         if peer.is_follower {
             let known = self.locator.servers().await;

@@ -1,15 +1,42 @@
-//! Search for the leader: asks the servers of a client, and those that they name.
+//! Finds the current leader of a cluster by asking its servers.
 //!
-//! A server names the leader that it knows, which may have changed. A leader is therefore believed only if it
-//! names itself, and only if it leads the cluster that the servers of the client belong to
-//! ([`super::census`]). A client that knows the id of its cluster passes over the servers of all others. A
-//! leader cannot tell that a recovery has left it out, so its voters and stand-bys are asked too.
+//! A client needs the leader when it starts and after each failover. It has only a list of addresses, some of
+//! which may be dead, and the servers that do respond may have outdated information. An address may even lead
+//! to a different cluster. The search must find the right leader without waiting long for dead servers.
 //!
-//! While there is no leader and a server is silent, those that have answered are asked again and again. The
-//! silent one may be a leader that has vanished, whom they are about to replace.
+//! # Algorithm
 //!
-//! All waits for silent servers leave out the stalls of this process ([`super::awake`]). So a throttled
-//! client may reach the deadline of its call, which is safer than to choose a cluster without listening.
+//! The search asks all known addresses, up to ten at a time, for their leader, their list of servers and
+//! their cluster id (the random number that identifies a cluster). A leader that a server names is asked as
+//! well. A server is accepted as the leader only if both of these conditions hold:
+//!
+//! * The server names itself, because the word of any other server may be outdated.
+//! * The server leads the cluster to which the client's known servers belong. [`super::census`] decides this.
+//!   A client that already knows its cluster id ignores all servers with a different id.
+//!
+//! When a leader is found, servers that have not responded yet get a short grace period, because their
+//! responses could reveal a second cluster. The voters and stand-bys (non-voting replicas) in the leader's
+//! list are asked too. After a loss of the quorum, an operator may have rebuilt the cluster from one of these
+//! servers and left this leader out. The leader itself cannot know that.
+//!
+//! While no leader is found and some server is silent, the search polls the servers that have responded. The
+//! silent server may be a crashed leader that they are about to replace.
+//!
+//! # Example
+//!
+//! The client knows the voters S1, S2 and S3. The leader S1 has just lost power.
+//!
+//! 1. At 0 ms, the search asks all three servers. S2 and S3 respond and name S1, but S1 is silent.
+//! 2. The search asks S2 and S3 again every 25 ms, instead of waiting for the 1500 ms timeout of S1.
+//! 3. At 400 ms, S2 wins the election, and its next response names S2 itself.
+//! 4. S2 lists S1 as a member, so S1 is entitled to a grace period of 50 ms. S1 has already been silent for
+//!    longer, so the search returns the connection to S2 at once.
+//!
+//! # Suspended clients
+//!
+//! The waits for silent servers do not count time for which this process was suspended ([`super::awake`]). A
+//! throttled client may therefore reach the deadline of its call. That is safer than choosing a cluster
+//! without having listened to the other servers.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,58 +58,63 @@ use crate::wire::request::{Request, STATUS_FORMAT, STATUS_TABLES};
 use crate::wire::response::{Response, ServerEntry};
 use crate::wire::role::Role;
 
-/// Number of servers that a client asks for the leader at the same time.
+/// Maximum number of servers that a search asks at the same time.
 const ASKED_SERVERS_MAX: usize = 10;
 
-/// Time limit for one answer of a server.
+/// Timeout for one response from a server.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
-/// Longest wait for servers that the leader lists, and for all once most have confirmed it. They are down
-/// rather than in another cluster, and the time adds to a failover.
+/// Grace period for silent servers that the leader lists, and for all silent servers once a majority has
+/// confirmed the leader. Such servers are more likely down than part of another cluster, and this wait adds
+/// to the time of a failover.
 const MEMBER_MAX_WAIT: Duration = Duration::from_millis(50);
-/// Longest wait for servers that the leader does not list. They may be the cluster of the client, or gone.
+/// Grace period for silent servers that the leader does not list. They may be the client's real cluster, or
+/// they may be gone.
 const STRANGER_MAX_WAIT: Duration = Duration::from_millis(500);
-/// Interval at which a server is asked whether it has another leader by now. It adds to a failover.
+/// Interval at which a server is asked whether it has a new leader. This interval adds to the time of a
+/// failover.
 const ASK_AGAIN_PERIOD: Duration = Duration::from_millis(25);
-/// Number of servers that one search asks. A server may name any number of others.
+/// Maximum number of servers that one search asks. A limit is needed because a server may name any number of
+/// other servers.
 const SEARCHED_MAX: usize = 256;
 
-/// Server that has answered. That which a search returns is the leader.
+/// Server that has responded to a search. The one that [`Search::run`] returns is the leader.
 pub(crate) struct Found {
-    /// Connection to it.
+    /// Open connection to the server.
     pub(crate) connection: ServerConnection,
-    /// Its answer about its cluster.
+    /// The server's list of servers and its cluster ids.
     pub(crate) listing: Listing,
 }
 
 type Answer = Result<(ServerClaim, Found), String>;
 
-/// Search while it runs.
+/// State of one search for the leader.
 #[derive(Default)]
 pub(crate) struct Search {
     electorate: Electorate,
-    /// All addresses that were asked or will be.
+    /// All addresses that have been asked or are queued in `waiting`.
     seen: Vec<String>,
     waiting: VecDeque<String>,
-    /// Addresses without an answer or an error so far.
+    /// Addresses that have neither responded nor failed yet.
     pending: Vec<String>,
     answers: JoinSet<(String, Answer)>,
     claims: Vec<ServerClaim>,
-    /// Servers that name themselves.
+    /// Servers that name themselves as the leader.
     leaders: Vec<Found>,
-    /// Connections to the other servers that have answered, with the leaders that they name.
+    /// Connections to the other servers that have responded, each with the leader that the server names.
     followers: Vec<(ServerConnection, Option<String>)>,
-    /// New answers of those servers, which arrive if they change their leaders.
+    /// Tasks that poll the servers from `followers`. A task completes with a new response when its server
+    /// names a different leader.
     changes: JoinSet<Option<(String, Answer)>>,
-    /// Whether such an answer has arrived.
+    /// Whether a task in `changes` has delivered a new response.
     has_changed: bool,
     problems: Vec<String>,
-    /// Number of servers that have answered for another cluster.
+    /// Number of servers that have reported the id of a different cluster.
     strangers: usize,
 }
 
 impl Search {
-    /// Prepares a search among the addresses that the application has named, and the servers of the last
-    /// list. `is_followed` says that a leader has sent this list, and not a store.
+    /// Prepares a search among the addresses that the application has `named` and the `servers` of the latest
+    /// list. `is_followed` says that this list came from a leader, and not from a store.
     pub(crate) fn among(
         named: &[String],
         mut servers: Vec<Server>,
@@ -102,9 +134,12 @@ impl Search {
         search
     }
 
-    /// Runs the search. Silent servers get at most half of the time until `deadline` once a leader is known.
-    /// They get their full time if the client's last search has met two clusters, as `is_contested` records:
-    /// otherwise the faster cluster would win the last attempt of a call.
+    /// Runs the search, and returns a connection to the leader.
+    ///
+    /// Once a leader is known, silent servers get at most half of the time that remains until `deadline`. But
+    /// they get their full grace period if the client's previous search met two clusters, which
+    /// `is_contested` records. Otherwise the last attempt of a call, which has little time left, would choose
+    /// whichever cluster responds faster.
     pub(crate) async fn run(
         mut self,
         dialer: &Dialer,
@@ -119,9 +154,11 @@ impl Search {
         self.conclude()
     }
 
-    /// Checks that a server with this answer belongs to the cluster that the client's servers decide for,
-    /// which needs no leader. Silent servers get half of the time until `deadline`, or their full time as in
-    /// [`Search::run`]. The text of the error follows the address.
+    /// Checks that the server at `address`, which has sent `listing`, belongs to the cluster that the
+    /// client's servers choose. This needs no leader, and precedes reading from a follower.
+    ///
+    /// Silent servers get half of the time until `deadline`, or their full grace period as in
+    /// [`Search::run`]. The error text is meant to follow the address in a sentence.
     pub(crate) async fn admit(
         mut self,
         address: &str,
@@ -154,6 +191,7 @@ impl Search {
         }
     }
 
+    /// Asks the servers and records their responses, until further responses are not worth waiting for.
     async fn gather(&mut self, dialer: &Dialer, deadline: Instant) {
         let mut led_since = None;
         let mut clock = AwakeClock::start();
@@ -169,7 +207,8 @@ impl Search {
             let next = match max_wait {
                 Some(Duration::ZERO) => None,
                 Some(max_wait) => {
-                    // Servers that were silent during an election have had their time.
+                    // If the leader was elected during this search, count the grace period from the last
+                    // request. Servers that were silent throughout the election have already had their time.
                     let since =
                         *led_since.get_or_insert(if self.has_changed { asked_at } else { clock.now() });
                     let end = since + max_wait.min(deadline.saturating_duration_since(since) / 2);
@@ -185,8 +224,8 @@ impl Search {
         }
     }
 
-    /// Waits for the first answer of a server, or for a changed one. Returns `None` when all have given their
-    /// first.
+    /// Waits for a server's first response, or for a new response from a server that has changed its leader.
+    /// Returns `None` when every server has responded or failed once.
     async fn next_answer(&mut self, dialer: &Dialer) -> Option<Result<(String, Answer), JoinError>> {
         loop {
             tokio::select! {
@@ -217,7 +256,7 @@ impl Search {
 
     fn note(&mut self, address: &str, answer: Answer) {
         self.pending.retain(|pending| pending != address);
-        // A changed answer replaces the earlier one.
+        // A server's new response replaces its earlier one.
         self.claims.retain(|claim| claim.address != address);
         self.problems.retain(|problem| !problem.starts_with(&format!("{address} knows no leader")));
         let checked =
@@ -246,7 +285,8 @@ impl Search {
             }
             (Err(problem), Ok(())) => self.problems.push(format!("{address}: {problem}")),
         }
-        // Stand-bys and spares name no leader, and the leader of a follower may be gone.
+        // Widen the search to all listed servers if the responses lead to no leader, or reveal several
+        // clusters. Stand-bys and spares name no leader, and the leader that a follower names may be gone.
         let is_lost = self.pending.is_empty() || self.claims.iter().all(|claim| claim.leader.is_none());
         if is_lost && self.leaders.is_empty() || clusters(&self.claims).len() > 1 {
             let mut listed: Vec<&Server> = self.claims.iter().flat_map(|claim| &claim.servers).collect();
@@ -256,7 +296,8 @@ impl Search {
         }
     }
 
-    /// Returns how long further answers are worth waiting for, or `None` if the search needs all of them.
+    /// Returns how long it is worth waiting for the outstanding responses, or `None` if the search needs all
+    /// of them.
     fn max_wait(&self) -> Option<Duration> {
         let clusters = clusters(&self.claims);
         let leader = match self.electorate.verdict(&clusters) {
@@ -303,14 +344,15 @@ impl Search {
     }
 }
 
-/// Returns the addresses of the servers from which the cluster of a leader may have been recovered. Without
-/// an id, their answers would not show that.
+/// Returns the addresses of the leader's voters and stand-bys, from any of which the cluster may have been
+/// recovered without this leader. Returns none if the leader has no cluster id, because only ids reveal a
+/// recovery.
 fn witnesses(leader: &ServerClaim) -> impl Iterator<Item = &String> {
     let servers = if leader.lineage.is_some() { &leader.servers[..] } else { &[] };
     servers.iter().filter(|server| server.role != Role::Spare).map(|server| &server.address)
 }
 
-/// Returns each address once, in their order.
+/// Removes duplicate addresses, and keeps the order.
 pub(crate) fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut distinct = Vec::new();
     for address in addresses {
@@ -321,8 +363,8 @@ pub(crate) fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<Strin
     distinct
 }
 
-/// Waits until a server names a leader other than `leader`, and returns its new answer. Returns `None` if the
-/// connection fails.
+/// Polls a server until it names a leader other than `leader`, and returns its complete new response. Returns
+/// `None` if the connection fails.
 async fn ask_until_changed(
     dialer: Dialer,
     mut connection: ServerConnection,
@@ -337,7 +379,7 @@ async fn ask_until_changed(
     }
 }
 
-/// Asks a server for its leader and its list of servers.
+/// Connects to a server, and asks it for its leader, its list of servers and its cluster ids.
 async fn ask(dialer: &Dialer, address: &str) -> Answer {
     let asking = async {
         let mut connection =
@@ -356,7 +398,8 @@ async fn ask(dialer: &Dialer, address: &str) -> Answer {
         if leader.is_some() || is_informed {
             return Ok(listing);
         }
-        // The leader sends nothing to a spare, whose table has what it has found out by itself.
+        // The leader replicates nothing to a spare, so a spare's configuration may be outdated. Its table
+        // `dqlite_servers` has the list that the spare has obtained by polling the other servers.
         let rows = table_of(&mut connection, "dqlite_servers").await.unwrap_or_default();
         let learned: Vec<Server> = rows.iter().filter_map(server_in).collect();
         if !learned.is_empty() {
@@ -383,7 +426,7 @@ pub(crate) async fn listing_of(connection: &mut ServerConnection) -> Result<List
     listing(connection.call(&Request::Members).await?)
 }
 
-/// Decodes the response to LEADER.
+/// Decodes the response to LEADER. Returns `None` if the server knows no leader.
 pub(crate) fn leader_in(response: Response) -> Result<Option<Server>, CallError> {
     match response {
         Response::Server { id: 0, .. } => Ok(None),
@@ -395,7 +438,7 @@ pub(crate) fn leader_in(response: Response) -> Result<Option<Server>, CallError>
     }
 }
 
-/// Decodes the response to MEMBERS.
+/// Decodes the response to MEMBERS. Servers without a cluster id respond with a plain list of servers.
 pub(crate) fn listing(response: Response) -> Result<Listing, CallError> {
     match response {
         Response::Members(entries, lineage) => {
@@ -405,7 +448,8 @@ pub(crate) fn listing(response: Response) -> Result<Listing, CallError> {
     }
 }
 
-/// Decodes the response to CLUSTER. Omits servers with an unknown role or an address that is not UTF-8.
+/// Decodes the response to CLUSTER, the list of servers. Omits servers with an unknown role or with an
+/// address that is not UTF-8.
 pub(crate) fn servers(response: Response) -> Result<Vec<Server>, CallError> {
     let server = |entry: ServerEntry<Bytes>| {
         let address = String::from_utf8(entry.address.to_vec()).ok()?;
@@ -417,11 +461,12 @@ pub(crate) fn servers(response: Response) -> Result<Vec<Server>, CallError> {
     }
 }
 
-/// Asks a server for one of the tables that it has about itself.
+/// Reads one of a server's status tables, such as `dqlite_servers`.
 pub(crate) async fn table_of(connection: &mut ServerConnection, table: &str) -> Result<Vec<Row>, CallError> {
     let answer = connection.call(&table_request(table)?).await?;
     if matches!(answer, Response::Servers(_)) {
-        // Early releases of C dqlite answer each format with their servers. Later ones refuse it like this.
+        // Early releases of C dqlite respond to every format of CLUSTER with their list of servers. Return
+        // the error with which later releases refuse an unknown format.
         let refusal = UNKNOWN_CLUSTER_FORMAT;
         return Err(CallError::Refused(SqlError::new(refusal.code, refusal.text.as_bytes())));
     }
@@ -432,7 +477,7 @@ pub(crate) async fn table_of(connection: &mut ServerConnection, table: &str) -> 
     rows.into_rows()
 }
 
-/// Returns the request for one of these tables.
+/// Returns the request for the status table with this name.
 pub(crate) fn table_request(table: &str) -> Result<Request, CallError> {
     match STATUS_TABLES.iter().position(|name| *name == table) {
         Some(number) => Ok(Request::Cluster { format: STATUS_FORMAT + number as u64 }),

@@ -1,16 +1,21 @@
-//! Small text files that name servers. They are read up to a limit, and replaced atomically: the new content
-//! is written to a file with the suffix `-tmp`, synced and renamed.
+//! Reads and atomically replaces the small text files in which clients and nodes keep the addresses of
+//! servers, such as `cluster.yaml`.
+//!
+//! A process needs these files to find its cluster after a restart, so a crash must not leave one half
+//! written. [`replace`] therefore writes the new content to a file with the suffix `-tmp`, syncs that file,
+//! renames it over the old file, and syncs the directory. [`read`] refuses files above a size limit, so that
+//! a wrong path cannot exhaust the memory.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Largest file of a `dqlite_server` in bytes. It can list as many servers as an answer of
-/// `ANSWER_SIZE_MAX`.
+/// Maximum size of a file in bytes. It matches the limit for a server's response (`ANSWER_SIZE_MAX` in
+/// `dqlite_protocol`), so a file can list about as many servers as a response.
 const SERVER_FILE_SIZE_MAX: u64 = 4 << 20;
 
-/// File that cannot be used.
+/// Failure to read, parse or write a file with server addresses.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     /// The content of the file is invalid.
@@ -28,7 +33,7 @@ pub enum FileError {
     Io {
         /// Path of the file.
         path: PathBuf,
-        /// Error of the system.
+        /// Error of the operating system.
         error: io::Error,
     },
 }
@@ -49,7 +54,8 @@ pub fn read(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
     }
 }
 
-/// Replaces a file if its content changes. A new file gets the permissions `mode`.
+/// Atomically replaces the content of a file with `text`, unless the file already has that content. The new
+/// file gets the permissions `mode`.
 pub fn replace(path: &Path, text: &str, mode: u32) -> Result<(), FileError> {
     if fs::read(path).is_ok_and(|current| current == text.as_bytes()) {
         return Ok(());

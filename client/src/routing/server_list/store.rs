@@ -1,4 +1,9 @@
-//! Stores for the list of servers, from which a client can find the leader after a restart.
+//! Defines [`ServerStore`], through which a client saves the list of servers that it learns from the leader.
+//!
+//! Servers are added and removed over time, so the addresses in an application's configuration may all be
+//! outdated when the application restarts. With a saved list, the client can still find the cluster.
+//! [`YamlStore`] keeps the list in a file, [`MemoryStore`] keeps it in memory, and applications can implement
+//! the trait for other storage.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,19 +13,19 @@ use parking_lot::Mutex;
 use super::yaml;
 use crate::values::Server;
 
-/// Storage for the servers of a cluster. The client reads it before its first search for the leader, and
-/// saves the list whenever it changes.
+/// Storage for the list of a cluster's servers. The client loads the list before its first search for the
+/// leader, and saves the list whenever it changes.
 ///
-/// Both functions may block, because they are called in a thread for blocking work.
+/// Both methods may block, because the client calls them on a thread for blocking work.
 pub trait ServerStore: Send + Sync + 'static {
-    /// Returns the servers that were saved last, or an empty list.
+    /// Returns the list that was saved last, or an empty list if none was saved.
     fn load(&self) -> io::Result<Vec<Server>>;
 
-    /// Replaces the list.
+    /// Replaces the saved list with `servers`.
     fn save(&self, servers: &[Server]) -> io::Result<()>;
 }
 
-/// Store that ends with the process.
+/// [`ServerStore`] that keeps the list in memory, so the list is lost when the process exits.
 #[derive(Debug, Default)]
 pub struct MemoryStore(Mutex<Vec<Server>>);
 
@@ -35,13 +40,13 @@ impl ServerStore for MemoryStore {
     }
 }
 
-/// Store in a file with the format of `cluster.yaml` of go-dqlite. The file is replaced atomically at each
-/// change.
+/// [`ServerStore`] that keeps the list in a file, in the format of go-dqlite's `cluster.yaml`. The file is
+/// replaced atomically at each change.
 #[derive(Debug, Clone)]
 pub struct YamlStore(PathBuf);
 
 impl YamlStore {
-    /// Uses the file with this path, which need not exist. Its directory must.
+    /// Creates a store that uses the file at `path`. The file does not need to exist, but its directory must.
     pub fn new(path: impl Into<PathBuf>) -> YamlStore {
         YamlStore(path.into())
     }

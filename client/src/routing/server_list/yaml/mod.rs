@@ -1,4 +1,8 @@
-//! Lists of servers in the YAML form of go-dqlite, which its programs and their users share with ours.
+//! Reads and writes lists of servers in the YAML format of go-dqlite, Canonical's Go client.
+//!
+//! Applications that use go-dqlite keep their servers in `cluster.yaml` and their own identity in
+//! `info.yaml`. This library uses the same files, so that applications, tools and operators can switch
+//! between the two implementations.
 //!
 //! ```text
 //! cluster.yaml, all servers           info.yaml, one server
@@ -7,14 +11,17 @@
 //!   Role: 0                           Role: 0
 //! ```
 //!
-//! Roles are numbers: 0 voter, 1 stand-by, 2 spare. A list is read in one of two ways:
+//! The role is a number: 0 is a voter, 1 a stand-by (replicates without voting), and 2 a spare (does
+//! neither). A list is read in one of two ways, depending on its purpose:
 //!
-//! * As addresses to try, like Go does: a missing number counts as 0, other keys are ignored, and the last of
-//!   repeated keys counts.
-//! * As the configuration of a cluster. Then all of these are errors, because a slip in an editor would give
-//!   a server the id 0, or a lost server a vote.
+//! * [`read_servers`] reads addresses to try, and is as lenient as go-dqlite. A missing id or role counts as
+//!   0, unknown keys are ignored, and the last of repeated keys wins.
+//! * [`read_configuration`] reads a list that an operator has edited to become the Raft configuration of a
+//!   cluster. Here it is an error if an id is missing, if a key is repeated, or if a role seems to be missing
+//!   by mistake. Otherwise a typing error could give a server the id 0, or make a lost server a voter.
 //!
-//! `syntax` is so little of YAML that a library for all of it would cost more, and would hide such slips.
+//! The submodule `syntax` parses the small subset of YAML that these files need. A full YAML library would be
+//! a larger dependency, and would hide such typing errors.
 
 mod syntax;
 
@@ -27,26 +34,28 @@ use crate::values::Server;
 use crate::wire::role::Role;
 use syntax::{Entry, Field, Problem};
 
-/// Permissions of new files. Go chooses the same.
+/// Permissions of new files, the same as in go-dqlite.
 const MODE: u32 = 0o600;
 
-/// Reads a list of servers. Returns `None` if the file does not exist or is empty.
+/// Reads a list of servers leniently, as addresses to try. Returns `None` if the file does not exist or is
+/// empty.
 pub fn read_servers(path: &Path) -> Result<Option<Vec<Server>>, FileError> {
     read(path, parse_servers)
 }
 
-/// Reads a list of servers that is to become the configuration of a cluster. Returns `None` if the file does
-/// not exist or is empty.
+/// Reads a list of servers that is to become the configuration of a cluster, and refuses anything that looks
+/// like a typing error. Returns `None` if the file does not exist or is empty.
 pub fn read_configuration(path: &Path) -> Result<Option<Vec<Server>>, FileError> {
     read(path, parse_configuration)
 }
 
-/// Replaces a list of servers if its content changes. Omits servers whose address no file can contain.
+/// Writes a list of servers to a file, unless the file already has that content. Omits servers whose address
+/// is not [printable](is_printable).
 pub fn write_servers(path: &Path, servers: &[Server]) -> Result<(), FileError> {
     files::replace(path, &servers_text(servers), MODE)
 }
 
-/// Returns the content of a list of servers.
+/// Formats a list of servers as the content of a `cluster.yaml`.
 pub fn servers_text(servers: &[Server]) -> String {
     let mut text = String::new();
     for server in servers.iter().filter(|server| is_printable(&server.address)) {
@@ -55,7 +64,8 @@ pub fn servers_text(servers: &[Server]) -> String {
     if text.is_empty() { "[]\n".into() } else { text }
 }
 
-/// Reads a file that describes one server. Returns `None` if it does not exist or is empty.
+/// Reads a file that describes one server, such as `info.yaml`. Returns `None` if the file does not exist or
+/// is empty.
 pub fn read_server(path: &Path) -> Result<Option<Server>, FileError> {
     read(path, |text| match syntax::parse(text)?.entries.as_slice() {
         [entry] => identified(entry),
@@ -63,17 +73,17 @@ pub fn read_server(path: &Path) -> Result<Option<Server>, FileError> {
     })
 }
 
-/// Replaces a file that describes one server.
+/// Writes a file that describes one server, such as `info.yaml`.
 pub fn write_server(path: &Path, server: &Server) -> Result<(), FileError> {
     files::replace(path, &server_text(server), MODE)
 }
 
-/// Returns the content of a file that describes one server.
+/// Formats one server as the content of an `info.yaml`.
 pub fn server_text(server: &Server) -> String {
     entry(server, "")
 }
 
-/// Whether an address can be stored.
+/// Returns whether an address can be stored in a file: it must not be empty or contain control characters.
 pub fn is_printable(address: &str) -> bool {
     !address.is_empty() && !address.chars().any(char::is_control)
 }
@@ -90,8 +100,8 @@ fn entry(server: &Server, indent: &str) -> String {
     format!("ID: {id}\n{indent}Address: {}\n{indent}Role: {}\n", scalar(address), *role as u64)
 }
 
-/// Returns the text as YAML. Quotes it unless it looks like an address, because YAML takes some texts for
-/// numbers: 10:20 is 620.
+/// Formats text as a YAML scalar. The text is quoted unless it looks like an ordinary address, because YAML
+/// reads some unquoted text as a number: `10:20` is 620 in base 60.
 fn scalar(text: &str) -> String {
     let host = text.rsplit_once(':').map_or("", |(host, _)| host);
     let is_name = host.starts_with(|first: char| first.is_ascii_alphabetic())
@@ -103,12 +113,12 @@ fn scalar(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
-/// Parses addresses to try.
+/// Parses a list leniently, as addresses to try.
 fn parse_servers(text: &str) -> Result<Vec<Server>, Problem> {
     syntax::parse(text)?.entries.iter().map(server).collect()
 }
 
-/// Parses the configuration of a cluster.
+/// Parses a list strictly, as the configuration of a cluster.
 fn parse_configuration(text: &str) -> Result<Vec<Server>, Problem> {
     let document = syntax::parse(text)?;
     document.doubt.map_or(Ok(()), Err)?;
@@ -132,7 +142,8 @@ fn parse_configuration(text: &str) -> Result<Vec<Server>, Problem> {
 
 const KEYS: [&str; 3] = ["ID", "Address", "Role"];
 
-/// Converts a server whose id matters.
+/// Converts an entry whose id must be right. Refuses misspelled or repeated keys, and an id that is missing
+/// or 0.
 fn identified(entry: &Entry) -> Result<Server, Problem> {
     for key in KEYS {
         let mut spellings = entry.fields.iter().filter(|field| field.key.eq_ignore_ascii_case(key));
@@ -184,7 +195,8 @@ fn field<'a>(entry: &'a Entry, key: &str) -> Option<&'a Field> {
     entry.fields.iter().find(|field| field.key == key)
 }
 
-/// Parses a number as Go does. Refuses one with a leading zero that Go takes for another, octal number.
+/// Parses a number as go-dqlite does. Refuses a number with a leading zero if go-dqlite, which reads it as
+/// octal, would get a different value.
 fn number(text: &str) -> Option<u64> {
     let text = text.strip_prefix('+').unwrap_or(text).replace('_', "");
     let (digits, radix) = match text.strip_prefix("0x").or(text.strip_prefix("0X")) {

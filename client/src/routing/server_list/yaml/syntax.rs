@@ -1,41 +1,50 @@
-//! Syntax of lists of servers: the part of YAML that describes a list of mappings with plain values, in
-//! lines or in brackets as in JSON. Anchors, tags and values over several lines are refused.
+//! Parses the subset of YAML that is needed for files such as `cluster.yaml`, which list the servers of a
+//! cluster.
+//!
+//! The subset is a list of mappings with scalar values, written either in block style or with brackets as in
+//! JSON. Anchors, tags and multi-line values are refused.
+//!
+//! Operators edit these files by hand when they recover a cluster, and a typing error could then produce a
+//! wrong Raft configuration. A general YAML library would hide such errors, for example by dropping a
+//! repeated key. This parser keeps every key with its line number, so that the caller can report the exact
+//! mistake.
 
-/// Line with a problem, and its description.
+/// Syntax error, as its line number and its description.
 pub type Problem = (usize, &'static str);
 
-/// Key with its value, which has no quotes.
+/// One key of a mapping and its value, with any quotes removed.
 #[derive(Debug)]
 pub struct Field {
-    /// Number of the line.
+    /// Number of the line that has the key.
     pub line: usize,
     /// Text before the colon.
     pub key: String,
-    /// Text after the colon. Empty if there is none, or if it is a list or a mapping.
+    /// Text after the colon. Empty if there is none, or if the value is a nested list or mapping.
     pub value: String,
 }
 
-/// Mapping that describes a server.
+/// Mapping that describes one server.
 #[derive(Debug)]
 pub struct Entry {
-    /// Number of the line in which it begins.
+    /// Number of the line in which the mapping starts.
     pub line: usize,
-    /// Its keys in the order of the file, also repeated ones.
+    /// Keys and values in the order of the file, including repeated keys.
     pub fields: Vec<Field>,
 }
 
-/// Content of a file.
+/// Parsed content of a file.
 #[derive(Debug, Default)]
 pub struct Document {
     /// Mappings in the order of the file.
     pub entries: Vec<Entry>,
-    /// First place that Go refuses or reads differently. Such a file still names addresses to try.
+    /// First place that go-dqlite would refuse or read differently. Such a file is still good enough as a
+    /// source of addresses to try.
     pub doubt: Option<Problem>,
 }
 
 const EXPECTED_FIELD: &str = "expected a line like \"Address: 10.0.0.1:9001\"";
 
-/// Parses a text whose lines end with line feeds.
+/// Parses a document. Its lines must end with line feeds.
 pub fn parse(text: &str) -> Result<Document, Problem> {
     let mut parser = Parser { rest: text, line: 1, column: 0, document: Document::default() };
     parser.document().map_err(|problem| (parser.line, problem))?;
@@ -111,7 +120,7 @@ impl<'a> Parser<'a> {
         if !self.rest.is_empty() && !self.rest.starts_with(['\n', '#']) {
             return Err("expected the end of the line after the quote");
         }
-        // The lines that are indented below a key without a value are its value.
+        // If a key has no value on its line, the lines that are indented below it are its value. Skip them.
         while value.is_empty()
             && self.skip_blanks()
             && (self.column > column || self.column == column && column > 0 && self.rest.starts_with("- "))
@@ -136,7 +145,7 @@ impl<'a> Parser<'a> {
         })
     }
 
-    /// Parses items with commas between them, and the bracket `end`.
+    /// Parses a comma-separated sequence of items, up to and including the closing bracket `end`.
     fn items(
         &mut self,
         end: &str,
@@ -161,7 +170,8 @@ impl<'a> Parser<'a> {
         if self.take(":") { Ok(key) } else { Err(EXPECTED_FIELD) }
     }
 
-    /// Parses a value. Without quotes, it ends at a comment, with the line, or at one of `ends`.
+    /// Parses a scalar. An unquoted scalar ends at a comment, at the end of the line, or at one of the
+    /// characters in `ends`.
     fn scalar(&mut self, ends: &str) -> Result<String, &'static str> {
         self.take_until(|c| !is_blank(c));
         if self.take("'") {
@@ -199,7 +209,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Skips blanks, line ends and comments. Returns whether anything follows.
+    /// Skips whitespace, line endings and comments. Returns whether any input remains.
     fn skip_blanks(&mut self) -> bool {
         loop {
             self.take_until(|c| !c.is_whitespace());
@@ -210,13 +220,14 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Skips a text if it comes next, and a blank or the end of the line after it.
+    /// Consumes `word` if it comes next and is followed by whitespace or the end of the input. Returns
+    /// whether it did.
     fn take_word(&mut self, word: &str) -> bool {
         let after = self.rest.strip_prefix(word);
         after.is_some_and(|after| after.chars().next().is_none_or(char::is_whitespace)) && self.take(word)
     }
 
-    /// Skips a text if it comes next.
+    /// Consumes `text` if it comes next. Returns whether it did.
     fn take(&mut self, text: &str) -> bool {
         let is_next = self.rest.starts_with(text);
         if is_next {
