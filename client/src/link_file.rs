@@ -1,20 +1,37 @@
-//! Link files: one line with the URI of a database of a cluster, which stands where a program expects its
-//! database file.
+//! Recognises, parses and formats link files.
+//!
+//! A link file is a small text file that stands in place of an SQLite database file, and names a database in
+//! a dqlite cluster. When an application with our SQLite extension opens that path, it works on the
+//! replicated database, so the application needs no change of its configuration. The file has one line with
+//! an SQLite URI:
 //!
 //! ```text
 //! file:app?vfs=dqlite&servers=10.0.0.1:9001,10.0.0.2:9001
 //! ```
 //!
-//! People and editors may add comments after `#`, empty lines and quotes, and may save it in UTF-16.
+//! People edit these files, so the parser also accepts comments after `#`, empty lines, quotes around the
+//! URI, and UTF-16.
 //!
-//! Plain SQLite refuses such a file as "not a database". It takes only files of 0 bytes or 1 byte for empty
+//! An SQLite without the extension refuses a link file as "not a database", instead of creating an
+//! unreplicated database in its place. This is because SQLite treats only files of 0 or 1 bytes as empty
 //! databases.
 //!
-//! Programs remove, empty, rename and copy their file. So `dqlite link` names the link's own path in it
-//! ([`ORIGINAL`]), and writes the line once more into a hidden *record* beside it, with the inode of the
-//! directory ([`DIRECTORY`]). Every release passes over parameters that begin with `_`.
+//! # Removed and copied link files
 //!
-//! The preloaded library compiles this file too, so it uses nothing else of the crate.
+//! Applications remove, truncate, rename and copy what they believe to be their database file. The command
+//! `dqlite link`, which writes link files, adds two safeguards:
+//!
+//! * It stores the file's own path in the URI ([`ORIGINAL`]). A link file at any other path is then known to
+//!   be a copy, which still leads to the original database.
+//! * It writes the line a second time into a hidden file in the same directory, the *record*, from which a
+//!   removed link file is restored. The record also has the inode of the directory ([`DIRECTORY`]), which
+//!   stays the same when the whole directory is moved.
+//!
+//! Both parameter names begin with `_`. Every release ignores unknown parameters of that form, so older
+//! releases can read such files.
+//!
+//! The `LD_PRELOAD` library of `dqlite run` compiles this source file too, so the file must not use anything
+//! else from this crate.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -22,31 +39,35 @@ use std::path::{Path, PathBuf};
 
 /// Name of the VFS, as in `vfs=dqlite`.
 pub const VFS_NAME: &str = "dqlite";
-/// Parameter with the id of the cluster that has answered. 0.1.0 passes over it.
+/// Parameter with the id of the cluster that responded when the link file was written. 0.1.0 ignores it.
 pub const CLUSTER_PARAMETER: &str = "_cluster";
-/// Largest link file. It has room for some hundred servers, and for the longest paths of two files.
+/// Maximum size of a link file in bytes. This leaves room for a few hundred servers and for two paths of
+/// maximum length.
 pub const LINK_BYTES_MAX: usize = 32 * 1024;
-/// Bytes at the start of a file that tell whether it is a link file. Comments may precede the URI.
+/// Number of bytes at the start of a file that decide whether it is a link file. Comments may precede the
+/// URI.
 pub const START_BYTES: usize = 4096;
-/// Parameter with the path at which the link was written. A link at another path is a copy.
+/// Parameter with the path at which the link file was written. A link file at another path is a copy.
 pub const ORIGINAL: &str = "_original";
-/// Parameter of a record with the inode of its directory, which stays when that is moved or mounted
-/// elsewhere.
+/// Parameter in the hidden record of a link file, with the inode of its directory. The inode stays the same
+/// when the directory is moved or mounted elsewhere.
 pub const DIRECTORY: &str = "_directory";
-/// Parameter that says whether a copy of the link may be used: `warn` or `refuse`.
+/// Parameter that says what happens when an application opens a copy of the link file: `warn` or `refuse`.
 pub const COPIES: &str = "copies";
 
 const SCHEME: &str = "file:";
 const BYTE_ORDER_MARK: &str = "\u{feff}";
 const DATABASE_START: &[u8] = b"SQLite format 3\0";
 
-/// Whether a file with this start is meant as a link file. No database starts like this.
+/// Returns whether a file that starts with these bytes is meant as a link file. It may still be invalid. No
+/// SQLite database starts like a link file.
 pub fn is_link(start: &[u8]) -> bool {
     if start.starts_with(DATABASE_START) {
         return false;
     }
     let text = text_of(start);
-    // After a comment the scheme alone proves little, and `dqlite link` replaces what counts as a link.
+    // After a comment or a quote, `file:` alone is weak evidence, so also require `vfs=dqlite`. A false match
+    // is dangerous, because `dqlite link` overwrites whatever counts as a link file.
     let has_uri = |(_, line): (usize, &str)| {
         let line = line.to_ascii_lowercase();
         line.starts_with(SCHEME) && line.contains("vfs=dqlite")
@@ -54,7 +75,8 @@ pub fn is_link(start: &[u8]) -> bool {
     text.trim_ascii_start().starts_with(SCHEME) || lines_of(&text).next().is_some_and(has_uri)
 }
 
-/// Decodes UTF-8 or UTF-16, with any line ends. Zeros at the end do not count, because a VFS pads with them.
+/// Decodes UTF-8 or UTF-16, and normalises the line endings. Trailing zero bytes are ignored, because a VFS
+/// pads a short read with zeros.
 fn text_of(content: &[u8]) -> String {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let units = content.chunks(2).map(|pair| unit([pair[0], pair.get(1).copied().unwrap_or(0)]));
@@ -68,7 +90,7 @@ fn text_of(content: &[u8]) -> String {
     text.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches('\0').replace("\r\n", "\n").replace('\r', "\n")
 }
 
-/// Returns the lines that are not empty with their numbers, without comments and enclosing quotes.
+/// Returns the non-empty lines with their line numbers, stripped of comments and enclosing quotes.
 fn lines_of(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let lines = text.lines().map(|line| {
         let line = line.split('#').next().unwrap_or(line).trim();
@@ -78,23 +100,27 @@ fn lines_of(text: &str) -> impl Iterator<Item = (usize, &str)> {
     (1..).zip(lines).filter(|(_, line)| !line.is_empty())
 }
 
-/// Whether the name of a database begins or ends with a blank or a quote, which is rarely meant.
+/// Returns whether a database name begins or ends with whitespace or a quote, which is rarely intended.
 pub fn has_stray_edge(name: &str) -> bool {
     let is_stray = |sign: char| sign.is_whitespace() || "\"'\u{200b}\u{feff}\u{201c}\u{201d}".contains(sign);
     name.trim_matches(is_stray) != name
 }
 
-/// Likely typing error in a valid link file. It keeps its meaning, because data may be stored under that.
+/// Probable typing error in a link file that is nevertheless valid. The link file keeps its literal meaning,
+/// because data may already be stored under the mistyped name.
 #[derive(Debug)]
 pub struct Typo {
-    /// Line, cause and remedy.
+    /// Message with the line number, the cause and the remedy.
     pub text: String,
-    /// Whether the link must not create its database.
+    /// Whether the link file must not be used to create its database.
     pub forbids_creation: bool,
 }
 
 impl Typo {
-    /// Examines a link file with its escapes, so that nothing counts which `dqlite link` has written.
+    /// Looks for a typing error in the content of a link file.
+    ///
+    /// This examines the text before its `%XX` escapes are decoded. `dqlite link` escapes unusual characters,
+    /// so a file that it has written is never reported.
     pub fn find(content: &[u8]) -> Option<Typo> {
         let text = text_of(content);
         let (number, line) = lines_of(&text).next()?;
@@ -119,7 +145,8 @@ impl Typo {
     }
 }
 
-/// Returns the path of the record of a link. It is hidden, so that `rm app.db*` spares it.
+/// Returns the path of the record, the hidden backup copy of a link file. For `app.db` it is
+/// `.app.db.dqlite`, which `rm app.db*` does not match.
 pub fn record_path(link: &Path) -> PathBuf {
     let mut name = OsString::from(".");
     name.push(link.file_name().unwrap_or_default());
@@ -127,7 +154,8 @@ pub fn record_path(link: &Path) -> PathBuf {
     link.with_file_name(name)
 }
 
-/// Whether a file name is a URI for this VFS. A SQLite with URIs turned off passes it on as a path.
+/// Returns whether a file name is a URI with `vfs=dqlite`. An SQLite that has URIs turned off passes such a
+/// name to the VFS as an ordinary path.
 pub fn is_uri(name: &[u8]) -> bool {
     let query =
         name.strip_prefix(SCHEME.as_bytes()).and_then(|rest| rest.splitn(2, |&byte| byte == b'?').nth(1));
@@ -136,23 +164,24 @@ pub fn is_uri(name: &[u8]) -> bool {
     })
 }
 
-/// Returns the URI that a file name is, or that ends it as in the path which SQLite reports for a URI.
+/// Returns the URI in a file name: either the whole name, or its last path component. The latter is the form
+/// of the path that SQLite reports for a URI.
 pub fn uri_in(name: &[u8]) -> Option<&[u8]> {
     let last_part = name.rsplit(|&byte| byte == b'/').next().unwrap_or(name);
     [name, last_part].into_iter().find(|text| is_uri(text))
 }
 
-/// URI of a database, with its escapes decoded.
+/// Parsed URI of a database, with its `%XX` escapes decoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Uri {
     /// Name of the database in its cluster.
     pub name: String,
-    /// Names and values of the parameters.
+    /// Names and values of the query parameters, in their original order.
     pub parameters: Vec<(String, String)>,
 }
 
 impl Uri {
-    /// Reads a link file.
+    /// Parses the content of a link file. The error message names the offending line.
     pub fn from_link(content: &[u8]) -> Result<Uri, String> {
         if content.len() > LINK_BYTES_MAX {
             return Err(format!("a link file has at most {LINK_BYTES_MAX} bytes"));
@@ -202,12 +231,12 @@ impl Uri {
         Ok(Uri { name: decode(path)?, parameters })
     }
 
-    /// Returns the value of a parameter.
+    /// Returns the value of the first parameter with this name.
     pub fn parameter(&self, name: &str) -> Option<&str> {
         self.pairs().find(|(other, _)| *other == name).map(|(_, value)| value)
     }
 
-    /// Adds a parameter, or replaces its value.
+    /// Sets the value of a parameter, and adds the parameter if it is missing.
     pub fn set(&mut self, name: &str, value: &str) {
         match self.parameters.iter_mut().find(|(other, _)| other == name) {
             Some((_, old)) => *old = value.into(),
@@ -223,7 +252,7 @@ impl Uri {
 
 impl fmt::Display for Uri {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Two slashes at the start of the name would introduce a host.
+        // Escape slashes, because two slashes at the start of the name would introduce a host.
         write!(f, "{SCHEME}{}", encode(&self.name).replace('/', "%2F"))?;
         for (position, (name, value)) in self.pairs().enumerate() {
             write!(f, "{}{}={}", if position == 0 { '?' } else { '&' }, encode(name), encode(value))?;
@@ -239,7 +268,8 @@ fn encode(text: &str) -> String {
         .collect()
 }
 
-/// Replaces the escapes. As in SQLite, a percent sign without two hexadecimal digits stands for itself.
+/// Decodes `%XX` escapes. As in SQLite, a percent sign that is not followed by two hexadecimal digits stands
+/// for itself.
 fn decode(text: &str) -> Result<String, String> {
     let mut rest = text.as_bytes();
     let mut bytes = Vec::new();

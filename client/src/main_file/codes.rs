@@ -1,32 +1,38 @@
-//! Result codes of SQLite that say what a failure of a transaction means.
+//! Defines which SQLite result code an application gets for each kind of failure when its own SQLite works on
+//! a replicated database.
+//!
+//! SQLite passes only a numeric code from its file layer to the application, and the application decides by
+//! that code whether to retry. So each failure of the cluster is mapped to the code that causes the right
+//! reaction. The `BUSY` codes invite a retry, and only `UNKNOWN` leaves open whether a commit has succeeded.
 //!
 //! | code | meaning |
 //! |---|---|
-//! | `BUSY` | another connection has the write lock |
-//! | `BUSY_RECOVERY` | the cluster cannot serve a call just now |
+//! | `BUSY` | another connection holds the write lock |
+//! | `BUSY_RECOVERY` | the cluster cannot serve the call at the moment |
 //! | `BUSY_SNAPSHOT` | the database has changed since the transaction began |
 //! | `READONLY` | the connection may not write |
-//! | `FULL` | the transaction or the disk has reached its limit |
-//! | `IOERR_READ` | a read has failed, and the transaction with it |
+//! | `FULL` | the transaction or the disk has reached its size limit |
+//! | `IOERR_READ` | a read has failed, and the whole transaction with it |
 //! | `IOERR_WRITE` | a write has failed, and nothing is committed |
-//! | `IOERR_LOCK` | a lock is refused for good |
-//! | `UNKNOWN` | a commit may or may not be stored |
+//! | `IOERR_LOCK` | a lock is refused permanently |
+//! | `UNKNOWN` | a commit may or may not have succeeded; this code is specific to dqlite |
 
 use crate::pages::Error;
 pub use crate::wire::result_code::int::*;
 
-/// Returns an error with one of SQLite's codes.
+/// Creates an error from an SQLite result code and a message.
 pub fn error(code: i32, message: impl Into<String>) -> Error {
     Error { code, message: message.into() }
 }
 
-/// Whether the call may be retried in the same transaction. Only a begin and a lock fail like this,
-/// unless the session is lasting.
+/// Returns whether the call may be retried within the same transaction. Only beginning a transaction and
+/// taking the write lock fail in this way, unless the session is resumable (see `Session::make_lasting`).
 pub fn is_busy(error: &Error) -> bool {
     error.code & 0xff == BUSY
 }
 
-/// Whether another writer was faster. This happens with a file too, and is not worth a report.
+/// Returns whether the error only means that another writer was faster. That also happens with a local file,
+/// so it is not worth reporting.
 pub fn is_contention(error: &Error) -> bool {
     matches!(error.code, BUSY | BUSY_SNAPSHOT)
 }

@@ -1,19 +1,31 @@
-//! Page 1 as a connection shows it to SQLite.
+//! Builds and adjusts page 1, which has the database header, before an application's own SQLite reads it from
+//! a replicated database.
 //!
-//! SQLite reloads its schema only if the schema cookie in page 1 has changed. But a cookie can return with
-//! another schema, after the database was deleted and created again or the cluster was recovered. SQLite
-//! would then write into the wrong b-trees. So whenever the history has a gap, the connection chooses an
-//! offset that makes the cookie higher than any that it has shown, and subtracts it again in commits.
+//! SQLite caches the schema, and reloads it only when the schema cookie (a counter in page 1) changes. With a
+//! local file, that counter only grows. In a cluster, the same value can come back with a different schema,
+//! after the database was deleted and created again, or after the cluster was recovered from an older state.
+//! SQLite would then keep its stale schema and write into the wrong b-trees.
+//!
+//! So whenever the history of the database may have such a gap, [`Cookie`] picks an offset that makes the
+//! cookie higher than any value that this connection has seen. It adds the offset when SQLite reads page 1,
+//! and subtracts it when SQLite commits page 1.
+//!
+//! For example, SQLite has seen the cookie 7. Then the database is replaced by a different one whose cookie
+//! is also 7. The offset becomes 1, so SQLite reads 8 and reloads its schema. If SQLite then creates a table
+//! and writes the cookie 9, the cluster stores 8.
+//!
+//! The module also builds page 1 for an [`empty`] database, and a [`placeholder`] for reads outside a
+//! transaction.
 
 use super::codes::{IOERR_WRITE, error};
 use crate::pages::{Error, PAGE_SIZE, Page};
 
 const MAGIC: &[u8] = b"SQLite format 3\0";
 const COOKIE_OFFSET: usize = 40;
-/// Offset of the last byte of the largest root page, which is 0 without `auto_vacuum`.
+/// Offset of the last byte of the header field "largest root page", which is 0 unless `auto_vacuum` is on.
 const LARGEST_ROOT_END: usize = 55;
-/// Number of cookies that are skipped after a failure. SQLite may have given them to changes of the schema
-/// that the connection has not seen.
+/// Number of cookie values that are skipped after a failure. SQLite may have used these values for schema
+/// changes that it never wrote to page 1 where this module could see them.
 const UNSEEN_COOKIES: u32 = 10_000;
 
 /// Returns page 1 of an empty database in WAL mode.
@@ -22,32 +34,35 @@ pub fn empty() -> Page {
     let page_size = (PAGE_SIZE as u16).to_be_bytes();
     page[..16].copy_from_slice(MAGIC);
     page[16..24].copy_from_slice(&[page_size[0], page_size[1], 2, 2, 0, 64, 32, 32]);
-    // The counter of changes, the size, and the counter for which the size is valid.
+    // Set three fields to 1: the file change counter, the size in pages, and the change counter for which
+    // that size is valid.
     for last_byte in [27, 31, 95] {
         page[last_byte] = 1;
     }
-    // The schema: a leaf without cells.
+    // The schema table is a leaf page without cells.
     page[100..107].copy_from_slice(&[0x0d, 0, 0, 0, 0, page_size[0], page_size[1]]);
     page
 }
 
-/// Changes the page size in a header. With 0, SQLite takes it for undecided.
+/// Sets the page size in a database header. SQLite takes 0 to mean that the page size is not decided yet.
 pub fn set_page_size(header: &mut [u8], bytes: usize) {
     header[16..18].copy_from_slice(&(bytes as u16).to_be_bytes());
 }
 
-/// Gives an [`empty`] database `auto_vacuum`.
+/// Enables `auto_vacuum` in page 1 of an [`empty`] database.
 pub(super) fn set_auto_vacuum(page: &mut Page) {
     page[LARGEST_ROOT_END] = 1;
 }
 
-/// Size in pages that a [`placeholder`] states.
+/// Size of the database in pages, as stated in a [`placeholder`].
 pub const PLACEHOLDER_PAGES: u32 = 2;
 
-/// Returns page 1 for a SQLite that has no transaction, and wants to learn page size and journal mode.
+/// Returns a substitute for page 1, for an SQLite connection that reads the header outside a transaction to
+/// learn the page size and the journal mode.
 ///
-/// The schema is in page 2, which cannot be read. So a SQLite that goes on without locks gets an error, and
-/// never an empty database. The counter of changes is that of no real page, so that none stays in its cache.
+/// The schema of this placeholder continues in page 2, which cannot be read. So if SQLite carries on without
+/// locks, it gets an error rather than an empty database. The file change counter has a value that no real
+/// page has, so SQLite keeps nothing from the placeholder in its cache.
 pub fn placeholder(is_in_wal_mode: bool) -> Page {
     let mut page = empty();
     let format_version = if is_in_wal_mode { 2 } else { 1 };
@@ -57,23 +72,23 @@ pub fn placeholder(is_in_wal_mode: bool) -> Page {
     }
     page[28..32].copy_from_slice(&PLACEHOLDER_PAGES.to_be_bytes());
     set_cookie(&mut page, u32::MAX);
-    // The root of the schema is an interior page without cells.
+    // The root of the schema table is an interior page without cells, whose only child is page 2.
     let content_start = (PAGE_SIZE as u16).to_be_bytes();
     page[100..108].copy_from_slice(&[0x05, 0, 0, 0, 0, content_start[0], content_start[1], 0]);
     page[108..112].copy_from_slice(&PLACEHOLDER_PAGES.to_be_bytes());
     page
 }
 
-/// Marks the database as one in WAL mode, whichever journal mode its writer has asked for.
+/// Marks the database as being in WAL mode, whichever journal mode the application has asked for.
 pub fn set_wal_mode(page: &mut Page) {
     page[18..20].fill(2);
 }
 
-/// Reason for which an encrypted database is refused.
+/// Explanation of why an encrypted database is refused.
 pub const ENCRYPTED: &str = "the program encrypts its database, but the nodes must be able to read the \
     pages: remove its key, and encrypt the disks of the nodes instead";
 
-/// Returns the error for a database with pages of another size.
+/// Returns the error for an application that writes pages of a different size than the cluster uses.
 pub(super) fn wrong_page_size(bytes: u32) -> Error {
     let problem = format!(
         "the program writes pages of {bytes} bytes, but those of a cluster have {PAGE_SIZE}: remove \
@@ -82,7 +97,8 @@ pub(super) fn wrong_page_size(bytes: u32) -> Error {
     error(IOERR_WRITE, problem)
 }
 
-/// Checks page 1 of a commit.
+/// Checks that page 1 of a commit starts with SQLite's magic string. Otherwise the application encrypts its
+/// database.
 pub(super) fn check(page: &Page) -> Result<(), Error> {
     if !page.starts_with(MAGIC) {
         return Err(error(IOERR_WRITE, format!("nothing was committed: {ENCRYPTED}")));
@@ -90,34 +106,36 @@ pub(super) fn check(page: &Page) -> Result<(), Error> {
     Ok(())
 }
 
-/// Difference between the schema cookie of the database and the one that SQLite sees.
+/// Translates between the schema cookie that the cluster stores and the cookie that one SQLite connection
+/// sees.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Cookie {
-    /// Number that is added to the cookie of the database.
+    /// Number that is added to the stored cookie before SQLite sees it.
     pub offset: u32,
-    /// Highest cookie that SQLite has seen.
+    /// Highest cookie that SQLite has read or written.
     pub highest_shown: Option<u32>,
-    /// Number of cookies to skip, if the next page that is shown determines the offset.
+    /// If set, the next call of [`Cookie::show`] picks a new offset, and skips this many cookie values above
+    /// `highest_shown`.
     pub gap: Option<u32>,
 }
 
 impl Cookie {
-    /// Records that the database may have been replaced.
+    /// Records that the database may have been replaced, so that SQLite must reload its schema.
     pub fn note_gap(&mut self) {
         self.gap.get_or_insert(0);
     }
 
-    /// Records that SQLite may have a schema that was never committed.
+    /// Records that SQLite may have cached a schema that was never committed.
     pub fn note_failure(&mut self) {
         self.gap = Some(UNSEEN_COOKIES);
     }
 
-    /// Records that the database is the one that SQLite knows.
+    /// Records that the database is still the one that SQLite knows, so that no new offset is needed.
     pub fn close_gap(&mut self) {
         self.gap = None;
     }
 
-    /// Turns page 1 of the database into the one for SQLite.
+    /// Converts page 1 as the cluster stores it into the page that SQLite reads.
     pub fn show(&mut self, page: &mut Page) {
         let stored = cookie(page);
         if let Some(skipped) = self.gap.take() {
@@ -128,7 +146,7 @@ impl Cookie {
         self.highest_shown = self.highest_shown.max(Some(cookie(page)));
     }
 
-    /// Turns page 1 of SQLite into the one for the database.
+    /// Converts page 1 as SQLite has written it into the page that the cluster stores.
     pub fn store(&mut self, page: &mut Page) {
         self.highest_shown = self.highest_shown.max(Some(cookie(page)));
         set_cookie(page, cookie(page).wrapping_sub(self.offset));

@@ -1,11 +1,26 @@
-//! Main file of a database of a cluster, as one connection of a program's own SQLite sees it. The extension
-//! and `dqlite mount` build on it, with its [`wal`] and its [`Phase`]; each adds the WAL-index and the locks.
+//! Presents a replicated database to one connection of an application's own SQLite as an ordinary database
+//! file.
 //!
-//! * In a transaction the file is the state of the database at its beginning, or after its last commit.
-//! * A read that fails ends the transaction for good: its later reads, its write lock and its commit fail
-//!   too. SQLite and its extensions sometimes go on after such an error.
+//! An application can keep its own SQLite and still use a cluster, through our SQLite extension or through
+//! the FUSE file system of `dqlite mount`. Either way, SQLite believes that it works on a local database in
+//! WAL mode: it reads pages from the main database file, and commits by appending pages to a write-ahead log
+//! (WAL). This module emulates those two files for both front ends. Each front end adds the WAL-index and the
+//! file locks.
 //!
-//! It has no input and output but through its [`Source`].
+//! [`MainFile`] gives SQLite two guarantees:
+//!
+//! * During a transaction, the file shows the state of the database at the start of the transaction, or after
+//!   the connection's own last commit. Commits of other clients stay invisible.
+//! * After a read has failed, the whole transaction fails: its later reads, its request for the write lock,
+//!   and its commit. SQLite and its extensions sometimes carry on after a read error, and could otherwise
+//!   commit a result that is based on a missing page.
+//!
+//! The module does no I/O of its own. It gets and commits pages through the trait [`Source`], which normally
+//! leads to the cluster.
+//!
+//! * [`wal`] stores what SQLite writes to the WAL, and detects commits.
+//! * [`first_page`] adjusts the database header, so that SQLite never keeps a stale schema.
+//! * [`codes`] lists the SQLite result codes that failures map to.
 
 pub mod codes;
 pub mod first_page;
@@ -21,45 +36,48 @@ use crate::pages::CommitTicket;
 use codes::{IOERR_READ, is_busy};
 use first_page::Cookie;
 
-/// Phase of the transaction of a connection, as its locks on the WAL-index show it.
+/// Phase of a connection's transaction, as inferred from SQLite's locks on the WAL-index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Phase {
     /// No transaction is open. A checkpoint may hold locks.
     #[default]
     Idle,
-    /// The header of the index has changed, so SQLite is about to release its read lock and take it again.
+    /// The header of the WAL-index has changed, so SQLite is about to release its read lock and take it
+    /// again.
     Relocking,
-    /// SQLite has a read lock.
+    /// SQLite holds a read lock.
     Reading,
-    /// SQLite has the write lock.
+    /// SQLite holds the write lock.
     Writing,
 }
 
-/// Transactions of one SQLite connection.
+/// The main database file as one SQLite connection sees it, across all its transactions.
 pub struct MainFile {
     source: Box<dyn Source>,
-    /// The state for which SQLite has its cache and the header of the WAL-index.
+    /// The state of the database that SQLite's page cache and the header of its WAL-index belong to. `None`
+    /// if the transaction has failed, or if SQLite must drop its cache.
     view: Option<View>,
-    /// Generation of the latest view, also if that is not valid any more.
+    /// [`View::generation`] of the latest view, even if that view has been invalidated.
     generation: Option<u64>,
     cookie: Cookie,
-    /// Reason for which the transaction has failed for good.
+    /// Reason why the current transaction has failed permanently.
     failure: Option<Error>,
-    /// Whether the database has `auto_vacuum` as long as it does not exist.
+    /// Whether page 1 shows `auto_vacuum` as enabled while the database does not exist yet.
     begins_with_auto_vacuum: bool,
 }
 
 /// Result of [`MainFile::begin_read`].
 #[derive(Debug, Clone, Copy)]
 pub struct Begun {
-    /// The state that the transaction reads.
+    /// The state of the database that the transaction reads.
     pub view: View,
-    /// Whether SQLite's cache is that of another state. The caller must then give it an empty WAL.
+    /// Whether SQLite's page cache belongs to a different state. The caller must then present an empty WAL to
+    /// SQLite.
     pub has_changed: bool,
 }
 
 impl MainFile {
-    /// Returns a file without a transaction.
+    /// Creates a file that has no open transaction.
     pub fn new(source: Box<dyn Source>) -> MainFile {
         MainFile {
             source,
@@ -71,12 +89,16 @@ impl MainFile {
         }
     }
 
-    /// Returns a file without a transaction, for a SQLite that another process has served.
+    /// Creates a file that has no open transaction, for an SQLite connection that another process has served
+    /// until now. `cookie` is the state of the schema cookie from that process.
     pub fn resume(source: Box<dyn Source>, cookie: Cookie) -> MainFile {
         MainFile { cookie, ..MainFile::new(source) }
     }
 
-    /// Continues a transaction at its bookmark. `size` counts if a commit has overtaken that.
+    /// Continues a transaction at the state that `bookmark` names.
+    ///
+    /// `size` is the size of the database in pages. It is used only if the connection's own commit has
+    /// superseded the bookmark. `ticket` identifies a commit that may already have been sent.
     pub fn return_to(&mut self, bookmark: Bookmark, size: u32, ticket: Option<CommitTicket>) {
         self.source.resume(bookmark, ticket);
         let view = View { exists: bookmark.exists, size, ..View::default() };
@@ -84,23 +106,23 @@ impl MainFile {
         self.view = Some(if bookmark.is_overtaken { view } else { known });
     }
 
-    /// Whether [`MainFile::view`] succeeds.
+    /// Returns whether [`MainFile::view`] would succeed.
     #[inline]
     pub fn has_view(&self) -> bool {
         self.view.is_some()
     }
 
-    /// Returns the state of the schema cookie.
+    /// Returns the state of the schema cookie translation.
     pub fn cookie(&self) -> &Cookie {
         &self.cookie
     }
 
-    /// Returns the source, for the calls that do not depend on the view.
+    /// Returns the source of the pages, for calls that do not depend on the current view.
     pub fn source(&mut self) -> &mut dyn Source {
         &mut *self.source
     }
 
-    /// Begins a read transaction on the newest state. [`Source::end`] ends it.
+    /// Begins a read transaction on the newest state of the database. [`Source::end`] ends it.
     #[inline]
     pub fn begin_read(&mut self) -> Result<Begun, Error> {
         let view = self.source.begin_read().inspect_err(|_| self.source.end())?;
@@ -112,7 +134,9 @@ impl MainFile {
         Ok(Begun { view, has_changed })
     }
 
-    /// Begins again for a SQLite that cannot be made to drop its cache, which is that of this digest.
+    /// Begins a new read transaction for an SQLite connection that cannot be made to drop its page cache.
+    /// Fails unless the database still has the content with this `digest` (checksum), to which that cache
+    /// belongs.
     pub fn continue_at(&mut self, digest: u64) -> Result<(), Error> {
         if self.begin_read()?.view.version.digest == digest {
             self.cookie.close_gap();
@@ -126,39 +150,44 @@ impl MainFile {
         Err(changed)
     }
 
-    /// Returns the state that SQLite knows, or the reason for which the transaction has failed.
+    /// Returns the state of the database that SQLite currently sees, or the reason why the transaction has
+    /// failed.
     #[inline]
     pub fn view(&self) -> Result<View, Error> {
         let unexplained = || error(IOERR_READ, "the transaction has failed: end it, and begin another");
         self.view.ok_or_else(|| self.failure.clone().unwrap_or_else(unexplained))
     }
 
-    /// Makes the next transaction report a change, because SQLite has lost its WAL-index.
+    /// Makes the next transaction report a changed database. Call this when SQLite has lost its WAL-index.
     pub fn forget_view(&mut self) {
         self.view = None;
     }
 
-    /// Says between transactions whether the database has `auto_vacuum` if this connection creates it.
-    /// Returns whether SQLite must read page 1 again for that.
+    /// Sets whether the database gets `auto_vacuum` if this connection creates it. Must be called between
+    /// transactions. Returns whether SQLite must read page 1 again to see the setting.
     pub fn begin_with_auto_vacuum(&mut self, is_on: bool) -> bool {
         let has_changed = std::mem::replace(&mut self.begins_with_auto_vacuum, is_on) != is_on;
         has_changed && self.view.take_if(|view| !view.exists).is_some()
     }
 
-    /// Makes the rest of the transaction fail, and the next one begin with empty caches. This is for a SQLite
-    /// whose idea of the database differs from that of the cluster.
+    /// Makes the rest of the transaction fail, and makes SQLite drop its page cache and its schema before the
+    /// next transaction. Call this when SQLite's idea of the database may differ from the cluster's.
     pub fn invalidate(&mut self) {
         self.view = None;
         self.cookie.note_failure();
     }
 
-    /// Does what [`MainFile::invalidate`] does, and keeps the reason for the calls that fail later.
+    /// Works like [`MainFile::invalidate`], and also stores the error that later calls in this transaction
+    /// return.
     pub fn fail(&mut self, reason: &Error) {
         self.invalidate();
         self.failure = Some(reason.clone());
     }
 
-    /// Reads in a transaction. Returns false if the file ends before the buffer is full; the rest is zeros.
+    /// Reads from the file during a transaction. Returns `false` if the file ends before the buffer is full,
+    /// and fills the rest with zeros.
+    ///
+    /// Any error other than a busy error makes the whole transaction fail.
     pub fn read(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
         self.read_pages(offset, buffer).inspect_err(|error| {
             if !is_busy(error) {
@@ -203,11 +232,12 @@ impl MainFile {
         self.source.lock()
     }
 
-    /// Commits pages as SQLite has written them, in the order of their frames, and the new size.
+    /// Commits a transaction. `pages` are the pages as SQLite has written them, in the order of their WAL
+    /// frames, and `size` is the new size of the database in pages.
     pub fn commit(&mut self, size: u32, pages: Vec<(u32, &Page)>) -> Result<(), Error> {
         self.view()?;
         let mut first_page;
-        // A binding of its own lets the list borrow the changed page.
+        // The new binding has a shorter lifetime, so that the list can borrow the local `first_page`.
         let mut pages = pages;
         if let Some(position) = pages.iter().rposition(|(number, _)| *number == 1) {
             first_page = *pages[position].1;
@@ -216,9 +246,11 @@ impl MainFile {
             first_page::set_wal_mode(&mut first_page);
             pages[position].1 = &first_page;
         }
-        // SQLite keeps its cache and its schema, which are those of the new state.
+        // SQLite keeps its page cache and its schema after its own commit, and both belong to the new state.
         let view = self.view.insert(self.source.commit(size, &pages)?);
-        // The source follows the history from the state before, so it cannot tell whether this one is in it.
+        // The version after the commit is unknown. The source keeps following the history from the state
+        // before the commit, so it cannot tell whether a later state descends from this one. Treat that as a
+        // gap in the history.
         if view.version == Version::default() {
             self.generation = None;
         }
@@ -226,7 +258,7 @@ impl MainFile {
     }
 }
 
-/// Returns the offset of a page in the main file.
+/// Returns the byte offset of a page in the main file. Page numbers start at 1.
 pub fn page_offset(number: u32) -> u64 {
     u64::from(number.saturating_sub(1)) * PAGE_SIZE as u64
 }

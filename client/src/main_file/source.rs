@@ -1,41 +1,51 @@
-//! Where the pages of a connection come from and go to: a cluster, or memory in a trial or a test.
+//! Defines [`Source`], the interface through which the emulated database file of an SQLite connection reads
+//! and commits pages.
+//!
+//! When an application's own SQLite works on a replicated database, the parent module emulates its database
+//! file. In production the pages come from the cluster, through a [`Session`]. The trait exists so that the
+//! same emulation can also run on pages in memory. Tests use that. So does the SQLite extension, which tries
+//! a commit in memory at startup to check that it understands the application's SQLite release.
 
 use std::time::Duration;
 
 use crate::pages::{Bookmark, CommitTicket, Error, Page, Session, View};
 
-/// Transactions of one connection on the pages of a database. [`Session`] describes each method.
+/// Transactions of one connection on the pages of a database. The methods of [`Session`] with the same names
+/// have the details.
 pub trait Source: Send {
-    /// Begins a read transaction on the newest state.
+    /// Begins a read transaction on the newest state of the database.
     fn begin_read(&mut self) -> Result<View, Error>;
-    /// Copies a part of a page.
+    /// Fills `buffer` with the part of page `number` that starts at `offset`.
     fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error>;
-    /// Takes the write lock for the state that is being read, without waiting.
+    /// Takes the write lock for the open read transaction, without waiting.
     fn lock(&mut self) -> Result<(), Error>;
-    /// Waits for the write lock before a transaction. Returns whether it is held.
+    /// Waits up to `limit` for the write lock, before a transaction begins. Returns whether the lock is now
+    /// held.
     fn wait_for_lock(&mut self, limit: Duration) -> Result<bool, Error>;
-    /// Stores pages and the new size, and releases the write lock. Reading continues on the new state.
+    /// Commits these pages and the new `size` in pages, and releases the write lock. The read transaction
+    /// continues on the new state.
     fn commit(&mut self, size: u32, pages: &[(u32, &Page)]) -> Result<View, Error>;
     /// Releases the write lock if it is held.
     fn unlock(&mut self);
-    /// Says whether the write lock stays between transactions.
+    /// Sets whether the write lock is kept between transactions, as in SQLite's exclusive locking mode.
     fn keep_lock(&mut self, keeps: bool);
     /// Ends the read transaction, and releases the write lock if it is held.
     fn end(&mut self);
 
-    /// Returns the state that is being read. This and the next methods are for sources that last.
+    /// Returns the state that the transaction reads. This method and the following ones matter only for
+    /// sources whose transactions can pass to another process.
     fn bookmark(&self) -> Bookmark {
         Bookmark::default()
     }
-    /// Continues a transaction of another process.
+    /// Continues a transaction that another process has begun.
     fn resume(&mut self, _: Bookmark, _: Option<CommitTicket>) {}
-    /// Makes the open transaction a writer without asking for the lock.
+    /// Turns the open transaction into a write transaction without asking for the lock.
     fn assume_lock(&mut self) {}
-    /// Takes the write lock again if it is lost.
+    /// Takes the write lock again if it has been lost.
     fn renew_lock(&mut self) -> Result<(), Error> {
         Ok(())
     }
-    /// Writes for no holder of a lock from now on.
+    /// Stops sending a fencing token with writes.
     fn forget_token(&mut self) {}
 }
 

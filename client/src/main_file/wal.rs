@@ -1,20 +1,33 @@
-//! WAL of one connection (sqlite.org/fileformat.html), without input and output.
+//! Emulates the write-ahead log (WAL) of one SQLite connection in memory, and detects when SQLite commits.
+//!
+//! When an application's own SQLite works on a replicated database, SQLite still commits by appending pages
+//! to what it believes is its WAL file. There is no call that says "commit now". So [`Wal`] collects the
+//! written frames and recognises the write that completes a transaction. The caller then sends the pages to
+//! the cluster before it lets that write return. This module does no I/O. The format is described at
+//! sqlite.org/fileformat.html:
 //!
 //! ```text
 //! file     header (32 bytes) | committed frames | open frames
 //! header   magic (4), version (4), page size (4), counter (4), salts (8), checksum (8)
-//! frame    page number (4), size of the database if it commits or 0 (4), salts (8), checksum (8), page
+//! frame    page number (4), database size in a commit frame, else 0 (4), salts (8), checksum (8), page
 //! ```
 //!
-//! A transaction commits at the write that completes a frame with a size, because an error of that write
-//! makes SQLite roll back. Salts and checksums then hold for all its frames; see [`Wal::verify`].
+//! # The moment of the commit
 //!
-//! The exception is a commit frame without salts. SQLite writes one after it has overwritten a page, and adds
-//! the checksums afterwards. Before 3.50.2 it may forget them after `ROLLBACK TO`, and still report the
-//! commit. So nothing waits for them.
+//! A transaction commits at the write that completes a commit frame, which is a frame with a nonzero size. If
+//! the cluster refuses the commit, that write can fail, and its error makes SQLite roll back. At that moment,
+//! the salts and checksums of all frames of the transaction are valid (see [`Wal::verify`]).
 //!
-//! Only the frames of the open and of the last transaction are in memory. Of the others SQLite reads only the
-//! newest frame of a page, which equals the page of the database, so their page numbers are enough.
+//! The exception is a commit frame without salts. SQLite writes such a frame if it has overwritten an earlier
+//! frame of the same transaction, and adds the checksums afterwards. Before 3.50.2, SQLite may forget to add
+//! them after `ROLLBACK TO`, and still report a successful commit. So the commit does not wait for the
+//! checksums.
+//!
+//! # Memory
+//!
+//! Only the frames of the open transaction and of the last committed transaction are kept. From older frames,
+//! SQLite reads only the newest frame of each page, and that frame equals the page in the database. So for
+//! older frames it is enough to remember their page numbers.
 
 use std::ops::Range;
 
@@ -25,16 +38,16 @@ use super::first_page::wrong_page_size;
 use super::{Error, PAGE_SIZE, Page, error};
 use crate::config::TRANSACTION_PAGES_MAX;
 
-/// Size of the header of the file.
+/// Size of the header of the WAL file.
 pub const HEADER_BYTES: usize = 32;
 /// Size of the header of a frame.
 pub const FRAME_HEADER_BYTES: usize = 24;
-/// Size of a frame with its header.
+/// Size of a frame, including its header.
 pub const FRAME_BYTES: usize = FRAME_HEADER_BYTES + PAGE_SIZE;
-/// Number of frames of a very large transaction between two looks at the free memory: 4 MiB.
+/// A very large transaction checks the free memory after every this many frames (4 MiB).
 const MEMORY_LOOK_FRAMES: usize = 1024;
 
-/// Magic number of a WAL whose checksums read little-endian words. The next one is for big-endian words.
+/// Magic number of a WAL whose checksums use little-endian words. `MAGIC + 1` stands for big-endian words.
 pub const MAGIC: u32 = 0x377f_0682;
 const HEADER_SALTS: Range<usize> = 16..24;
 const HEADER_CHECKSUM: Range<usize> = 24..32;
@@ -43,8 +56,10 @@ const FRAME_CHECKSUM: Range<usize> = 16..24;
 
 struct Frame {
     bytes: Box<[u8; FRAME_BYTES]>,
-    /// End of the part that SQLite writes last: up to 3.53 the page, later the header. The first write to the
-    /// frame tells. The content cannot, because it may be left over from a savepoint that was rolled back.
+    /// End offset of the part of the frame that SQLite writes last: the page up to SQLite 3.53, and the frame
+    /// header in later releases. The first write to the frame reveals the order. The content of the frame
+    /// cannot reveal whether the frame is complete, because it may be left over from a savepoint that was
+    /// rolled back.
     last_part_end: usize,
 }
 
@@ -62,50 +77,55 @@ impl Frame {
     }
 }
 
-/// Transaction whose last frame is complete.
+/// Transaction whose commit frame SQLite has completely written.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Commit {
-    /// Size of the database in pages.
+    /// Size of the database in pages after the transaction.
     pub size: u32,
-    /// Whether SQLite still has to add the checksums.
+    /// Whether SQLite has yet to add the checksums to the frames.
     pub lacks_checksums: bool,
     frames: usize,
 }
 
-/// Frames of a connection.
+/// In-memory WAL file of one SQLite connection.
 #[derive(Default)]
 pub struct Wal {
     header: [u8; HEADER_BYTES],
-    /// Page numbers of the committed frames.
+    /// Page number of each committed frame.
     committed: Vec<u32>,
-    /// Header of the last committed frame, from whose checksum those of the next transaction follow.
+    /// Header of the last committed frame. The checksums of the next transaction continue from its checksum.
     last_header: [u8; FRAME_HEADER_BYTES],
-    /// Frames at the end of `committed`, until their read transaction ends. After a commit was retried, the
-    /// page client may not know the state that it has led to.
+    /// Content of the frames at the end of `committed`, kept until their read transaction ends. SQLite cannot
+    /// always read these pages from the cluster instead: after a retried commit, the client may not know
+    /// which version the commit has produced.
     last: Vec<Frame>,
     open: Vec<Frame>,
-    /// Whether the write transaction has committed, and SQLite has not released its lock yet.
+    /// Whether the write transaction has committed, but SQLite has not released its write lock yet.
     has_committed: bool,
-    /// Whether another process has got the header, and the checksums so far.
+    /// Whether this WAL was taken over from another process, which received the file header and the earlier
+    /// checksums.
     is_resumed: bool,
 }
 
-/// State of a WAL apart from its frames and their page numbers.
+/// State of a [`Wal`] other than its frames and their page numbers. It is used to pass the WAL to another
+/// process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Outline {
-    /// Number of the committed frames.
+    /// Number of committed frames.
     pub committed: usize,
-    /// Number of the frames after them.
+    /// Number of frames of the open transaction, which follow the committed frames.
     pub open: usize,
-    /// Whether SQLite writes the page of a frame before its header.
+    /// Whether SQLite writes the page of a frame before the frame's header.
     pub writes_page_first: bool,
     /// Whether the write transaction has committed.
     pub has_committed: bool,
 }
 
 impl Wal {
-    /// Continues a WAL of another process. `committed` has the page numbers, with 0 for an unknown one.
-    /// `frames` are the open ones, after any number of the last committed ones.
+    /// Rebuilds a WAL that another process has served until now.
+    ///
+    /// `committed` has the page number of each committed frame, or 0 where the number is unknown. `frames`
+    /// has the content of any number of the last committed frames, followed by all open frames.
     pub fn resume(outline: Outline, committed: Vec<u32>, frames: Vec<Box<[u8; FRAME_BYTES]>>) -> Wal {
         let last_part_end = if outline.writes_page_first { FRAME_HEADER_BYTES } else { FRAME_BYTES };
         let mut last: Vec<_> = frames.into_iter().map(|bytes| Frame { bytes, last_part_end }).collect();
@@ -120,7 +140,7 @@ impl Wal {
         }
     }
 
-    /// Returns the state for [`Wal::resume`].
+    /// Returns the state that [`Wal::resume`] needs in addition to the frames.
     pub fn outline(&self) -> Outline {
         Outline {
             committed: self.committed.len(),
@@ -130,12 +150,12 @@ impl Wal {
         }
     }
 
-    /// Returns the page numbers of the committed frames.
+    /// Returns the page number of each committed frame.
     pub fn page_numbers(&self) -> &[u32] {
         &self.committed
     }
 
-    /// Whether an offset is in a committed frame.
+    /// Returns whether a file offset lies in a committed frame.
     pub fn is_committed(&self, offset: u64) -> bool {
         locate(offset, 0).is_some_and(|(frame, _)| frame < self.committed.len())
     }
@@ -145,32 +165,34 @@ impl Wal {
         self.committed.len()
     }
 
-    /// Returns the number of all frames.
+    /// Returns the number of frames, both committed and open.
     pub fn frames(&self) -> usize {
         self.committed.len() + self.open.len()
     }
 
-    /// Returns the size of the file.
+    /// Returns the size of the file in bytes.
     pub fn bytes(&self) -> u64 {
         HEADER_BYTES as u64 + self.frames() as u64 * FRAME_BYTES as u64
     }
 
-    /// Returns the memory that the next frame takes beside its own bytes.
+    /// Returns how much memory appending the next frame would allocate, in addition to the frame itself.
     pub fn growth_bytes(&self) -> usize {
         if self.open.len() == self.open.capacity() { 2 * size_of_val(&*self.open) } else { 0 }
     }
 
-    /// Whether the open write transaction is in the cluster.
+    /// Returns whether the cluster has committed the current write transaction.
     pub fn has_committed(&self) -> bool {
         self.has_committed
     }
 
-    /// Whether SQLite has begun a commit frame that was not recognised as complete.
+    /// Returns whether SQLite has started to write a commit frame that has not been sent to the cluster,
+    /// because it was not recognised as complete.
     pub fn has_unsent_commit(&self) -> bool {
         !self.has_committed && self.open.iter().any(|frame| frame.size() != 0)
     }
 
-    /// Stores what SQLite writes. Returns the transaction if the write completes it.
+    /// Stores a write of SQLite. If the write completes a commit frame, returns the transaction, which the
+    /// caller must send to the cluster.
     pub fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<Option<Commit>, Error> {
         if offset == 0 {
             return self.restart(bytes).map(|()| None);
@@ -196,7 +218,7 @@ impl Wal {
         Ok(Some(commit))
     }
 
-    /// Takes a new header, with which SQLite begins an empty WAL.
+    /// Handles a write of the file header, with which SQLite starts a new, empty WAL.
     fn restart(&mut self, bytes: &[u8]) -> Result<(), Error> {
         let header: [u8; HEADER_BYTES] = bytes.try_into().map_err(|_| unexpected(0, bytes.len()))?;
         if self.has_committed || word(&header, 0) & !1 != MAGIC {
@@ -222,7 +244,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Takes a write to a committed frame. Only the headers of the commit that has just been made may change.
+    /// Handles a write to a committed frame. Such a write is allowed only right after a commit and only to
+    /// frame headers, where SQLite fills in the checksums. Returns whether the write is allowed.
     fn correct_checksum(&mut self, frame: usize, part: Range<usize>, bytes: &[u8]) -> Option<Option<Commit>> {
         if !self.has_committed || part.end > FRAME_HEADER_BYTES {
             return None;
@@ -233,7 +256,8 @@ impl Wal {
         Some(None)
     }
 
-    /// Takes a copy of the commit frame. With `psow=0`, SQLite fills the rest of a sector with these.
+    /// Handles a commit frame that follows a finished commit. With `psow=0`, SQLite pads the rest of a disk
+    /// sector with copies of the commit frame. Returns whether the frame is such a copy.
     fn take_padding(&mut self) -> Option<Option<Commit>> {
         let copy = self.open.pop()?;
         let is_original = |frame: &Frame| frame.bytes[..8] == copy.bytes[..8] && frame.page() == copy.page();
@@ -245,8 +269,10 @@ impl Wal {
         Some(None)
     }
 
-    /// Checks salts and checksums of a transaction, as recovery would. The mount needs this, because any
-    /// program can write to it. The extension has tried its SQLite, and confirms each commit.
+    /// Checks the salts and the checksums of a transaction, as SQLite's WAL recovery would.
+    ///
+    /// `dqlite mount` needs this check, because any process can write to its files. The SQLite extension does
+    /// not: it has tested the application's SQLite at startup, and it confirms each commit.
     pub fn verify(&self, commit: &Commit) -> Result<(), Error> {
         if commit.lacks_checksums || self.is_resumed || self.checksums_hold(&self.open[..commit.frames]) {
             return Ok(());
@@ -268,12 +294,13 @@ impl Wal {
         })
     }
 
-    /// Returns the pages of a transaction with their numbers, in the order of the frames.
+    /// Returns the pages of a transaction with their page numbers, in the order of their frames.
     pub fn pages(&self, commit: &Commit) -> Vec<(u32, &Page)> {
         self.open[..commit.frames].iter().map(|frame| (frame.number(), frame.page())).collect()
     }
 
-    /// Records that the cluster has the transaction, and frees the pages of the one before.
+    /// Records that the cluster has committed the transaction, and frees the pages of the previous
+    /// transaction.
     pub fn mark_sent(&mut self, commit: &Commit) {
         self.last = std::mem::take(&mut self.open);
         self.last.truncate(commit.frames);
@@ -281,7 +308,7 @@ impl Wal {
         self.has_committed = true;
     }
 
-    /// Counts the frames of `last` from this position on as committed.
+    /// Marks the frames in `last` as committed, from the position `first` on.
     fn note_committed(&mut self, first: usize) {
         self.committed.extend(self.last[first..].iter().map(Frame::number));
         if let Some(frame) = self.last.last() {
@@ -289,18 +316,19 @@ impl Wal {
         }
     }
 
-    /// Drops the frames that were not sent.
+    /// Ends the write transaction, and drops any frames that were not committed.
     pub fn end_write(&mut self) {
         self.open = Vec::new();
         self.has_committed = false;
     }
 
-    /// Frees the pages of the last commit.
+    /// Ends the read transaction, and frees the pages of the last commit.
     pub fn end_read(&mut self) {
         self.last = Vec::new();
     }
 
-    /// Fills a buffer. For a page that is not in memory it returns the page's number instead.
+    /// Serves a read of SQLite by filling `buffer`. If SQLite reads the page of a frame that is no longer in
+    /// memory, returns the page number instead, and the caller must read that page from the database.
     pub fn read(&self, offset: u64, buffer: &mut [u8]) -> Result<Option<u32>, Error> {
         let length = buffer.len();
         let in_header =
@@ -323,14 +351,15 @@ impl Wal {
         } else if part.end > FRAME_HEADER_BYTES && !self.has_committed {
             return Err(unexpected(offset, length));
         } else {
-            // SQLite reads these after a commit, to correct checksums that nobody needs.
+            // After a commit, SQLite reads frames to correct their checksums. Nothing uses those checksums,
+            // so zeros will do.
             buffer.fill(0);
         }
         Ok(None)
     }
 }
 
-/// Continues a checksum of the WAL format over bytes whose length is a multiple of 8.
+/// Continues a WAL checksum over `bytes`, whose length must be a multiple of 8.
 pub fn checksum([mut first, mut second]: [u32; 2], bytes: &[u8], is_big_endian: bool) -> [u32; 2] {
     let decode = if is_big_endian { u32::from_be_bytes } else { u32::from_le_bytes };
     for &[a, b, c, d, e, f, g, h] in bytes.chunks_exact(8).filter_map(<[u8]>::first_chunk::<8>) {
@@ -344,7 +373,8 @@ fn word(bytes: &[u8], offset: usize) -> u32 {
     u32::from_be_bytes([0, 1, 2, 3].map(|position| bytes[offset + position]))
 }
 
-/// Returns the frame, counted from 0, and the part of it. `None` unless the bytes are all in one frame.
+/// Returns the frame (counted from 0) that contains these bytes of the file, and their range within that
+/// frame. Returns `None` unless all bytes lie in one frame.
 fn locate(offset: u64, length: usize) -> Option<(usize, Range<usize>)> {
     let offset = offset.checked_sub(HEADER_BYTES as u64)?;
     let start = (offset % FRAME_BYTES as u64) as usize;
