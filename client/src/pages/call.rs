@@ -1,4 +1,22 @@
-//! Request of a page client on its way to whichever server leads, until its time limit.
+//! Delivers one request of a page client to the current leader, and retries it until its timeout.
+//!
+//! A page client runs its own SQLite, and asks the leader for database pages, for the write lock and for
+//! commits. The leader can fail at any time, and the application should not notice a failover. For each
+//! attempt, [`Call`] takes an idle connection (a *channel*) or opens a new one, which may need a search for
+//! the leader. After a failure it pauses with backoff. The caller decides which errors are worth another
+//! attempt.
+//!
+//! A crashed or partitioned leader closes no connection. So while a response is outstanding, the call
+//! periodically checks whether the cluster has elected a different leader, and if so abandons the attempt.
+//!
+//! # Special cases
+//!
+//! * If the application accepts stale reads (the option `max_age`) and no leader is found within a second,
+//!   the call uses any other server as a fallback.
+//! * Closing a channel that holds the write lock would hand the lock to another writer. So while its server
+//!   still leads, such a channel may stay silent for much longer (`LOCK_SILENCE_MAX`).
+//! * When the client's list of servers is old, a request for a new list is sent along with the actual
+//!   request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,48 +37,52 @@ use crate::wire::failure::TOO_MANY_CLIENTS;
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
-/// Longest search for the leader by a reader that accepts an old state, and its wait for each other server.
+/// For a reader that accepts stale data: the maximum time spent on searching for the leader, and then on
+/// connecting to each fallback server.
 const STAND_IN_DELAY: Duration = Duration::from_secs(1);
-/// Time after which such a reader searches for the leader again, which alone has the pages of old versions.
+/// Time after which such a reader leaves its fallback server and searches for the leader again.
 const STAND_IN_PERIOD: Duration = Duration::from_secs(5);
-/// Silence after which a channel with the write lock counts as lost. Closing it gives the lock to another
-/// writer, so TCP gets the time to repeat a packet six times.
+/// Time without a response after which a channel that holds the write lock counts as lost. Closing the
+/// channel gives the lock to another writer, so TCP first gets enough time for six retransmissions.
 const LOCK_SILENCE_MAX: Duration = Duration::from_secs(15);
-/// Time limit from which a prolonged call does not double it.
+/// [`Call::prolong`] stops doubling the timeout once it has reached this value.
 const DOUBLED_LIMIT_MAX: Duration = Duration::from_secs(300);
-/// End of the text for an attempt that the time limit has cut off.
+/// End of the error text for an attempt that was cut off by the timeout.
 const TOO_LATE: &str = "has not answered within the time limit";
 
-/// Attempts of one request.
+/// One request with all its attempts.
 pub(super) struct Call<'a> {
     database: &'a Database,
     limit: Duration,
     deadline: Duration,
-    /// Time at which a channel that is still silent is replaced, although its server leads and can be
-    /// reached. After a network has lost packets for long, TCP waits as long again before it repeats them.
+    /// Time at which a channel that is still silent is replaced, even though its server leads and is
+    /// reachable. After a long period of packet loss, TCP's retransmission backoff would delay the request
+    /// for as long again.
     renewal: Duration,
     /// Channel of the last attempt, if it can take another request.
     channel: Option<Channel>,
-    /// Time before which that channel is not closed for its silence, because it has the write lock.
+    /// Time before which that channel is not closed for being silent, because it holds the write lock.
     keeps_lock_until: Duration,
-    /// Whether the request is a COMMIT, which needs its channel no further once it is sent.
+    /// Whether the request is a COMMIT. Once a COMMIT has been sent, its channel can be replaced without
+    /// being closed: see `replaced`.
     pub(super) is_commit: bool,
-    /// Silent channel on which the COMMIT may still arrive, and the time until which it stays open for that.
-    /// Its lock makes other writers and later copies wait.
+    /// Silent channel on which the COMMIT may still reach the leader, and the time until which the channel
+    /// stays open for that. Its write lock makes other writers and later copies of the COMMIT wait.
     replaced: Option<(Channel, Duration)>,
     backoff: Backoff,
     /// Error of the previous attempt.
     previous: Option<CallError>,
-    /// Number of servers that were tried in place of the leader.
+    /// Number of fallback servers that have been tried in place of the leader.
     stand_ins: usize,
-    /// Time at which the last attempt has begun to send.
+    /// Time at which the last attempt started to send its request.
     pub(super) sent: Duration,
-    /// Whether the last attempt has searched for the leader.
+    /// Whether the last attempt had to search for the leader.
     pub(super) has_searched: bool,
 }
 
 impl<'a> Call<'a> {
-    /// Prepares a request. `channel` is the one of this process that holds the write lock, if any does.
+    /// Prepares a request with the timeout `limit`. `channel` is the channel on which the session holds the
+    /// write lock, if it holds the lock.
     pub(super) fn new(database: &'a Database, channel: Option<Channel>, limit: Duration) -> Call<'a> {
         let sent = now();
         Call {
@@ -80,8 +102,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Sends the request once with `send`, and returns the answer. [`CallError::Misuse`] means that the
-    /// server does not know the requests of page clients, and has done nothing.
+    /// Makes one attempt: gets a channel, sends the request with `send`, and returns the response.
+    /// [`CallError::Misuse`] means that the server does not support page clients, and has done nothing.
     pub(super) fn attempt(
         &mut self,
         send: impl FnOnce(&mut Channel, Wait<'_>) -> Result<(), CallError>,
@@ -106,7 +128,7 @@ impl<'a> Call<'a> {
                 | Response::Outcome(_)),
             ) => Ok(response),
             Ok(other) => Err(CallError::unexpected(&other)),
-            // The node has done nothing, and has room again when other clients leave.
+            // The node has not executed the request, and will have room again when other clients disconnect.
             Err(CallError::Refused(error)) if error.message == TOO_MANY_CLIENTS.text => {
                 Err(CallError::NotSent(Cause::Refused(error)))
             }
@@ -126,7 +148,7 @@ impl<'a> Call<'a> {
         answer
     }
 
-    /// Pauses before the next attempt. At the time limit, returns the error that tells most.
+    /// Sleeps before the next attempt. If the timeout has expired, returns the most informative error so far.
     pub(super) fn retry_after(&mut self, error: CallError) -> Result<(), CallError> {
         let error = more_telling(self.previous.take(), error);
         std::thread::sleep(self.backoff.take().min(self.deadline.saturating_sub(now())));
@@ -137,8 +159,10 @@ impl<'a> Call<'a> {
         Ok(())
     }
 
-    /// Begins the time limit again, at most until `end`, with longer pauses. Doubles it if it has cut the
-    /// `last` attempt off: a leader that is slow, or searches a long log, would otherwise never finish.
+    /// Restarts the timeout, with longer pauses between attempts. The new deadline is no later than `end`.
+    ///
+    /// If the timeout has cut off the `last` attempt, it is doubled. Otherwise a leader that is slow, or that
+    /// must search a long log, would never have time to respond.
     pub(super) fn prolong(&mut self, last: &CallError, end: Duration) {
         if is_cut_off(last) && self.limit < DOUBLED_LIMIT_MAX {
             self.limit *= 2;
@@ -148,23 +172,25 @@ impl<'a> Call<'a> {
         self.backoff = Backoff::PAGES_IN_OUTAGE;
     }
 
-    /// Whether the last attempt was answered by a server in place of the leader.
+    /// Whether the last attempt was answered by a fallback server instead of the leader.
     pub(super) fn has_stand_in(&self) -> bool {
         self.channel.as_ref().is_some_and(|channel| channel.stands_in_until.is_some())
     }
 
-    /// Connects without a request. Returns whether the server stands in for the leader.
+    /// Connects without sending a request. Returns whether the connection is to a fallback server instead of
+    /// the leader.
     pub(super) fn reaches_stand_in(&mut self) -> bool {
         self.channel = self.channel().ok();
         self.has_stand_in()
     }
 
-    /// Takes the channel of the last attempt, which the process otherwise keeps for any request.
+    /// Takes the channel of the last attempt. Otherwise that channel returns to the process's idle channels
+    /// when the call is dropped.
     pub(super) fn take_channel(&mut self) -> Option<Channel> {
         self.channel.take()
     }
 
-    /// Returns a channel to the server that is believed to lead.
+    /// Returns a channel to the server that is believed to lead, or to a fallback server.
     fn channel(&mut self) -> Result<Channel, Cause> {
         self.has_searched = false;
         if let Some(channel) = self.channel.take() {
@@ -188,12 +214,13 @@ impl<'a> Call<'a> {
         Ok(channel)
     }
 
-    /// Puts a request for the list of servers before the next one, if it is time. Returns whether it has.
+    /// Queues a request for the list of servers ahead of the actual request, if the list is old. Returns
+    /// whether it did.
     fn add_list_request(&self, channel: &mut Channel) -> bool {
         let is_due = self.database.with_entry(|entry| {
             let is_due = channel.stands_in_until.is_none() && entry.needs_list(self.sent);
             if is_due {
-                // Other threads need not ask meanwhile.
+                // Update the time now, so that other threads do not also ask for the list.
                 entry.listed_at = self.sent;
             }
             is_due
@@ -201,20 +228,21 @@ impl<'a> Call<'a> {
         is_due && Request::Members.encode(&mut channel.out).is_ok()
     }
 
-    /// Takes the answer to that request. Any failure ends the channel, on which another answer follows.
+    /// Receives the response to [`Call::add_list_request`]. Any failure makes the channel unusable, because
+    /// the response to the actual request is still outstanding on it.
     fn receive_list(&self, channel: &mut Channel, renewal: Duration) -> Result<(), CallError> {
         let address = channel.address.clone();
         let listed = channel.receive(&mut self.supervision(&address, renewal)).and_then(listing);
         listed.map_err(cause).and_then(|listed| self.note_list(channel, listed)).map_err(CallError::Lost)
     }
 
-    /// Takes the list of the leader.
+    /// Records that the server of `channel` is the leader, and adopts its list of servers.
     fn note_list(&self, channel: &Channel, listed: Listing) -> Result<(), Cause> {
         self.meet(channel, &listed)?;
         self.database.with_entry(|entry| {
             entry.idle.retain(|idle| idle.address == channel.address);
             entry.known.leader = Some(channel.address.clone());
-            // A new cluster is about to get its id.
+            // A new cluster is about to get its id, so ask again with the next request.
             entry.listed_at = if listed.is_new { Duration::ZERO } else { now() };
             if !listed.servers.is_empty() {
                 entry.known.servers = listed.servers;
@@ -223,7 +251,8 @@ impl<'a> Call<'a> {
         Ok(())
     }
 
-    /// Takes the id that a server has told. Gives the server up if it belongs to another cluster.
+    /// Adopts the cluster id that a server has reported. If the server belongs to a different cluster,
+    /// forgets it as the leader and fails.
     fn meet(&self, channel: &Channel, listed: &Listing) -> Result<(), Cause> {
         let refusal = self.database.with_entry(|entry| {
             let refusal = listed.check(entry.known.cluster).err();
@@ -236,8 +265,8 @@ impl<'a> Call<'a> {
         refusal.map_or(Ok(()), |problem| Err(Cause::Connection(format!("{} {problem}", channel.address))))
     }
 
-    /// Connects to the leader. If the list `is_old`, a recovery may have left out the known one since, which
-    /// only a search finds out.
+    /// Connects to the leader. If the list of servers `is_old`, a recovery of the cluster may since have left
+    /// out the known leader. Only a search can reveal that, so the known leader is not trusted then.
     fn connect(&mut self, deadline: Duration, is_old: bool) -> Result<(Channel, Listing), Cause> {
         let mut known = self.database.with_entry(|entry| entry.known.clone());
         let leader = known.leader.clone().unwrap_or_default();
@@ -249,7 +278,7 @@ impl<'a> Call<'a> {
         self.database.route.connect(&known, deadline).inspect_err(forget)
     }
 
-    /// Connects to the next server that can be reached.
+    /// Connects to the next reachable server, as a fallback for the leader.
     fn stand_in(&mut self) -> Option<Channel> {
         let route = &self.database.route;
         let known = self.database.with_entry(|entry| entry.known.clone());
@@ -264,8 +293,11 @@ impl<'a> Call<'a> {
         Some(channel)
     }
 
-    /// Returns the wait for the server with this address. It ends at the deadline, as soon as the cluster
-    /// has another leader, and at `renewal` if it has any.
+    /// Returns the function with which a channel waits for the server at `address`.
+    ///
+    /// The wait fails at the deadline, or as soon as the cluster has a different leader. From the time
+    /// `renewal` on, it also fails if the same server still leads, so that the next attempt uses a new
+    /// channel.
     fn supervision<'b>(
         &self,
         address: &'b Arc<str>,
@@ -273,7 +305,7 @@ impl<'a> Call<'a> {
     ) -> impl FnMut(&Socket, PollFlags) -> Result<(), Cause> + use<'a, 'b> {
         let database = self.database;
         let deadline = self.deadline;
-        // Only once, because the request may just be slow.
+        // Replace the channel only once, because the request may simply be slow.
         let renewal = if now() < renewal { renewal } else { Duration::MAX };
         let silence = Silence::new(now(), deadline);
         move |socket, events| loop {
@@ -301,7 +333,7 @@ impl Drop for Call<'_> {
     }
 }
 
-/// Returns the later of two errors, unless it only says that the time was over in the middle of an attempt.
+/// Returns the `later` of two errors, unless that error only says that the time ran out during an attempt.
 fn more_telling(earlier: Option<CallError>, later: CallError) -> CallError {
     match (earlier, later) {
         (Some(earlier), CallError::NotSent(Cause::Timeout)) => earlier,
@@ -310,7 +342,7 @@ fn more_telling(earlier: Option<CallError>, later: CallError) -> CallError {
     }
 }
 
-/// Whether the time limit has ended an attempt that had a channel.
+/// Whether the timeout has cut off an attempt that already had a channel.
 fn is_cut_off(error: &CallError) -> bool {
     let (CallError::NotSent(cause) | CallError::Lost(cause)) = error else { return false };
     matches!(cause, Cause::Connection(text) if text.ends_with(TOO_LATE))

@@ -1,4 +1,13 @@
-//! Channel, the connection of a page client to a server: frames over a [`Socket`], with or without TLS.
+//! Sends requests and receives responses on one blocking connection, a *channel*, between a page client and a
+//! server.
+//!
+//! A page client fetches and commits database pages for an application's own SQLite. It runs inside SQLite's
+//! file operations, on the application's threads, so it cannot rely on an async runtime. [`Channel`]
+//! therefore implements the framing of the client protocol, and optionally TLS, directly on a non-blocking
+//! [`Socket`].
+//!
+//! Whenever the socket is not ready, the channel calls a [`Wait`] function that the caller supplies. This
+//! lets the caller enforce a deadline, or check for a new leader while the server is silent.
 
 use std::io::{self, ErrorKind, Write};
 use std::sync::Arc;
@@ -24,20 +33,20 @@ use crate::wire::program::Program;
 use crate::wire::request::Request;
 use crate::wire::response::{ClusterFormat, Response};
 
-/// Size of the buffer for answers in bytes: enough for one page.
+/// Size of the receive buffer in bytes, which is enough for a response with one page.
 const RECEIVE_SIZE: usize = 8 << 10;
-/// Size of the pieces in which many pages are sent and received, in bytes.
+/// Size of the chunks in which many pages are sent and received, in bytes.
 const PIECE_SIZE: usize = 64 << 10;
-/// Largest answer in bytes: the numbers of 16 million changed pages.
+/// Maximum size of a response in bytes, which is enough for the numbers of 16 million changed pages.
 const ANSWER_SIZE_MAX: u64 = 64 << 20;
-/// Time for which a thread polls for an answer if the last one took less. A node on the same machine answers
-/// sooner than a sleeping processor wakes up.
+/// Time for which a thread busy-polls for a response if the previous response took less. A node on the same
+/// machine responds faster than a sleeping CPU wakes up.
 const ANSWER_POLLING: Duration = Duration::from_micros(60);
 
-/// Function that waits until a socket is ready, or says why the caller gives up.
+/// Function that blocks until a socket is ready, or returns the reason why the caller gives up.
 pub(super) type Wait<'a> = &'a mut dyn FnMut(&Socket, PollFlags) -> Result<(), Cause>;
 
-/// Returns the [`Wait`] that gives up at a deadline.
+/// Returns a [`Wait`] function that gives up at `deadline`.
 pub(super) fn until(deadline: Duration) -> impl FnMut(&Socket, PollFlags) -> Result<(), Cause> {
     move |socket, events| match socket.wait(events, deadline) {
         Ok(true) => Ok(()),
@@ -46,32 +55,34 @@ pub(super) fn until(deadline: Duration) -> impl FnMut(&Socket, PollFlags) -> Res
     }
 }
 
-/// Connection that waits for at most one answer.
+/// Blocking connection to a server. Its user waits for at most one response at a time.
 pub(super) struct Channel {
-    /// Socket, on which the lease thread may still sleep after a session has taken the channel.
+    /// The socket. It is shared because the lease thread may still be polling it after a session has taken
+    /// over the channel.
     pub(super) socket: Arc<Socket>,
     pub(super) address: Arc<str>,
-    /// Time until which the server is asked instead of a leader that was not found, by readers that accept
-    /// an old state.
+    /// Set if the server is a fallback for a leader that was not found. Readers that accept stale data use
+    /// the channel until this time.
     pub(super) stands_in_until: Option<Duration>,
     #[cfg(feature = "tls")]
     tls: Option<Box<Connection>>,
-    /// Buffer for bytes that are about to be decrypted. The library would read only 4 KiB at a time.
+    /// Buffer for received bytes before their decryption. On its own, rustls would read only 4 KiB at a time.
     #[cfg(feature = "tls")]
     encrypted: Vec<u8>,
     received: Vec<u8>,
-    /// Bytes that are sent next.
+    /// Bytes that are sent with the next request.
     pub(super) out: BytesMut,
-    /// Whether the last answer has come within [`ANSWER_POLLING`].
+    /// Whether the last response arrived within [`ANSWER_POLLING`].
     was_quick: bool,
-    /// Number of answers that are dropped when they arrive.
+    /// Number of upcoming responses that are discarded when they arrive.
     skipped_answers: u8,
-    /// Program that the server knows as the user of this channel.
+    /// The application (name and process id) that was last reported to the server as the user of this
+    /// channel.
     program: Option<Program>,
 }
 
 impl Channel {
-    /// Connects to a server. The version of the protocol is sent with the first request.
+    /// Connects to a server. The protocol version is sent with the first request.
     pub(super) fn dial(address: &Arc<str>, deadline: Duration) -> Result<Channel, Cause> {
         let socket = connect(address, deadline)
             .map_err(|error| Cause::Connection(format!("cannot connect to {address}: {error}")))?;
@@ -80,7 +91,8 @@ impl Channel {
         Ok(channel)
     }
 
-    /// Continues a connection of the search. `children` is for [`Socket::adopt`].
+    /// Takes over the connection that the search for the leader has opened. [`Socket::adopt`] explains
+    /// `children`.
     pub(super) fn adopt(stream: Detached, address: &Arc<str>, children: u64) -> Option<Channel> {
         let over = |descriptor| Some(Channel::over(Socket::adopt(descriptor, children)?, address));
         match stream {
@@ -113,7 +125,7 @@ impl Channel {
         }
     }
 
-    /// Performs the handshake of TLS.
+    /// Performs the TLS handshake.
     #[cfg(feature = "tls")]
     pub(super) fn encrypt(&mut self, tls: &Tls, wait: Wait<'_>) -> Result<(), Cause> {
         let failed = |error| failed(&self.address, &explained(error));
@@ -138,24 +150,26 @@ impl Channel {
         Ok(())
     }
 
-    /// Whether the idle connection can take a request, as far as this host knows.
+    /// Whether the idle channel can take a request, as far as this machine's kernel knows.
     pub(super) fn is_open(&mut self) -> bool {
         matches!(self.try_receive(), Ok(None)) && (self.received.is_empty() || self.skipped_answers > 0)
     }
 
-    /// Sends a request and returns its answer.
+    /// Sends a request and returns its response.
     pub(super) fn call(&mut self, request: &Request, wait: Wait<'_>) -> Result<Response, CallError> {
         self.send(request, wait)?;
         self.receive(wait)
     }
 
-    /// Sends a request.
+    /// Sends a request without waiting for its response.
     pub(super) fn send(&mut self, request: &Request, wait: Wait<'_>) -> Result<(), CallError> {
         request.encode(&mut self.out).expect("the name is checked, and the rest is small");
         self.send_pages(&[], &[], wait)
     }
 
-    /// Sends a request on behalf of a program, or else of this process. Names it if the server does not know.
+    /// Sends a request on behalf of the application `program`. With `None`, that is the channel's previous
+    /// user, or else this process. The name and the process id are attached if the server does not know them
+    /// yet.
     pub(super) fn send_for(
         &mut self,
         program: Option<Program>,
@@ -171,7 +185,8 @@ impl Channel {
         self.send_pages(&[], &[], wait)
     }
 
-    /// Sends [`Channel::out`], pages and `tail`. After an error the server lacks at least the last byte.
+    /// Sends the bytes in [`Channel::out`], then the pages, then `tail`. After an error the server lacks at
+    /// least the last byte, so it cannot execute the request.
     pub(super) fn send_pages(
         &mut self,
         pages: &[(u32, &Page)],
@@ -213,7 +228,7 @@ impl Channel {
         }
     }
 
-    /// Gives bytes to the kernel until none are left, or it takes no more.
+    /// Writes to the socket until `bytes` is empty or the socket would block.
     fn write(&mut self, bytes: &mut &[u8]) -> io::Result<()> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &mut self.tls {
@@ -228,12 +243,12 @@ impl Channel {
         Ok(())
     }
 
-    /// Waits for the next answer.
+    /// Waits for the next response.
     pub(super) fn receive(&mut self, wait: Wait<'_>) -> Result<Response, CallError> {
         let polling_end = now() + ANSWER_POLLING;
         loop {
             if self.was_quick && now() < polling_end {
-                // The node may need this processor.
+                // The node may need this CPU to produce the response.
                 std::thread::yield_now();
             } else if matches!(self.first_frame()?, Frame::Missing(_)) {
                 wait(&self.socket, PollFlags::IN).map_err(CallError::Lost)?;
@@ -246,12 +261,13 @@ impl Channel {
         }
     }
 
-    /// Drops the next answer when it arrives, even if it is a FAILURE.
+    /// Arranges for the next response to be discarded when it arrives, even if it is a FAILURE.
     pub(super) fn skip_answer(&mut self) {
         self.skipped_answers += 1;
     }
 
-    /// Returns the next answer if it has arrived. FAILURE is an error.
+    /// Returns the next response if it has arrived, without waiting. A FAILURE response is returned as an
+    /// error.
     pub(super) fn try_receive(&mut self) -> Result<Option<Response>, CallError> {
         self.check_descriptor().map_err(CallError::Lost)?;
         self.next_answer()
@@ -298,7 +314,8 @@ impl Channel {
             .map_err(|error| self.invalid(format_args!("it has {} bytes", error.size)))
     }
 
-    /// Appends bytes to those received. Returns 0 at the end of the stream.
+    /// Reads from the socket, and appends the plain bytes to `received`. Returns their number, which is 0 at
+    /// the end of the stream.
     fn read(&mut self) -> io::Result<usize> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &mut self.tls {
@@ -316,7 +333,7 @@ impl Channel {
         self.socket.receive(&mut self.received)
     }
 
-    /// Returns the error for an answer that breaks the protocol.
+    /// Returns the error for a response that violates the protocol.
     pub(super) fn invalid(&self, problem: impl std::fmt::Display) -> CallError {
         CallError::lost(format!("the answer of {} is invalid: {problem}", self.address))
     }
@@ -324,7 +341,8 @@ impl Channel {
 
 impl Drop for Channel {
     fn drop(&mut self) {
-        // The server must see the end at once, because it releases the write lock. This also wakes the
+        // The lease thread still has a reference that keeps the socket open. But the server must see the end
+        // of the connection at once, because that releases the write lock. The shutdown also wakes the lease
         // thread.
         if Arc::strong_count(&self.socket) > 1 {
             self.socket.shut_down();
@@ -332,7 +350,8 @@ impl Drop for Channel {
     }
 }
 
-/// Appends all that these bytes complete, because the socket gives no further sign of it.
+/// Decrypts `encrypted`, and appends all resulting bytes to `plain`. Nothing may stay buffered in rustls,
+/// because polling the socket would not signal those bytes.
 #[cfg(feature = "tls")]
 fn decrypt(tls: &mut Connection, mut encrypted: &[u8], plain: &mut Vec<u8>) -> io::Result<()> {
     use io::BufRead;
@@ -363,7 +382,8 @@ fn connect(address: &str, deadline: Duration) -> io::Result<Socket> {
     };
     let mut connected = Err(io::Error::other("the name has no address"));
     for (tried, target) in targets.iter().enumerate() {
-        // An address that swallows packets must leave time for the others.
+        // Split the remaining time, so that an address that drops packets leaves time for the other
+        // addresses.
         let share = deadline.saturating_sub(now()) / (targets.len() - tried) as u32;
         connected = connected.or_else(|_| Socket::connect(*target, now() + share));
     }

@@ -1,5 +1,15 @@
-//! Database of a cluster as a process knows it, and its cache. The cache outlives the last session, because
-//! many programs open a connection for each request.
+//! Holds the page caches of a process, one for each replicated database, and lets all SQLite connections to a
+//! database share its cache.
+//!
+//! The client fetches database pages from the cluster for an application's own SQLite. Many applications open
+//! a new SQLite connection for each request, and would fetch the same pages again each time if the cache
+//! belonged to the connection. So the cache belongs to the process, and even outlives the last connection to
+//! its database. All caches together stay within one size limit.
+//!
+//! The caches are behind one read-write lock. To keep short transactions cheap, [`Database`] mirrors two
+//! values of its cache in atomics: the change counter, and the end of the *read lease* (the leader's promise
+//! that the database will not change for a short time). While the lease is valid and nothing has changed, a
+//! transaction begins without taking the lock.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,28 +26,31 @@ use crate::wire::pages::{Operation, PageRequest, Wants};
 use crate::wire::request::Request;
 use crate::wire::token::Token;
 
-/// Size of a database, as a multiple of its cache, above which a prefetched page is hardly ever read.
+/// If a database is more than this many times as large as its cache, a page that is prefetched on speculation
+/// is hardly ever read.
 const PREFETCH_SIZE_FACTOR: usize = 4;
 
-// `fork` has the order of all locks.
+// The module `fork` defines the order of all locks.
 static CACHES: RwLock<Caches> = RwLock::new(Caches::new());
 
-/// Database of a cluster, as a process knows it.
+/// A process's handle of one database in a cluster, shared by all sessions that use the database.
 pub(super) struct Database {
-    /// Number of the database in this process.
+    /// Key of the database in this process's registry and caches.
     pub(super) id: u64,
     pub(super) identity: Identity,
     name: Bytes,
     pub(super) route: Route,
-    /// Copies of the stamp of the cache and of the end of its lease, for transactions that take no lock.
+    /// Copy of the cache's stamp (its change counter). Together with `lease_end_ns`, it lets a transaction
+    /// begin without locking the caches.
     stamp: AtomicU64,
     lease_end_ns: AtomicU64,
     is_lease_used: AtomicBool,
-    /// Wakes the readers that wait for the next lease. Belongs to the lock of the registry.
+    /// Wakes the readers that are waiting for the next read lease. It is used with the mutex of the registry.
     pub(super) pause_ended: Condvar,
 }
 
-/// Caches of the process. Together they are as large as the largest that an open database asks for.
+/// All page caches of the process. Their total size is limited to the largest size that any open database has
+/// asked for.
 pub(super) struct Caches {
     shares: BTreeMap<u64, Share>,
 }
@@ -82,23 +95,26 @@ impl Database {
         self.request_for(None, operation, wants)
     }
 
-    /// Returns a request on behalf of the holder of a lock.
+    /// Builds a request for this database. The fencing `token` is attached only if the request takes the
+    /// write lock or commits.
     pub(super) fn request_for(&self, token: Option<&Token>, operation: Operation, wants: Wants) -> Request {
         let token = token.filter(|_| operation.writes()).cloned();
         Request::Pages(PageRequest { name: self.name.clone(), operation, wants, token })
     }
 
-    /// Runs a function that reads the cache.
+    /// Runs a function with shared access to this database's cache. Returns the default value if the cache
+    /// has been dropped.
     pub(super) fn with_cache<T: Default>(&self, read: impl FnOnce(&Cache) -> T) -> T {
         caches().shares.get(&self.id).map(|share| read(&share.cache)).unwrap_or_default()
     }
 
-    /// Runs a function that changes the cache.
+    /// Runs a function with exclusive access to this database's cache. Returns the default value if the cache
+    /// has been dropped.
     pub(super) fn change_cache<T: Default>(&self, change: impl FnOnce(&mut Cache) -> T) -> T {
         caches_mut().change(self, change)
     }
 
-    /// Returns the pages that a miss in a snapshot should fetch.
+    /// Returns the range of pages to fetch for a cache miss of a transaction that reads `snapshot`.
     pub(super) fn pages_to_fetch(&self, snapshot: &Snapshot, miss: &Miss) -> Range<u32> {
         let caches = caches();
         let Some(Share { cache, capacity, .. }) = caches.shares.get(&self.id) else {
@@ -109,13 +125,15 @@ impl Database {
         miss.pages_to_fetch(spare_pages, |number| cache.serves(snapshot, number))
     }
 
-    /// Returns the state for a transaction that begins under the lease. Takes no lock if that is `last`.
+    /// Returns the state on which a transaction can begin under the read lease, or `None` without a valid
+    /// lease. Takes no lock if that state is still `last`.
     #[inline]
     pub(super) fn leased(&self, last: &Snapshot, now: Duration) -> Option<Snapshot> {
         if nanoseconds(now) >= self.lease_end_ns.load(Ordering::SeqCst) {
             return None;
         }
-        // A store at each transaction would move the memory between the processors of the readers.
+        // Write the flag only if it is clear. A store in every transaction would bounce the cache line
+        // between the readers' CPUs.
         if !self.is_lease_used.load(Ordering::Relaxed) {
             self.is_lease_used.store(true, Ordering::Relaxed);
         }
@@ -125,14 +143,14 @@ impl Database {
         self.with_cache(|cache| cache.leased(now))
     }
 
-    /// Stops using the lease. Returns whether a transaction has used it.
+    /// Stops using the read lease. Returns whether any transaction has used it.
     pub(super) fn end_lease(&self) -> bool {
         self.change_cache(Cache::end_lease);
         self.is_lease_used.swap(false, Ordering::Relaxed)
     }
 }
 
-/// Frees the pages of all caches, for a process that has no memory left.
+/// Frees the pages of all caches. Call this when the process has run out of memory.
 pub fn empty_caches() {
     caches_mut().shares.values_mut().for_each(|share| share.cache.shrink_to(0));
 }
@@ -146,7 +164,7 @@ impl Caches {
         Caches { shares: BTreeMap::new() }
     }
 
-    /// Notes a session of a database, which asks for a cache of this number of pages.
+    /// Records a new session of a database, which asks for a cache of this many `pages`.
     pub(super) fn open(&mut self, id: u64, pages: usize) {
         let new = || Share { cache: Cache::new(0), capacity: 0, is_open: false };
         let share = self.shares.entry(id).or_insert_with(new);
@@ -156,7 +174,7 @@ impl Caches {
         self.trim();
     }
 
-    /// Notes the end of the last session of a database.
+    /// Records that the last session of a database has closed. The cache keeps its pages.
     pub(super) fn close(&mut self, id: u64) {
         self.shares.entry(id).and_modify(|share| share.is_open = false);
     }
@@ -173,7 +191,8 @@ impl Caches {
         let Some(Share { cache, .. }) = self.shares.get_mut(&database.id) else { return T::default() };
         let pages = cache.pages();
         let result = change(cache);
-        // In this order, whoever sees a lease also sees the stamp that it is for, or a later one.
+        // Store the stamp first. A thread that sees the new lease then also sees the stamp to which the lease
+        // belongs, or a later stamp.
         database.stamp.store(cache.snapshot().stamp, Ordering::SeqCst);
         database.lease_end_ns.store(nanoseconds(cache.lease_end()), Ordering::SeqCst);
         if cache.pages() > pages {
@@ -186,8 +205,8 @@ impl Caches {
         self.shares.values().map(|share| share.cache.pages()).sum()
     }
 
-    /// Evicts pages until all caches together are within the limit: first those of closed databases, then
-    /// those of the largest cache.
+    /// Evicts pages until all caches together are within the limit. Pages of closed databases go first, and
+    /// then pages of the largest cache.
     fn trim(&mut self) {
         let limit = self.shares.values().filter(|share| share.is_open).map(|share| share.capacity).max();
         let total = self.pages();

@@ -1,4 +1,13 @@
-//! Channels and servers of one database, which its sessions share under the lock of the registry.
+//! Holds the network state that all SQLite connections of a process share for one replicated database.
+//!
+//! The client fetches and commits database pages for an application's own SQLite. If each SQLite connection
+//! had its own sockets, every newly opened connection would have to find the leader and connect again. So the
+//! process keeps one [`Entry`] for each database. It has a pool of idle connections (*channels*) to the
+//! leader, the known servers, and the *read leases*, which are the leader's promises that the database will
+//! not change for a short time. It also records which SQLite connection of the process is writing.
+//!
+//! All entries are behind the one mutex of the process-wide registry, so nothing here may wait for the
+//! network.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,15 +21,17 @@ use super::route::Known;
 use super::turn::{Refusals, Turn};
 use super::writer::Writer;
 
-/// Age of the list of servers at which a client asks for it with a request.
+/// Age of the list of servers at which the client asks for a new list along with its next request.
 const LIST_REFRESH_PERIOD: Duration = Duration::from_secs(2);
-/// Number of idle channels beyond one for each session.
+/// Number of idle channels that are kept in addition to one for each session.
 const SPARE_CHANNELS: usize = 2;
-/// Number of times that requests take the channel of the lease before the process opens another one. Each
-/// time costs the next transaction a round trip, and a new channel costs three.
+/// Number of times that requests may borrow the channel of the read lease before the process opens another
+/// channel. Borrowing ends the lease, which costs the next transaction one round trip. A new channel costs
+/// three.
 const BORROWINGS_MAX: u32 = 3;
 
-/// Channel to a follower that is nearer than the leader. One session uses it at a time.
+/// Channel to a follower that is closer than the leader, with its backoff times. One session uses the channel
+/// at a time.
 #[derive(Default)]
 pub(super) struct Nearby {
     pub(super) channel: Option<Channel>,
@@ -29,40 +40,41 @@ pub(super) struct Nearby {
 }
 
 impl Nearby {
-    /// Takes the channel, unless the follower has just refused.
+    /// Takes the channel, unless the follower has just refused a request.
     pub(super) fn take_channel(&mut self) -> Option<Channel> {
         self.channel.take_if(|_| now() >= self.next_read_at)
     }
 }
 
-/// Connections of one database.
+/// Channels, servers and leases of one database, shared by all its sessions in this process.
 pub(super) struct Entry {
     pub(super) database: Arc<Database>,
     sessions: usize,
     /// Time at which a session was last closed.
     pub(super) closed_at: Duration,
-    /// Time until which the channels of closed sessions stay open.
+    /// Time until which the channels of closed sessions stay open ("linger"), in case the application opens
+    /// the database again.
     lingers_until: Option<Duration>,
-    /// Whether channels have outlived the last session before.
+    /// Whether the channels have outlived the last session at least once before.
     pub(super) has_lingered: bool,
-    /// Channels to the leader that have no request under way, and hold nothing.
+    /// Channels to the leader that have no request in flight, and hold neither a lock nor a lease.
     pub(super) idle: Vec<Channel>,
     idle_max: usize,
-    /// Number of times that a request has taken the channel of the lease.
+    /// Number of times that a request has borrowed the channel of the read lease.
     borrowings: u32,
     pub(super) nearby: Nearby,
     pub(super) misses: Misses,
     pub(super) known: Known,
-    /// Time of the last list of servers.
+    /// Time at which the list of servers was last received or requested.
     pub(super) listed_at: Duration,
     pub(super) leases: Leases,
-    /// Whether the last version has come with the right to write.
+    /// Whether the last response to VERSION said that this client has the right to write pages.
     pub(super) may_write: bool,
-    /// Latest write transaction, while it is open.
+    /// The process's latest write transaction, for as long as it is open.
     pub(super) writer: Weak<Writer>,
-    /// Latest turn at the write lock, while it lasts.
+    /// The turn of the session that is currently writing or asking for the write lock.
     pub(super) turn: Weak<Turn>,
-    /// Attempts of all sessions that have met the turn of another one.
+    /// Recent attempts of any session to take the write lock during another session's turn.
     pub(super) refusals: Refusals,
 }
 
@@ -89,13 +101,13 @@ impl Entry {
         }
     }
 
-    /// Adds a session.
+    /// Records that a session has been opened.
     pub(super) fn open(&mut self) {
         self.sessions += 1;
         self.idle_max = self.idle_max.max(self.sessions + SPARE_CHANNELS);
     }
 
-    /// Removes a session, whose channels stay for this time.
+    /// Records that a session has been closed. Its channels stay open for the time `linger`.
     pub(super) fn close(&mut self, linger: Duration) {
         self.sessions -= 1;
         self.closed_at = now();
@@ -105,7 +117,8 @@ impl Entry {
         }
     }
 
-    /// Closes the channels that the open sessions do not need. Without any, gives up the lease too.
+    /// Closes the channels that the open sessions do not need. If no session is open, also gives up the read
+    /// lease.
     pub(super) fn stop_lingering(&mut self) {
         self.lingers_until = None;
         self.idle_max = if self.is_open() { self.sessions + SPARE_CHANNELS } else { 0 };
@@ -122,12 +135,12 @@ impl Entry {
         self.sessions > 0
     }
 
-    /// Whether the process has only one connection to the database.
+    /// Whether the process has exactly one open session of the database.
     pub(super) fn has_one_session(&self) -> bool {
         self.sessions == 1
     }
 
-    /// Whether the database is open or lingers.
+    /// Whether the database has an open session, or its channels are lingering after the last session.
     pub(super) fn keeps_channels(&self) -> bool {
         self.is_open() || self.lingers_until.is_some()
     }
@@ -137,13 +150,15 @@ impl Entry {
         !self.idle.is_empty() || self.leases.has_channels()
     }
 
-    /// Whether the list of servers is so old that the next request should ask for it. Leases end then,
-    /// because a process that only renewed them would never learn of new servers.
+    /// Whether the list of servers is so old that the next request should refresh it. Read leases are not
+    /// renewed while this is true, because a process that only renewed its lease would never learn of new
+    /// servers.
     pub(super) fn needs_list(&self, now: Duration) -> bool {
         now >= self.listed_at + LIST_REFRESH_PERIOD
     }
 
-    /// Takes a channel for a request, unless the caller should connect.
+    /// Takes an idle channel for a request, or else borrows the channel of the read lease. Returns `None` if
+    /// the caller should open a new channel.
     pub(super) fn take_channel(&mut self, now: Duration) -> Option<Channel> {
         self.idle.retain(|channel| channel.stands_in_until.is_none_or(|until| now < until));
         if !self.idle.is_empty() || self.borrowings >= BORROWINGS_MAX || self.known.leader.is_none() {
@@ -152,7 +167,8 @@ impl Entry {
         self.leases.take_holder(&self.database).inspect(|_| self.borrowings += 1)
     }
 
-    /// Keeps a channel for the next request, unless there are enough or the leader is another server.
+    /// Keeps a channel for later requests. Closes it instead if there are enough idle channels, or if its
+    /// server is no longer the leader.
     pub(super) fn keep(&mut self, channel: Channel) {
         let is_useful =
             channel.stands_in_until.is_some() || self.known.leader.as_ref() == Some(&channel.address);
@@ -161,14 +177,15 @@ impl Entry {
         }
     }
 
-    /// Forgets the leader if it has this address, so that the next request begins with a search.
+    /// Forgets the leader if it has this address, so that the next request starts with a search.
     pub(super) fn forget_leader(&mut self, address: &str) {
         self.known.leader.take_if(|leader| **leader == *address);
         self.leases.demand.forget_round_trip();
         self.idle.retain(|channel| *channel.address != *address);
     }
 
-    /// Does the work of the lease thread.
+    /// Does the lease thread's periodic work for this database: ends the lingering when it is due, and
+    /// handles the messages about leases.
     pub(super) fn proceed(&mut self, now: Duration) {
         if self.lingers_until.is_some_and(|until| until <= now) {
             self.stop_lingering();
@@ -181,7 +198,7 @@ impl Entry {
         self.leases.proceed(&self.database, renewal).into_iter().for_each(|channel| self.keep(channel));
     }
 
-    /// Drops the channels of the parent, in a child of `fork`.
+    /// Drops the channels that a child of `fork` has inherited from its parent.
     pub(super) fn forget_parent(&mut self) {
         self.idle.clear();
         self.nearby = Nearby::default();

@@ -1,30 +1,36 @@
-//! Errors of a page client, with the codes that SQLite passes on to the program.
+//! Defines the errors that an application's own SQLite gets when it reads or commits pages in a cluster.
+//!
+//! These failures surface inside SQLite's file operations, and SQLite can pass only a numeric result code on
+//! to the application. So each [`Error`] has an SQLite result code, and a message with the cause and the
+//! remedy for the log. [`Denial`] picks out the errors that come from missing permissions, which no retry can
+//! fix.
 
 pub(super) use crate::wire::result_code::int::*;
 
-/// Failure of a call.
+/// Failure of a call of the page client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
     /// Extended result code of SQLite.
     pub code: i32,
-    /// Cause and remedy.
+    /// Message with the cause and the remedy.
     pub message: String,
 }
 
-/// Permission that a client lacks. A retry does not help until an operator has acted.
+/// Permission that a client lacks. Retrying does not help until an operator has acted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Denial {
-    /// All servers refuse the certificate, or the client refuses theirs.
+    /// All servers refuse the client's certificate, or the client refuses theirs.
     Certificate,
-    /// The right to read the database.
+    /// The client may not read the database.
     Read,
-    /// The right to write its pages.
+    /// The client may not write pages of the database.
     Write,
 }
 
 impl Denial {
-    /// Returns the remedy, which the message of such an error has.
+    /// Returns the remedy for this denial. Every such error has this text in its message, which is how
+    /// [`Error::denial`] recognises it.
     pub(super) fn remedy(self) -> &'static str {
         match self {
             Denial::Certificate => "Check the parameters cert= and key=",
@@ -38,7 +44,7 @@ impl Denial {
 }
 
 impl Error {
-    /// Returns the missing permission if that is the cause.
+    /// Returns the missing permission, if a missing permission has caused this error.
     pub fn denial(&self) -> Option<Denial> {
         let all = [Denial::Certificate, Denial::Read, Denial::Write];
         all.into_iter().find(|denial| self.message.contains(denial.remedy()))

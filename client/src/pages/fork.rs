@@ -1,8 +1,16 @@
-//! Handlers for `fork`, which take all locks of the page client.
+//! Provides the `pthread_atfork` handlers that keep the dqlite client usable in the child of an application
+//! that forks.
 //!
-//! Nobody waits for the network under one, so the thread that forks can take them all. They are those of the
-//! standard library, which have no state outside themselves: a child can release them whoever was waiting in
-//! the parent.
+//! This part of the client is loaded into unmodified SQLite applications, to fetch and commit their database
+//! pages. Such an application does not know about the client, and may fork, as a pre-forking web server does.
+//! A child has only the thread that called `fork`. If another thread held one of the client's process-wide
+//! locks at that moment, the lock would stay locked in the child forever. So [`before_fork`] takes all these
+//! locks, and the other two handlers release them. The child keeps the page caches, but closes the parent's
+//! sockets and forgets the parent's background threads.
+//!
+//! No thread waits for the network while it holds one of these locks, so taking them all cannot block `fork`
+//! for long. They are locks of the standard library, which keep no state outside themselves. So the child can
+//! release them, no matter which threads were waiting for them in the parent.
 
 use std::cell::RefCell;
 use std::os::fd::RawFd;
@@ -15,7 +23,8 @@ use super::registry::{Registry, registry};
 use super::slow_readers::{Slots, slots};
 use crate::net::resolver;
 
-/// All locks, in the order in which a thread takes them.
+/// Guards of all process-wide locks. The order of the fields is the order in which every thread must take the
+/// locks.
 struct AllLocks {
     slots: MutexGuard<'static, Slots>,
     _certificates: MutexGuard<'static, ()>,
@@ -25,13 +34,14 @@ struct AllLocks {
 }
 
 thread_local! {
-    /// Locks of the thread that is in `fork`.
+    /// The locks that this thread holds while it is inside `fork`.
     static HELD: RefCell<Option<AllLocks>> = const { RefCell::new(None) };
 }
 
-/// Takes all locks, so that the child gets a consistent state. The first handler for `pthread_atfork`.
+/// Takes all locks, so that the child inherits a consistent state. This is the `prepare` handler for
+/// `pthread_atfork`.
 pub fn before_fork() {
-    // This fails only in a thread that forks while it ends.
+    // `try_with` fails only if the thread forks while it is exiting.
     let _ = HELD.try_with(|held| {
         held.borrow_mut().get_or_insert_with(|| AllLocks {
             slots: slots(),
@@ -44,15 +54,18 @@ pub fn before_fork() {
     resolver::before_fork();
 }
 
-/// Releases the locks of [`before_fork`].
+/// Releases the locks that [`before_fork`] has taken. This is the `parent` handler for `pthread_atfork`.
 pub fn after_fork_in_parent() {
     CHILDREN.fetch_add(1, Ordering::Relaxed);
     resolver::after_fork();
     drop(HELD.try_with(RefCell::take));
 }
 
-/// Keeps the caches, and forgets sockets, leases and the thread. `close` must close the descriptor if it has
-/// this inode: a copy in the child would keep the write lock of a parent that is killed.
+/// Resets the state of the child, and releases the locks. The child keeps the caches, but forgets the
+/// parent's sockets, read leases and threads. Call this from the `child` handler for `pthread_atfork`.
+///
+/// `close` must close the given descriptor if it still refers to the given inode. If the child kept its copy
+/// of a socket open, a parent that is killed would keep holding the write lock.
 pub fn after_fork_in_child(mut close: impl FnMut(RawFd, Inode)) {
     resolver::after_fork();
     FORKS.fetch_add(1, Ordering::Relaxed);

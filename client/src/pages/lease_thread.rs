@@ -1,8 +1,17 @@
-//! Thread that renews the read leases of a process, and returns them when the leader recalls them. It also
-//! closes the channels that have lingered, and ends with the last of them.
+//! Runs the background thread that returns and renews the read leases of a process.
 //!
-//! The thread never connects and never waits for one server, which would delay the recalls of other
-//! databases. Sessions hand it channels that have just worked, and may take them back at any time.
+//! A read lease is the leader's promise that a database will not change for a short time. It lets the
+//! application's SQLite read cached pages without asking the leader. When another client wants to commit, the
+//! leader asks for the lease back, and that commit waits until the lease is returned or expires. The
+//! application's own threads may be busy or asleep at that moment. So one thread for each process polls the
+//! connections on which leases are held, and responds at once.
+//!
+//! The thread never opens a connection and never blocks on one server, because that would delay the responses
+//! for other databases. The application's threads hand it connections that have just worked, and may take
+//! them back at any time.
+//!
+//! Connections stay open for a while after the application has closed a database. The thread closes them when
+//! that time is over, and exits together with the last of them.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -14,23 +23,25 @@ use rustix::event::{PollFd, PollFlags};
 use super::now;
 use super::socket::{Socket, wait_for_any};
 
-/// Longest sleep of the thread.
+/// Maximum time for which the thread sleeps.
 const TICK: Duration = Duration::from_millis(500);
 const STACK_SIZE: usize = 512 << 10;
 
-/// Function that handles what has arrived, and is told whether the sockets of the thread still work. Returns
-/// the sockets to watch, or `None` to end the thread.
+/// Function that the thread calls after each wake-up, to handle the messages that have arrived. Its argument
+/// says whether the thread's own sockets still work. It returns the sockets to poll next, or `None` to make
+/// the thread exit.
 type Step = fn(bool) -> Option<Vec<Arc<Socket>>>;
 
-/// Handle of the thread.
+/// Handle of the lease thread.
 pub(super) struct LeaseThread {
-    /// Socket that wakes the thread, and whose end ends it.
+    /// One end of a socket pair whose other end the thread polls. A write wakes the thread, and a shutdown
+    /// makes it exit.
     bell: Socket,
     thread: JoinHandle<()>,
 }
 
 impl LeaseThread {
-    /// Starts the thread. Without one there are no leases.
+    /// Starts the thread. Returns `None` if that fails, in which case the process works without leases.
     pub(super) fn start(step: Step) -> Option<LeaseThread> {
         let [bell, ear] = Socket::pair().ok()?;
         let builder = std::thread::Builder::new().name("dqlite/leases".into()).stack_size(STACK_SIZE);
@@ -38,31 +49,32 @@ impl LeaseThread {
         Some(LeaseThread { bell, thread })
     }
 
-    /// Whether the thread can be woken. The program may have closed the descriptor for that.
+    /// Whether the thread can still be woken. The application may have closed the descriptor of `bell`.
     pub(super) fn is_intact(&self) -> bool {
         self.bell.is_ours()
     }
 
-    /// Makes the thread look at the channels of all databases.
+    /// Wakes the thread, so that it looks at the channels of all databases.
     pub(super) fn wake(&self) {
-        // If the socket is full, the thread has enough reasons to wake up.
+        // Ignore errors: if the socket buffer is full, the thread will wake up anyway.
         if self.is_intact() {
             let _ = (&self.bell).write(&[0]);
         }
     }
 
-    /// Ends the thread, and waits until its sockets are closed. It never waits for a server.
+    /// Stops the thread, and waits until it has exited and closed its sockets. This is quick, because the
+    /// thread never waits for a server.
     pub(super) fn end(self) {
         self.bell.shut_down();
         let _ = self.thread.join();
     }
 
-    /// Drops the handle in a child of `fork`, which does not have the thread.
+    /// Drops the handle in a child of `fork`, where the thread does not exist.
     pub(super) fn forget(self) {
         std::mem::forget(self.thread);
     }
 
-    /// Whether the caller is this thread.
+    /// Whether the calling thread is this lease thread.
     pub(super) fn is_current(&self) -> bool {
         self.thread.thread().id() == std::thread::current().id()
     }
@@ -75,7 +87,7 @@ fn run(mut ear: &Socket, step: Step) {
         let mut polled: Vec<_> = all.map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
         let is_ready = wait_for_any(&mut polled, now() + TICK);
         let has_rung = !polled[0].revents().is_empty();
-        // The program may have closed these descriptors.
+        // The application may have closed these descriptors.
         is_intact =
             ear.is_ours() && is_ready.is_ok() && (!has_rung || matches!(ear.read(&mut [0; 64]), Ok(1..)));
     }

@@ -1,16 +1,49 @@
-//! Read leases of one database, and the channels on which the process holds them.
+//! Acquires, renews and returns the read leases that a process holds on one database.
+//!
+//! An application's own SQLite reads a replicated database from a local page cache. For reads to be
+//! linearizable, every transaction would first have to ask the leader whether the database has changed. A
+//! *read lease* avoids that round trip: the leader promises not to commit to the database for a short time,
+//! at most 150 ms. If another client wants to commit earlier, the leader *recalls* the lease, which means
+//! that it asks for the lease back. It holds the commit until the lease is returned or has expired.
+//!
+//! # Messages
+//!
+//! A lease belongs to the connection (the *channel*) on which it was granted. The client asks for a lease
+//! with the request WATCH, or along with a request for the current version (VERSION) or a commit (COMMIT).
+//! The leader recalls the lease by sending EMPTY, and also does so halfway through the lease to prompt a
+//! renewal. The client's next request on that channel returns the lease.
 //!
 //! ```text
-//! VERSION, WATCH, COMMIT -> lease -> EMPTY, at a recall or at half of it -> WATCH, if the lease is used
-//!                             |                                          -> UNLOCK, which only returns it
-//!                             +----> LOCK: a session takes the channel, and begins with the idle lock
+//! VERSION, WATCH or COMMIT --> lease --> EMPTY --> WATCH: returns the lease and asks for the next one
+//!                                |             --> UNLOCK: only returns it, if leases have gone unused
+//!                                +--> LOCK: a write transaction takes over the channel
 //! ```
 //!
-//! The cache never uses a lease that is returned. So the lease of the cache ends before a wanted channel
-//! sends a request, and when a channel stops being wanted. At most one channel is wanted, and only that one
-//! takes leases.
+//! The last arrow applies if the lease includes the *idle lock*, the write lock that a process keeps between
+//! its transactions.
 //!
-//! All of this runs under the lock of the registry, and nothing waits for a server.
+//! # Example
+//!
+//! 1. At 0 ms, process P sends VERSION. The leader responds with the log index 40 and a lease of 144 ms. To
+//!    allow for clock drift, P counts from the sending and uses only seven eighths, so until 126 ms.
+//! 2. P's transactions now begin and read from the cache without any message.
+//! 3. At 50 ms, process Q sends a commit that changes page 7. The leader replicates it as entry 41, and sends
+//!    EMPTY to P.
+//! 4. A background thread of P stops using the lease, and only then sends WATCH. P's busy readers pause
+//!    briefly.
+//! 5. The leader commits entry 41. It responds to the WATCH with the index 41, the new page 7 and a new
+//!    lease, and P's readers continue.
+//!
+//! If P had been suspended in step 4, Q would have waited until the lease expired on the leader at about 144
+//! ms. P's own clock would have ended the lease before that.
+//!
+//! # Invariant
+//!
+//! The cache never uses a lease that has been returned. To ensure this, at most one channel is marked as
+//! `is_wanted`, and only that channel passes leases to the cache. The cache's lease is ended before that
+//! channel sends any request, and when the channel loses the mark.
+//!
+//! All of this code runs under a process-wide mutex, and never waits for a server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,51 +58,54 @@ use crate::values::CallError;
 use crate::wire::pages::{Committed, Current, Operation, Version, Wants};
 use crate::wire::response::Response;
 
-/// Largest number of changed pages that a process wants with a lease or a lock.
+/// Maximum number of changed pages whose content the client wants to receive along with a lease or a lock.
 pub(super) const IMAGES_MAX: u32 = 48;
-/// Time by which the pause of the readers may exceed a round trip. It covers a commit on a fast disk. After
-/// that, asking the leader is quicker.
+/// After a lease was returned, readers wait for the next lease for one round trip plus this time. That covers
+/// a commit on a fast disk. After that, asking the leader directly is quicker.
 const PAUSE_SLACK: Duration = Duration::from_millis(2);
-/// Time by which the pause is longer for a session that polls for the write lock.
+/// Additional time for which a session that polls for the write lock waits for the next lease.
 const POLLER_PAUSE_SLACK: Duration = Duration::from_millis(10);
-/// Longest round trip that counts for the pause.
+/// Upper bound on the round trip that is used for the readers' pause.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(50);
-/// Time between two transactions of a connection below which it always waits for the next lease.
+/// If a connection begins transactions at shorter intervals than this, it always waits for the next lease
+/// instead of asking the leader.
 const BUSY_READER_GAP: Duration = Duration::from_micros(200);
 
-/// Leases of one database.
+/// The read lease of one database, with the channels on which leases are held or requested.
 #[derive(Default)]
 pub(super) struct Leases {
     watches: Vec<Watch>,
     pub(super) demand: Demand,
-    /// Whether a read that asks for a lease is under way.
+    /// Whether a VERSION request that asks for a lease is in flight.
     pub(super) is_asking: bool,
-    /// Time until which readers wait for the next lease, which is on its way.
+    /// Time until which readers wait for the next lease, which is expected soon. Zero if there is no such
+    /// pause.
     pause_end: Duration,
-    /// Duration of the last VERSION.
+    /// Time that the last VERSION request took.
     round_trip: Duration,
 }
 
-/// Lease that an answer has brought.
+/// Lease that a response has granted.
 pub(super) struct Grant {
     version: Version,
     lease_us: u64,
     has_idle_lock: bool,
     has_firm_lock: bool,
-    /// Time at which its request was sent.
+    /// Time at which the request was sent, from which the client times the lease.
     sent: Duration,
 }
 
 impl Grant {
-    /// Returns the lease of a VERSION or WATCH that was sent at this time. It is only good for its return
-    /// unless the answer `is_applied` to the cache.
+    /// Returns the lease in the response to a VERSION or WATCH that was sent at `sent`. Unless the response
+    /// `is_applied` to the cache, the lease gets the duration 0: it cannot be used, but must still be
+    /// returned.
     pub(super) fn of_version(current: &Current, is_applied: bool, sent: Duration) -> Grant {
         let Current { version, has_idle_lock, has_firm_lock, .. } = *current;
         let lease_us = if is_applied { current.lease_us } else { 0 };
         Grant { version, lease_us, has_idle_lock, has_firm_lock, sent }
     }
 
-    /// Returns the lease of a commit that was sent at this time, if it has one.
+    /// Returns the lease in the response to a commit that was sent at `sent`, if the response has one.
     pub(super) fn of_commit(committed: &Committed, sent: Duration) -> Option<Grant> {
         let Committed { lease_us, has_idle_lock, has_firm_lock, .. } = *committed;
         let version = committed.version()?;
@@ -77,17 +113,17 @@ impl Grant {
     }
 }
 
-/// Write lock that the process keeps between transactions.
+/// Write lock that the process keeps between transactions, as part of a read lease.
 #[derive(Clone, Copy)]
 pub(super) struct IdleLock {
     pub(super) version: Version,
-    /// End of its lease.
+    /// Time at which the lease ends.
     pub(super) end: Duration,
-    /// Whether the leader keeps it for a LOCK that arrives after that.
+    /// Whether the lock is firm: the leader keeps it even for a LOCK that arrives after the lease has ended.
     pub(super) is_firm: bool,
 }
 
-/// Most that the process may ask for when it returns a lease.
+/// The most that the process may ask for when it returns a lease.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Renewal {
     Nothing,
@@ -95,39 +131,41 @@ pub(super) enum Renewal {
     LeaseAndLock,
 }
 
-/// Channel with a lease, or with a request for one.
+/// Channel on which a lease is held or requested.
 struct Watch {
     channel: Channel,
     awaited: Awaited,
     /// Time at which the last request was sent.
     sent: Duration,
+    /// Whether the process wants to use and renew this channel's lease. Otherwise the lease is only returned.
     is_wanted: bool,
 }
 
+/// The message that a [`Watch`] expects next.
 #[derive(Clone, Copy)]
 enum Awaited {
-    /// Nothing, because no request was sent yet.
+    /// None, because no request has been sent yet.
     Nothing,
-    /// Answer to the WATCH that has named this state.
+    /// The response to a WATCH, which named this snapshot as the state of the cache.
     Lease(Snapshot),
-    /// EMPTY, which asks for the lease back.
+    /// EMPTY, with which the leader recalls the lease. The lease may include the idle lock.
     Recall(Option<IdleLock>),
-    /// Answer to the request that has returned the lease.
+    /// The response to the UNLOCK that has returned the lease.
     Receipt,
 }
 
 impl Leases {
-    /// Whether any channel has a lease, or a request under way.
+    /// Whether any channel holds a lease or has a request in flight.
     pub(super) fn has_channels(&self) -> bool {
         !self.watches.is_empty()
     }
 
-    /// Returns the sockets on which an answer or a recall is due.
+    /// Returns the sockets on which a response or a recall is expected.
     pub(super) fn sockets(&self) -> impl Iterator<Item = Arc<Socket>> {
         self.watches.iter().map(|watch| watch.channel.socket.clone())
     }
 
-    /// Whether a read that must ask the leader should ask for a lease too.
+    /// Whether a read that must ask the leader anyway should also ask for a lease.
     pub(super) fn is_wanted_with_read(&self) -> bool {
         !self.is_asking && !self.has_wanted_channel() && self.demand.wants_lease_with_read()
     }
@@ -136,7 +174,7 @@ impl Leases {
         self.watches.iter().any(|watch| watch.is_wanted)
     }
 
-    /// Ends the lease of the cache. Returns whether a transaction has used it.
+    /// Stops the cache from using its lease. Returns whether any transaction has used the lease.
     fn stop_using(&mut self, database: &Database) -> bool {
         let was_used = database.end_lease();
         if was_used {
@@ -145,7 +183,8 @@ impl Leases {
         was_used
     }
 
-    /// Notes a read that had to ask the leader. Returns whether the process should send WATCH.
+    /// Records a read that had to ask the leader. Returns whether the process should now ask for a lease with
+    /// WATCH.
     pub(super) fn note_read(&mut self, found_change: bool, sent: Duration) -> bool {
         let now = now();
         self.round_trip = now.saturating_sub(sent).min(ROUND_TRIP_MAX);
@@ -153,19 +192,19 @@ impl Leases {
         self.demand.note_read(found_change, now) && !self.has_wanted_channel()
     }
 
-    /// Adds a channel on which the lease thread is to ask for a lease.
+    /// Adds a channel on which the lease thread will ask for a lease.
     pub(super) fn watch(&mut self, channel: Channel) {
         self.watches.push(Watch { channel, awaited: Awaited::Nothing, sent: now(), is_wanted: true });
     }
 
-    /// Takes the lease that an answer has brought on this channel, in the place of any other.
+    /// Starts to use the lease that a response has granted on this channel, and gives up any previous lease.
     pub(super) fn adopt(&mut self, database: &Database, channel: Channel, grant: &Grant) {
         self.give_up(database);
         self.demand.note_answer(true, now());
         self.watches.push(Watch { channel, awaited: take(database, grant), sent: now(), is_wanted: true });
     }
 
-    /// Stops using the lease. The lease thread returns it.
+    /// Stops using the lease, and leaves it to the lease thread to return it.
     pub(super) fn give_up(&mut self, database: &Database) {
         if self.has_wanted_channel() {
             self.stop_using(database);
@@ -174,20 +213,23 @@ impl Leases {
         self.end_pause(database);
     }
 
-    /// Stops using the lease, and closes the channels without returning it.
+    /// Stops using the lease, and closes the channels without returning it. The leader must then wait for the
+    /// lease to expire.
     pub(super) fn abandon(&mut self, database: &Database) {
         self.give_up(database);
         self.watches.clear();
     }
 
-    /// Takes the channel that has the idle lock on the state with this digest. The lease continues.
+    /// Takes the channel that holds the idle lock, if that lock is still valid and is for the state with this
+    /// `digest`. The cache keeps using the lease, because the LOCK that follows does not return it.
     pub(super) fn take_idle_lock(&mut self, digest: u64) -> Option<(Channel, IdleLock)> {
         let position = self.holder()?;
         let Awaited::Recall(Some(lock)) = self.watches[position].awaited else { return None };
         (lock.version.digest == digest && now() < lock.end).then(|| (self.take_channel(position), lock))
     }
 
-    /// Stops using the lease, and takes its channel for a request that returns it.
+    /// Stops using the lease, and takes its channel. The caller's next request on that channel returns the
+    /// lease.
     pub(super) fn take_holder(&mut self, database: &Database) -> Option<Channel> {
         let position = self.holder()?;
         self.stop_using(database);
@@ -200,26 +242,29 @@ impl Leases {
 
     fn take_channel(&mut self, position: usize) -> Channel {
         let mut channel = self.watches.swap_remove(position).channel;
-        // EMPTY precedes the next answer.
+        // The leader sends its EMPTY before the response to the next request.
         channel.skip_answer();
         channel
     }
 
-    /// Lets readers wait for the next lease for a moment.
+    /// Makes readers wait briefly for the next lease instead of asking the leader.
     pub(super) fn begin_pause(&mut self) {
         self.pause_end = now() + self.round_trip + PAUSE_SLACK;
     }
 
-    /// Wakes the readers that wait for the next lease.
+    /// Ends the pause, and wakes the readers that are waiting for the next lease.
     pub(super) fn end_pause(&mut self, database: &Database) {
         if !std::mem::take(&mut self.pause_end).is_zero() {
             database.pause_ended.notify_all();
         }
     }
 
-    /// Returns how long a reader should still wait for the next lease, if its last transaction began `gap`
-    /// ago. A reader that comes seldom is served sooner by the leader. One that polls for the write lock
-    /// gains nothing before the commit.
+    /// Returns how much longer a reader should wait for the next lease, or `None` if it should ask the leader
+    /// now.
+    ///
+    /// `gap` is the time since the reader's previous transaction began. A reader that comes rarely is served
+    /// sooner by the leader. A session that `is_polling` for the write lock waits longer, because it cannot
+    /// get the lock before the pending commit is done.
     pub(super) fn pause_left(&self, gap: Duration, is_polling: bool) -> Option<Duration> {
         if is_polling && !self.pause_end.is_zero() {
             return (self.pause_end + POLLER_PAUSE_SLACK).checked_sub(now());
@@ -230,7 +275,8 @@ impl Leases {
         self.pause_end.checked_sub(now())
     }
 
-    /// Handles what has arrived. Returns the channels that are free for other requests now.
+    /// Handles the messages that have arrived on all channels. Returns the channels that hold no lease any
+    /// more and are free for other requests.
     pub(super) fn proceed(&mut self, database: &Database, renewal: Renewal) -> Vec<Channel> {
         let mut free = Vec::new();
         for mut watch in std::mem::take(&mut self.watches) {
@@ -251,7 +297,8 @@ impl Leases {
         free
     }
 
-    /// Answers the frames that have arrived on a channel. Returns whether another one is due.
+    /// Handles the messages that have arrived on one channel, and sends the requests that follow from them.
+    /// Returns whether another message is expected.
     fn exchange(
         &mut self,
         database: &Database,
@@ -301,7 +348,7 @@ impl Leases {
     }
 }
 
-/// Lets the cache use a lease. Returns what its channel waits for.
+/// Lets the cache use a granted lease. Returns what the lease's channel must wait for next.
 fn take(database: &Database, grant: &Grant) -> Awaited {
     let end = database.change_cache(|cache| {
         cache.take_lease(grant.version, Duration::from_micros(grant.lease_us), grant.sent, now())
@@ -311,7 +358,8 @@ fn take(database: &Database, grant: &Grant) -> Awaited {
 }
 
 impl Watch {
-    /// Sends the next request, which returns the last lease.
+    /// Sends the channel's next request, which also returns its previous lease: WATCH if another lease is
+    /// wanted, and UNLOCK otherwise.
     fn ask(&mut self, database: &Database, wants: Wants) -> Result<(), CallError> {
         let held = database.with_cache(Cache::snapshot);
         let (operation, awaited) = match self.is_wanted {
@@ -321,7 +369,8 @@ impl Watch {
         let wants = Wants { images_max: IMAGES_MAX, first_pages: true, ..wants };
         self.awaited = awaited;
         self.sent = now();
-        // The socket has room for a small request, because the last one has been answered.
+        // This need not wait: the previous request has been answered, so the socket buffer has room for a
+        // small request.
         self.channel.send(&database.request_with(operation, wants), &mut until(Duration::ZERO))
     }
 }

@@ -1,22 +1,42 @@
-//! Page client: gives the pages of a database to a SQLite in this process, and commits those that it writes.
-//! All calls block. The VFS of the extension is its user.
+//! Implements the page client, which lets an application's own SQLite work on a replicated database by
+//! exchanging database pages, not SQL, with the cluster.
+//!
+//! Many applications have SQLite built in and cannot be changed to use a network client. Our SQLite extension
+//! and the FUSE file system of `dqlite mount` intercept the file operations of such an application, and turn
+//! them into calls of this module. All calls block.
+//!
+//! # A transaction
+//!
+//! 1. At the start of a transaction, the client asks the leader for the current *version* of the database: a
+//!    Raft log index and a checksum of the content. It skips this request while it holds a *read lease*, the
+//!    leader's promise that the database will not change for a short time.
+//! 2. The client serves SQLite's reads from a cache, and fetches missing pages of that version from a server.
+//! 3. Before SQLite writes, the client takes the database's write lock on the leader.
+//! 4. At the commit, the client sends the changed pages together with the version that the transaction has
+//!    read.
+//!
+//! The leader accepts a commit only if the database has not changed since that version. So a commit can be
+//! resent safely after a failover, and losing the write lock can make a commit fail but never corrupts data.
+//!
+//! # Submodules
 //!
 //! ```text
-//! Session             transactions of one SQLite connection
-//!   Call              one request until its time limit: leader, retries
-//!     Channel, Socket frames and TLS on one connection
-//!   WriteLock         the lock in the cluster, and the wish to keep it
-//!   ReadAhead         the next READ of a scan
-//!   Database          the cache that the sessions of a process share
-//!     core            cache and lease, without input and output
-//!   Registry, Entry   all else that they share: idle channels, servers
-//!     Nearby          channel to a follower that is nearer than the leader
-//!     Leases          channels with a read lease or the idle lock, and the pause between two leases
-//!     Writer          the open write transaction, which outlives a lost lock
-//!     Turn            the session whose turn it is to write
-//!   LeaseThread       answers recalls while the program does something else
-//!   OpenView          has the servers keep the version of a long transaction
-//! fork                takes all locks of the process
+//! session            transactions of one SQLite connection; start here
+//! call               sends one request to whichever server leads, with retries
+//! route              finds the leader and connects to it
+//! channel, socket    one blocking connection to a server
+//! read_ahead         fetches the next pages of a scan while SQLite works
+//! nearby             fetches pages from a follower that is closer than the leader
+//! registry, entry    connections and servers that all sessions of a process share
+//! database           the page cache that all sessions of a process share
+//! core               cache, prefetch and lease policy, without I/O
+//! leases             read leases, and the connections on which they are held
+//! lease_thread       returns and renews leases while the application does something else
+//! slow_readers       asks the servers to keep the versions that long transactions read
+//! turn               decides locally which session of the process may write
+//! writer             protects an open write transaction that has lost its lock
+//! fork, process      keep all this state valid across fork()
+//! options, error     URI parameters; errors with SQLite's result codes
 //! ```
 
 mod call;
@@ -56,10 +76,11 @@ pub use crate::host::set_signal_blocker;
 pub use crate::wire::program::Program;
 pub use crate::wire::token::Token;
 
-/// Content of a page.
+/// Content of one database page.
 pub type Page = [u8; PAGE_SIZE];
 
-/// Returns the time on a clock that continues while the machine sleeps, as leases need.
+/// Returns the time since boot. This clock keeps running while the machine is suspended, which is necessary
+/// so that a read lease also expires during a suspend.
 fn now() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)

@@ -1,8 +1,14 @@
-//! Pages from a follower that is much nearer than the leader, as on the machine of the program.
+//! Fetches database pages from a follower that is much closer than the leader, such as a node on the
+//! application's own machine.
 //!
-//! **Reads stay linearizable.** Only the leader says which version a transaction reads. READ names the digest
-//! of that version, and a server answers only with the pages of a state that has this digest. One that lags
-//! refuses. After any failure the caller asks the leader.
+//! The client fetches the pages that an application's own SQLite reads, and each cache miss costs a round
+//! trip. If the leader is far away and misses are frequent, the client looks for a follower that accepts a
+//! connection within half of the leader's round trip, and sends its page requests (READ) there.
+//!
+//! **Reads stay linearizable.** Only the leader decides which version of the database a transaction reads.
+//! READ names that version by its digest, a checksum of the whole content, and a server responds only with
+//! pages of a state that has this digest. A follower that lags behind refuses the request. After any failure,
+//! the caller asks the leader instead.
 
 use std::time::Duration;
 
@@ -14,17 +20,18 @@ use crate::wire::program::Program;
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
-/// Number of recent misses from which another connection pays.
+/// Number of recent cache misses from which a connection to a follower is worth opening.
 const MISSES_MIN: u32 = 8;
-/// Longest wait for a follower, for its connection and for each answer.
+/// Maximum wait for a follower, both for connecting and for each response.
 const TIMEOUT: Duration = Duration::from_millis(250);
-/// Time after an attempt to connect or a failure in which the process uses only the leader.
+/// Time after a connection attempt or a failure during which the process does not try to connect to a
+/// follower again.
 const RETRY_BACKOFF: Duration = Duration::from_secs(30);
-/// Time that a follower gets to catch up after a refusal.
+/// Time that a follower gets to catch up after it has refused a request.
 const LAG_BACKOFF: Duration = Duration::from_millis(10);
 
 impl Database {
-    /// Sends a READ to a near follower, if there is one. Returns its answer unless that is a failure.
+    /// Sends a READ to a nearby follower. Returns `None` if there is no such follower or the request fails.
     pub(super) fn read_nearby(
         &self,
         program: Option<Program>,

@@ -1,17 +1,24 @@
-//! Parameters of the URI of a database.
+//! Parses the URI with which an application's own SQLite opens a replicated database.
 //!
-//! | parameter | value | default |
+//! Such an application has no other way to configure the client, so all settings are parameters of the URI,
+//! as in `file:app?vfs=dqlite&servers=10.0.0.1:9001`. An unknown parameter is an error, so that a typing
+//! error does not go unnoticed. SQLite's own parameters are accepted, and so are names that begin with `_`,
+//! which belong to database drivers.
+//!
+//! | parameter | meaning | default |
 //! |---|---|---|
-//! | `servers` | addresses with commas between them, or `file://PATH` of a `cluster.yaml` | |
-//! | `cert`, `key` | PEM files, for a cluster that encrypts its connections | none |
-//! | `timeout` | seconds, or as in `500ms`, `30s`, `2m` | `20s` |
-//! | `cache_size` | bytes with a unit, as in `500kB`, `64MiB` | `64MiB` |
-//! | `lease` | `0` or `1` | `1` |
-//! | `linger` | like `timeout`, or `0` | `5s` in the extension, else `0` |
-//! | `max_age` | milliseconds, a duration with a unit, or `any` | none |
-//! | `copies` | `warn` or `refuse`: what a copy of a link file does | `warn` |
-//! | `cluster` | id of the cluster | the first one that is met |
-//! | `_cluster` | the same, as `dqlite link` records it. 0.1.0 passes over it | |
+//! | `servers` | comma-separated addresses, or `file://PATH` of a `cluster.yaml` that lists them | |
+//! | `cert`, `key` | PEM files, for a cluster that uses TLS | none |
+//! | `timeout` | timeout of a request: seconds, or a duration such as `500ms`, `30s`, `2m` | `20s` |
+//! | `cache_size` | size of the page cache, with a unit, such as `500kB`, `64MiB` | `64MiB` |
+//! | `lease` | `1` asks the leader for read leases, under which reads need no request; or `0` | `1` |
+//! | `linger` | how long sockets stay open after the last close: a duration, or `0` | see below |
+//! | `max_age` | accepted staleness of reads: milliseconds, a duration, or `any`; forbids writes | none |
+//! | `copies` | `warn` or `refuse` if the small file that holds this URI has been copied | `warn` |
+//! | `cluster` | id that the cluster must have | the first id seen |
+//! | `_cluster` | like `cluster`, as the command `dqlite link` writes it; 0.1.0 ignores it | |
+//!
+//! `linger` defaults to `5s` in the SQLite extension, and to `0` elsewhere.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -23,18 +30,19 @@ use super::error::{CANTOPEN, Error};
 use crate::cluster_id::{ClusterId, InvalidClusterId};
 use crate::config::{CALL_TIMEOUT_MS, DATABASE_NAME_MAX};
 
-/// Time for which sockets outlive the last connection of a program, unless its URI says otherwise.
+/// Time for which sockets stay open after an application has closed its last connection to a database, unless
+/// the URI sets `linger`.
 pub const LINGER: Duration = Duration::from_secs(5);
 const CACHE_SIZE: u64 = 64 << 20;
-/// Memory of a cached page with the entries that find it, in bytes.
+/// Memory that one cached page takes, including its bookkeeping, in bytes.
 const CACHED_PAGE_SIZE: u64 = PAGE_SIZE as u64 + 96;
 
 const OWN: [&str; 10] =
     ["servers", "cert", "key", "timeout", "cache_size", "lease", "linger", "max_age", "copies", "cluster"];
-/// Parameters that SQLite documents or that its VFS for files reads, and that change nothing here.
+/// Parameters that SQLite documents or that its file VFS reads. They are accepted and have no effect here.
 const OF_SQLITE: [&str; 5] = ["vfs", "psow", "modeof", "8_3_names", "exclusive"];
 
-/// Age of the state that a read transaction accepts.
+/// Maximum staleness that a read transaction accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MaxAge {
     Limit(Duration),
@@ -42,7 +50,7 @@ pub(super) enum MaxAge {
 }
 
 impl MaxAge {
-    /// Returns the value for the request VERSION.
+    /// Returns the staleness as it is sent in the request VERSION.
     pub(super) fn milliseconds(self) -> u64 {
         match self {
             MaxAge::Limit(age) => age.as_millis() as u64,
@@ -51,26 +59,27 @@ impl MaxAge {
     }
 }
 
-/// Options that sessions must have in common to share a cache.
+/// The options that identify a database within a process. Sessions share a cache and channels only if these
+/// options are equal.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Identity {
     pub(super) name: String,
-    /// Addresses and files, sorted.
+    /// Addresses of servers and files with such addresses, sorted.
     pub(super) servers: Vec<Source>,
-    /// Certificate and key.
+    /// Paths of the certificate file and the key file.
     pub(super) tls: Option<(PathBuf, PathBuf)>,
     pub(super) max_age: Option<MaxAge>,
     pub(super) cluster: Option<ClusterId>,
 }
 
-/// Item of the parameter `servers`.
+/// One item of the parameter `servers`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
     Address(String),
     File(PathBuf),
 }
 
-/// Name of a database, and the parameters of its URI.
+/// Settings of a session: the name of the database and the parameters of its URI.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
     pub(super) identity: Identity,
@@ -83,8 +92,11 @@ pub struct Options {
 }
 
 impl Options {
-    /// Checks the name and the decoded parameters. Of two with the same name the first counts, as in SQLite.
-    /// Names that begin with `_` belong to drivers.
+    /// Parses and checks the name of a database and the parameters of its URI, whose escapes must already be
+    /// decoded.
+    ///
+    /// If a parameter is repeated, the first value counts, as in SQLite. Unknown names that begin with `_`
+    /// belong to database drivers, and are ignored.
     pub fn parse<'a>(
         name: &str,
         parameters: impl IntoIterator<Item = (&'a str, &'a str)>,
@@ -111,7 +123,8 @@ impl Options {
                 "key" => path(value).map(|path| key = Some(path)),
                 _ => options.set(parameter, value),
             };
-            // The value of an unknown parameter may be a password.
+            // Show only the values of our own parameters, because the value of an unknown parameter may be a
+            // password.
             let shown =
                 if OWN.contains(&parameter) { format!(" has the value {value:?}") } else { "".into() };
             parsed.map_err(|problem| fail(format!("the URI parameter {parameter:?}{shown}: {problem}")))?;
@@ -142,7 +155,8 @@ impl Options {
                 self.timeout = timeout.ok_or("expected a duration above 0, as in 500ms, 30s or 2m")?;
             }
             "cache_size" => {
-                // A number alone could be meant as pages, like SQLite's pragma.
+                // Require a unit. A bare number could be meant as a number of pages, as in
+                // `PRAGMA cache_size`.
                 let size =
                     size_in(value, 1).ok().filter(|size| *size == 0 || value.contains(char::is_alphabetic));
                 let size = size.ok_or("expected a size with a unit, as in 500kB, 64MiB or 2GB")?;
@@ -165,7 +179,7 @@ impl Options {
                 let id = value.parse().map_err(|error: InvalidClusterId| error.to_string())?;
                 self.identity.cluster = Some(id);
             }
-            // With another value it is a parameter of a driver.
+            // If the value is no cluster id, the parameter belongs to a driver and is ignored.
             "_cluster" => self.identity.cluster = self.identity.cluster.or(value.parse().ok()),
             "mode" if matches!(value, "ro" | "rw" | "rwc") => self.has_read_only_mode |= value == "ro",
             "mode" => return Err("expected ro, rw or rwc".into()),
@@ -179,17 +193,18 @@ impl Options {
         Ok(())
     }
 
-    /// Makes [`LINGER`] the default. The process must call [`super::before_exit`].
+    /// Makes [`LINGER`] the default for `linger`. The process must then call [`super::before_exit`] when it
+    /// exits, to return its read leases.
     pub fn lingering(self) -> Options {
         Options { linger: self.linger.or(Some(LINGER)), ..self }
     }
 
-    /// Returns the id of the cluster that the URI names.
+    /// Returns the cluster id that the URI requires, if any.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.identity.cluster
     }
 
-    /// Whether the URI forbids writing.
+    /// Returns whether the URI forbids writing, for example with `mode=ro` or `max_age`.
     pub fn is_read_only(&self) -> bool {
         self.has_read_only_mode || self.identity.max_age.is_some()
     }
@@ -199,7 +214,8 @@ fn pages_in(size: u64) -> usize {
     usize::try_from(size / CACHED_PAGE_SIZE).unwrap_or(usize::MAX)
 }
 
-/// Parses a path. The result is absolute, because the file is read again when it changes.
+/// Parses a path, and makes it absolute. The file is read again whenever it changes, and the working
+/// directory may be different by then.
 fn path(text: &str) -> Result<PathBuf, String> {
     std::path::absolute(text).map_err(|error| format!("expected the path of a file ({error})"))
 }
@@ -228,7 +244,7 @@ fn boolean(text: &str) -> Option<bool> {
     }
 }
 
-/// Whether SQLite takes the value of one of its own boolean parameters for true.
+/// Whether SQLite reads this value of one of its own boolean parameters as true.
 fn is_true(text: &str) -> bool {
     let digits = text.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
     boolean(text).unwrap_or(digits.contains(|digit| digit != '0'))

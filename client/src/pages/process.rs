@@ -1,19 +1,31 @@
-//! State of the process that a child of `fork` must not take over: sockets, and the locks of certificates.
+//! Keeps the process-wide bookkeeping that lets the client survive a `fork` of the application in which it
+//! runs.
+//!
+//! This part of the client is loaded into unmodified SQLite applications, to fetch and commit their database
+//! pages. A child of `fork` inherits copies of the client's sockets. If the child kept them open, the leader
+//! would not notice the death of the parent, and would not release the parent's write lock. So this module
+//! lists all open sockets, and the fork handlers close them in the child. It also counts forks, so that an
+//! object can tell whether it was created by this process or inherited from a parent.
+//!
+//! Finally, the TLS code has internal locks for its certificates, which would stay locked in the child if
+//! another thread held one during the `fork`. All such code therefore runs under one mutex from this module,
+//! which the fork handlers take first.
 
 use std::io;
 use std::os::fd::{AsFd, RawFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Held while code runs that takes the locks of certificates.
+/// Held while TLS code runs that takes the internal locks for certificates.
 static CERTIFICATES: Mutex<()> = Mutex::new(());
-/// Descriptors and inodes of all open sockets.
+/// Descriptor and inode of each open socket of the page client.
 static SOCKETS: Mutex<Vec<(RawFd, Inode)>> = Mutex::new(Vec::new());
 pub(super) static FORKS: AtomicU64 = AtomicU64::new(0);
-/// Number of calls of `fork` in this process. It changes under the lock of the sockets.
+/// Number of times that this process has called `fork`. It changes only under the lock of [`SOCKETS`].
 pub(super) static CHILDREN: AtomicU64 = AtomicU64::new(0);
 
-/// Device and number of an inode, which tell a socket from whatever gets its descriptor later.
+/// Device and inode number of an open file. They distinguish a socket from any other file that later gets the
+/// same descriptor number.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Inode(u64, u64);
 
@@ -34,12 +46,14 @@ pub(super) fn sockets() -> MutexGuard<'static, Vec<(RawFd, Inode)>> {
     SOCKETS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the number of forks that lead to this process. A thing with a lower one belongs to an ancestor.
+/// Returns the number of forks between the first process and this one. An object that has recorded a lower
+/// number was created by an ancestor.
 pub(super) fn forks() -> u64 {
     FORKS.load(Ordering::Relaxed)
 }
 
-/// Returns a number that changes whenever a child may have got copies of the descriptors.
+/// Returns a counter that changes whenever this process forks, and so may have given copies of its
+/// descriptors to a child.
 pub(super) fn children() -> u64 {
     CHILDREN.load(Ordering::Relaxed)
 }

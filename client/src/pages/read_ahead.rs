@@ -1,5 +1,12 @@
-//! READ that is under way while SQLite scans the pages of the last one. It is never retried: after any
-//! failure, the next miss asks the leader.
+//! Requests the next pages of a table scan from the cluster while SQLite is still processing the previous
+//! pages.
+//!
+//! The client fetches the database pages that an application's own SQLite reads. Without read-ahead, a long
+//! scan would alternate between waiting for the network and computing. [`ReadAhead`] overlaps the two: it
+//! sends the next request on an idle connection, and reads the response only when SQLite needs more pages.
+//!
+//! This is only an optimisation, so the request is never retried. After any failure, the next cache miss
+//! fetches its pages in the normal way.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,10 +19,11 @@ use crate::values::CallError;
 use crate::wire::pages::Operation;
 use crate::wire::response::Response;
 
-/// Longest silence of the server. It adds to a failover.
+/// Maximum time for which the server may stay silent. If the server has failed, this wait adds to the time of
+/// the failover.
 const SILENCE_MAX: Duration = Duration::from_millis(250);
 
-/// Request whose answer has not been read.
+/// READ request that has been sent, and whose response has not been read yet.
 pub(super) struct ReadAhead {
     pub(super) snapshot: Snapshot,
     pub(super) numbers: Range<u32>,
@@ -24,7 +32,8 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// Asks for pages, if the channel to a near follower or one to the leader is idle.
+    /// Requests the pages `numbers` of a snapshot. Returns `None` unless a channel to a nearby follower or to
+    /// the leader is idle.
     pub(super) fn send(database: &Database, snapshot: Snapshot, numbers: Range<u32>) -> Option<ReadAhead> {
         let (mut channel, is_nearby) = database.with_entry(|entry| match entry.nearby.take_channel() {
             Some(channel) => Some((channel, true)),
@@ -35,7 +44,8 @@ impl ReadAhead {
         Some(ReadAhead { snapshot, numbers, channel, is_nearby })
     }
 
-    /// Waits for the answer, and gives the channel back.
+    /// Waits for the response, and makes the channel available for other requests again. Returns `None` after
+    /// any failure.
     pub(super) fn receive(self, database: &Database) -> Option<Response> {
         let mut channel = Some(self.channel).filter(|channel| channel.socket.is_ours())?;
         let answer = channel.receive(&mut |socket, events| until(now() + SILENCE_MAX)(socket, events));

@@ -1,14 +1,20 @@
-//! Databases of a process with their sessions, channels and leases.
+//! Keeps the process-wide table of the replicated databases that an application's own SQLite has opened, and
+//! decides what survives when a database is closed.
 //!
-//! Many programs open a connection for each request, so all this belongs to the process:
+//! Many applications open a new SQLite connection for each request. Finding the leader, connecting and
+//! filling the page cache each time would be far too slow. So that state belongs to the process, and outlives
+//! the last SQLite connection to a database:
 //!
-//! | after the last session | stays |
-//! |---|---|
-//! | cache, leader and servers | while the database is among the last ones that were closed |
-//! | channels and the lease thread | for the time `linger` |
-//! | lease | like any other while it is used, but not after the first close |
+//! * The page cache and the addresses of the leader and the servers stay while the database is among the 16
+//!   most recently closed ones.
+//! * The network connections stay open for the time that the option `linger` sets. So does the background
+//!   thread that watches them.
+//! * The *read lease* is the leader's promise that the database will not change for a short time, which lets
+//!   reads use the cache without a request. It stays, and is renewed for as long as it is used.
 //!
-//! After its first close a process often calls `exec` or `_exit`, which cannot return a lease.
+//! There is one exception: the first time that the last connection to a database is closed, the lease is
+//! returned at once. After its first close, a process often calls `exec` or `_exit`. Neither can return a
+//! lease, so the next writer would have to wait for the lease to expire.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,19 +33,19 @@ use super::route::Route;
 use super::socket::Socket;
 use crate::wire::pages::Wants;
 
-/// Number of databases without a session whose caches and channels a process keeps.
+/// Maximum number of databases without an open session whose caches and channels the process keeps.
 const CLOSED_DATABASES_MAX: usize = 16;
-/// Longest wait of a process that closes a database or ends, until its leases are returned.
+/// Maximum time for which a process that closes a database or exits waits until its leases are returned.
 const RETURN_TIMEOUT: Duration = Duration::from_millis(50);
 
-// `fork` has the order of all locks.
+// The module `fork` defines the order of all locks.
 static REGISTRY: Mutex<Registry> = Mutex::new(Registry::new());
 
-/// Databases of the process.
+/// All databases that the process has open, or has recently closed.
 pub(super) struct Registry {
     entries: BTreeMap<u64, Entry>,
     last_id: u64,
-    /// Lease thread, while it runs. Without it no database has channels for leases.
+    /// The lease thread, while it runs. Without that thread, no database has a channel with a lease.
     lease_thread: Option<LeaseThread>,
 }
 
@@ -48,7 +54,8 @@ pub(super) fn registry() -> MutexGuard<'static, Registry> {
 }
 
 impl Database {
-    /// Returns the database for a new session, which must call [`Database::close`].
+    /// Returns the process's shared handle of a database for a new session, and creates the handle if
+    /// necessary. The session must call [`Database::close`] when it ends.
     pub(super) fn open(options: &Options) -> Result<Arc<Database>, Error> {
         let identity = &options.identity;
         if let Some(database) = registry().join(options) {
@@ -62,7 +69,7 @@ impl Database {
         Ok(registry.join(options).expect("the entry exists"))
     }
 
-    /// Notes the end of a session, whose channels may linger for this time.
+    /// Records the end of a session. Its channels may stay open for the time `linger`.
     pub(super) fn close(&self, linger: Duration) {
         let mut registry = registry();
         let has_channels = registry.entry(self).is_some_and(|entry| entry.has_channels());
@@ -88,12 +95,14 @@ impl Database {
         }
     }
 
-    /// Runs a function on the connections. Does nothing if the process has dropped the closed database.
+    /// Runs a function on this database's shared state, under the lock of the registry. Returns the default
+    /// value if the database was closed and has been evicted.
     pub(super) fn with_entry<T: Default>(&self, use_entry: impl FnOnce(&mut Entry) -> T) -> T {
         registry().entry(self).map(use_entry).unwrap_or_default()
     }
 
-    /// Waits a moment if the next lease is on its way. The last transaction of the reader began `gap` ago.
+    /// Waits briefly if the next read lease is expected soon. `gap` is the time since the reader's previous
+    /// transaction began.
     pub(super) fn wait_for_lease(&self, gap: Duration, is_polling: bool) {
         let mut registry = registry();
         while let Some(left) = registry.entry(self).and_then(|entry| entry.leases.pause_left(gap, is_polling))
@@ -103,7 +112,8 @@ impl Database {
         }
     }
 
-    /// Returns whether a read should ask for a lease. The caller must then reset `Leases::is_asking`.
+    /// Returns whether a read should also ask for a lease. If so, the caller must clear `Leases::is_asking`
+    /// when its request has completed.
     pub(super) fn begin_asking_for_lease(&self) -> bool {
         let mut registry = registry();
         let is_wanted = registry.entry(self).is_some_and(|entry| entry.leases.is_wanted_with_read());
@@ -112,8 +122,8 @@ impl Database {
         asks
     }
 
-    /// Notes a read that has asked the leader at the time `sent`. Takes the lease that it has brought, or
-    /// asks for one if it is time.
+    /// Records a read whose request was sent to the leader at `sent`. Starts to use the `lease` that came
+    /// with the response, or else asks for a lease if one is worthwhile.
     pub(super) fn note_read(&self, found_change: bool, sent: Duration, lease: Option<(Channel, Grant)>) {
         let mut registry = registry();
         let is_due = registry.entry(self).is_some_and(|entry| entry.leases.note_read(found_change, sent));
@@ -129,7 +139,8 @@ impl Database {
         }
     }
 
-    /// Returns what a LOCK on the state with this digest should ask for its commit.
+    /// Returns what a LOCK on the state with this `digest` should ask to receive with the response to the
+    /// later commit.
     pub(super) fn wants_for_commit(&self, digest: u64) -> Wants {
         let mut registry = registry();
         let wants = registry.entry(self).map(|entry| entry.leases.demand.wants_for_commit(digest, now()));
@@ -139,24 +150,28 @@ impl Database {
         }
     }
 
-    /// Takes the lease that a commit has brought on this channel.
+    /// Starts to use the lease that the response to a commit has granted on this channel.
     pub(super) fn adopt_lease(&self, channel: Channel, grant: &Grant) {
         registry().hand_over(self, |entry| entry.leases.adopt(self, channel, grant));
     }
 }
 
-/// Returns all leases. The leader cannot tell a process that has ended from one that is cut off, so the next
-/// writer would wait for them. The handler for `atexit`.
+/// Returns all read leases of the process to their leaders. Register this function with `atexit`.
+///
+/// The leader cannot tell a process that has exited from one that is cut off from the network. So without
+/// this call, the next writer would have to wait until the leases expire.
 pub fn before_exit() {
     return_leases(|_| true);
 }
 
-/// Makes the lease thread return the leases of some databases, and waits for that.
+/// Makes the lease thread return the leases of the chosen databases, and waits for that for at most
+/// [`RETURN_TIMEOUT`].
 fn return_leases(is_chosen: impl Fn(&Database) -> bool) {
     let deadline = now() + RETURN_TIMEOUT;
     while now() < deadline {
         {
-            // A program may call `exit` from a signal handler, while its thread has the lock.
+            // Do not block on the lock. The application may call `exit` from a signal handler while the same
+            // thread holds the lock.
             let Ok(mut registry) = REGISTRY.try_lock() else {
                 std::thread::yield_now();
                 continue;
@@ -173,7 +188,8 @@ fn return_leases(is_chosen: impl Fn(&Database) -> bool) {
     }
 }
 
-/// Does one step of the lease thread. Returns the sockets that it must watch, or `None` if it must end.
+/// Runs one iteration of the lease thread. Returns the sockets that the thread must poll, or `None` if the
+/// thread must exit.
 fn proceed_with_leases(is_intact: bool) -> Option<Vec<Arc<Socket>>> {
     let mut registry = registry();
     if !registry.lease_thread.as_ref().is_some_and(LeaseThread::is_current) {
@@ -200,13 +216,13 @@ impl Registry {
         self.entries.get_mut(&database.id)
     }
 
-    /// Whether any database is open or lingers.
+    /// Whether any database has an open session or lingering channels.
     fn is_in_use(&self) -> bool {
         self.entries.values().any(Entry::keeps_channels)
     }
 
-    /// Drops the databases that were closed first, if there are too many. One with a lease returns that
-    /// first, and is dropped by a later call.
+    /// Evicts the least recently closed databases if there are too many. A database that still has a lease
+    /// returns the lease first, and is evicted by a later call.
     fn evict_closed(&mut self) {
         let mut closed: Vec<_> = self.entries.values_mut().filter(|entry| !entry.is_open()).collect();
         closed.sort_by_key(|entry| entry.closed_at);
@@ -224,7 +240,7 @@ impl Registry {
         }
     }
 
-    /// Starts the lease thread unless it runs. Returns whether it does.
+    /// Starts the lease thread unless it is running. Returns whether it is running afterwards.
     fn start_lease_thread(&mut self) -> bool {
         if self.lease_thread.as_ref().is_some_and(|thread| !thread.is_intact()) {
             self.take_lease_thread();
@@ -233,7 +249,8 @@ impl Registry {
         self.lease_thread.is_some()
     }
 
-    /// Runs a function that gives a channel of a database to the lease thread, if there can be one.
+    /// Runs `give`, which hands a channel of the database to the lease thread, and wakes that thread. If the
+    /// thread cannot be started, `give` is dropped and the lease counts as refused.
     fn hand_over(&mut self, database: &Database, give: impl FnOnce(&mut Entry)) {
         let has_thread = self.start_lease_thread();
         match self.entry(database) {
@@ -244,7 +261,7 @@ impl Registry {
         self.lease_thread.iter().for_each(LeaseThread::wake);
     }
 
-    /// Takes the handle of the lease thread, and closes its channels.
+    /// Removes the handle of the lease thread, and closes the channels that the thread was responsible for.
     fn take_lease_thread(&mut self) -> Option<LeaseThread> {
         for entry in self.entries.values_mut() {
             entry.leases.abandon(&entry.database);
@@ -259,7 +276,7 @@ impl Registry {
         self.entries.insert(self.last_id, entry);
     }
 
-    /// Adds a session to a database that the process knows.
+    /// Adds a session to a database that is already in the registry. Returns `None` if it is not.
     fn join(&mut self, options: &Options) -> Option<Arc<Database>> {
         let entry = self.entries.values_mut().find(|entry| entry.database.identity == options.identity)?;
         entry.open();
@@ -267,12 +284,13 @@ impl Registry {
         Some(entry.database.clone())
     }
 
-    /// Drops what belongs to the parent, in a child of `fork`.
+    /// In a child of `fork`, drops the channels, the leases and the thread that belong to the parent.
     pub(super) fn forget_parent(&mut self, caches: &mut Caches) {
         self.lease_thread.take().into_iter().for_each(LeaseThread::forget);
         for entry in self.entries.values_mut() {
             entry.forget_parent();
-            // A maximum staleness is no promise of the leader, and holds in the child too.
+            // With `max_age`, the cache's "lease" is only the accepted staleness and no promise of the
+            // leader, so it stays valid in the child.
             if entry.database.identity.max_age.is_none() {
                 caches.change(&entry.database, Cache::end_lease);
             }

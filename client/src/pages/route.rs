@@ -1,8 +1,15 @@
-//! Way from a page client to the leader: what it knows about the servers, the search, and new channels.
+//! Finds the leader and opens connections for a page client, which exchanges database pages with the cluster
+//! for an application's own SQLite.
 //!
-//! The search is that of the SQL clients, on a thread and a runtime that live as long as it does. So neither
-//! exists between calls, which would not survive `fork`. Its connection to the leader becomes the first
-//! channel.
+//! The page client uses blocking sockets, but the search for the leader is async code that it shares with the
+//! SQL client. A permanent async runtime is not an option, because the application may fork, and a runtime
+//! and its threads would not survive that. So each search gets a thread and a runtime of its own, which end
+//! with the search. The search's connection to the leader is then converted into a blocking connection (a
+//! *channel*), which saves connecting a second time.
+//!
+//! [`Route`] also connects to servers other than the leader: to a nearby follower for fetching pages, and to
+//! a fallback server for reads that accept stale data. It always checks that the server belongs to the right
+//! cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -28,31 +35,34 @@ use crate::values::{CallError, Cause, Server};
 use crate::wire::request::Request;
 use crate::wire::role::Role;
 
-/// Interval at which a search checks whether it is still needed. It delays an answer that arrives meanwhile.
+/// Interval at which a search checks whether it is still needed. A response that arrives during the search is
+/// delayed by up to this time.
 const NEEDLESS_CHECK_PERIOD: Duration = Duration::from_millis(5);
 
-/// Knowledge about a cluster that changes.
+/// The process's current knowledge of a cluster: its leader, its servers and its id.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Known {
     pub(super) leader: Option<Arc<str>>,
-    /// Servers of the last list.
+    /// Latest list of servers.
     pub(super) servers: Vec<Server>,
-    /// Id that the URI names or that the process has met first, or the one that a recovery has made of it.
+    /// Id of the cluster that the URI names or that the process reached first, or of a cluster that was
+    /// recovered from it.
     pub(super) cluster: Option<ClusterId>,
 }
 
-/// Addresses that the URI names, and the method of connecting.
+/// The fixed settings for reaching a cluster: the addresses that the URI names, and how to connect to them.
 pub(super) struct Route {
     named: Vec<String>,
     dialer: Dialer,
-    /// Whether the last search has met two clusters.
+    /// Whether the last search got responses from more than one cluster.
     is_contested: AtomicBool,
     #[cfg(feature = "tls")]
     tls: Option<Arc<Tls>>,
 }
 
 impl Route {
-    /// Reads the files that the URI names. The error names the one that cannot be used.
+    /// Reads the lists of servers and the certificate files that the URI names. The error names the file that
+    /// cannot be used.
     pub(super) fn new(identity: &Identity) -> Result<Route, String> {
         let mut named = Vec::new();
         for source in &identity.servers {
@@ -90,11 +100,14 @@ impl Route {
         }
     }
 
-    /// Connects to the leader, and returns its list of servers too. Searches if the leader is unknown, cannot
-    /// be reached, or has another id or lacks a known server: then another cluster may have its address.
+    /// Connects to the leader, and also returns its list of servers.
+    ///
+    /// Searches for the leader if it is unknown or unreachable. Also searches if the known leader reports a
+    /// different cluster id or no longer lists a known server, because a different cluster may then have
+    /// taken over its address.
     pub(super) fn connect(&self, known: &Known, deadline: Duration) -> Result<(Channel, Listing), Cause> {
         if let Some(leader) = &known.leader {
-            // The search also asks a server that is only slow.
+            // A short timeout is enough here. If the server is merely slow, the search will ask it again.
             let dial_end = now() + CHECK_AFTER.min(deadline.saturating_sub(now()) / 2);
             let is_unchanged =
                 |(_, listing): &(Channel, Listing)| listing.is_unchanged(known.cluster, &known.servers);
@@ -120,7 +133,7 @@ impl Route {
         }
     }
 
-    /// Connects to a follower whose machine accepts a connection within this time.
+    /// Connects to a follower that accepts a connection within `round_trip`, if there is one.
     pub(super) fn follower_within(
         &self,
         round_trip: Duration,
@@ -131,7 +144,8 @@ impl Route {
         let dial = |server: &Server| {
             let end = deadline.min(now() + round_trip);
             let channel = Channel::dial(&Arc::from(&*server.address), end).ok()?;
-            // A thread that wakes up late finds a far server connected too.
+            // Check the time again. If this thread wakes up late, it finds the connection to a distant server
+            // completed too.
             (now() < end).then_some(channel)
         };
         let is_follower = |server: &&Server| server.role != Role::Spare && server.address != leader;
@@ -140,14 +154,16 @@ impl Route {
         listing.is_unchanged(known.cluster, &known.servers).then_some(channel)
     }
 
-    /// Returns the addresses of all servers that may have data, first those that the URI names.
+    /// Returns the addresses of all servers that may have a copy of the data, starting with those that the
+    /// URI names.
     pub(super) fn addresses(&self, known: &Known) -> Vec<Arc<str>> {
         let learned = known.servers.iter().filter(|server| server.role != Role::Spare);
         let learned = learned.map(|server| &server.address).filter(|address| !self.named.contains(address));
         self.named.iter().chain(learned).map(|address| Arc::from(&**address)).collect()
     }
 
-    /// Connects to a server in place of the leader. Another cluster may have its address by now.
+    /// Connects to the server at `address`, which need not be the leader. Returns `None` if the server is
+    /// unreachable, or if a different cluster seems to have taken over its address.
     pub(super) fn stand_in(
         &self,
         address: &Arc<str>,
@@ -183,7 +199,7 @@ impl Route {
         Ok((channel, listed.map_err(cause)?))
     }
 
-    /// Asks the servers, and returns the address of the leader. Gives up as soon as it `is_needless`.
+    /// Searches for the leader, and returns its address. Gives up as soon as `is_needless` returns true.
     pub(super) fn search(
         &self,
         known: &Known,
@@ -205,7 +221,8 @@ impl Route {
         })
     }
 
-    /// Runs a function on a search among the known servers, until the deadline.
+    /// Creates a search among the known servers, and runs the future from `run` on a temporary runtime until
+    /// `deadline`.
     fn with_search<T: Send, F: Future<Output = Result<T, Cause>>>(
         &self,
         known: &Known,
@@ -222,7 +239,8 @@ impl Route {
                 timeout_at(deadline, run(search, deadline)).await.map_err(|_| Cause::Timeout)?
             })
         };
-        // The stack of the caller may be small, and a thread cannot run two runtimes.
+        // Use a separate thread, because the caller's stack may be small, and because the caller may already
+        // be inside a runtime.
         match host::run_on_own_thread("dqlite/search", search) {
             Ok(found) => found,
             Err(_) if Handle::try_current().is_err() => search(),
@@ -231,7 +249,7 @@ impl Route {
     }
 }
 
-/// Returns the cause of a failed request.
+/// Extracts the cause from the error of a request.
 pub(super) fn cause(error: CallError) -> Cause {
     match error {
         CallError::NotSent(cause) | CallError::Lost(cause) => cause,
@@ -240,7 +258,8 @@ pub(super) fn cause(error: CallError) -> Cause {
     }
 }
 
-/// Returns a dialer whose handshakes hold no lock of the certificates across a `fork`.
+/// Returns a TLS dialer whose handshakes run under the process's certificate mutex, so that no internal lock
+/// of the certificates is held across a `fork`.
 #[cfg(feature = "tls")]
 fn encrypting(tls: Arc<Tls>) -> Dialer {
     Dialer::new(move |address: String| {

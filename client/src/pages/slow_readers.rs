@@ -1,10 +1,21 @@
-//! Thread that tells the servers which versions the long transactions of this process read, so that they keep
-//! their pages however much is written.
+//! Asks the servers to keep the old database versions that long transactions of this process are still
+//! reading.
 //!
-//! A transaction only stores its version in a slot. The thread looks at all slots at each [`TICK`], and sends
-//! KEEP for the transactions that it sees for the second time. So short ones cause no message. It has
-//! channels of its own while there are long transactions, and ends when there are none at all. KEEP also
-//! carries the claim of a sole user on the write lock.
+//! An application's own SQLite reads one fixed version of a replicated database during a transaction, and the
+//! client fetches the pages of that version on demand. The servers keep only a limited history of old pages.
+//! So if other clients write a lot, a long transaction could find that its version is gone, and fail. To
+//! prevent this, a background thread sends the request KEEP, which names the versions that are still needed.
+//! KEEP goes to every server that may become the leader, so the versions also survive a failover.
+//!
+//! Short transactions must not pay for this. A transaction only stores its version in a slot of atomics. The
+//! thread looks at all slots every 250 ms ([`TICK`]), and announces a transaction when it sees that
+//! transaction for the second time. For example, a transaction that begins at 100 ms is seen at 250 ms and
+//! announced at 500 ms, unless it has ended by then. The thread has connections of its own while there are
+//! long transactions, and exits when no transaction is open.
+//!
+//! KEEP has a second purpose. An application in SQLite's exclusive locking mode holds the write lock
+//! permanently. KEEP asks the servers to reserve that lock for the application, so that no other writer takes
+//! it after a failover.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,52 +34,58 @@ use crate::wire::pages::Version;
 use crate::wire::request::Request;
 use crate::wire::token::Token;
 
-/// Interval at which the thread looks at the transactions.
+/// Interval at which the thread looks at the open transactions.
 const TICK: Duration = Duration::from_millis(250);
-/// Longest wait for a connection, and for an answer. Other servers wait meanwhile.
+/// Timeout for connecting to a server, and for its response. The other servers are not contacted during this
+/// wait.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Interval at which KEEP is repeated, which finds channels that are lost, and at which a server is tried
-/// again.
+/// Interval at which an unchanged KEEP is repeated, which detects lost channels. A server that has failed is
+/// also tried again after this time.
 const REPEAT_PERIOD: Duration = Duration::from_secs(4);
-/// Such an interval with a claim, which a server that has just restarted needs before it leads.
+/// Replaces [`REPEAT_PERIOD`] while the write lock is reserved. A server that has just restarted must learn
+/// of the reservation before it becomes the leader.
 const CLAIM_REPEAT_PERIOD: Duration = Duration::from_secs(1);
 const STACK_SIZE: usize = 512 << 10;
 
-// `fork` has the order of all locks.
+// The module `fork` defines the order of all locks.
 static SLOTS: Mutex<Slots> =
     Mutex::new(Slots { by_id: BTreeMap::new(), last_id: 0, retry_at: Duration::ZERO });
-/// Whether the thread runs. Changed under the lock of the slots.
+/// Whether the thread is running. Changed only under the lock of [`SLOTS`].
 static IS_WATCHED: AtomicBool = AtomicBool::new(false);
 
-/// Slots of all sessions of the process.
+/// The slots of all sessions of the process, each with the thread's previous sample of it.
 pub(super) struct Slots {
     by_id: BTreeMap<u64, (Arc<Slot>, Sample)>,
     last_id: u64,
-    /// Time before which no thread is started, because the system has refused one.
+    /// Time before which no new attempt is made to start the thread, because the system has refused the last
+    /// one.
     retry_at: Duration,
 }
 
-/// Transaction of one session. Its alignment keeps the processors of different sessions apart.
+/// Place where one session publishes its open transaction. The alignment prevents false sharing between
+/// sessions.
 #[repr(align(128))]
 struct Slot {
     database: Arc<Database>,
-    /// Number of the open transaction, or 0.
+    /// Serial number of the open transaction, or 0 if none is open.
     transaction: AtomicU64,
     index: AtomicU64,
     digest: AtomicU64,
     claims_lock: AtomicBool,
-    /// Token for that claim. Only a mount claims, and it does not fork.
+    /// Fencing token for the reservation of the write lock. The fork handlers need not take this mutex: only
+    /// `dqlite mount` reserves the lock, and it does not fork.
     token: Mutex<Option<Token>>,
 }
 
-/// Content of a slot at one look. It may mix two transactions, but then the next one differs.
+/// Content of a slot at one moment. A sample may mix the fields of two transactions, but then the next sample
+/// differs from it, so it is never announced.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 struct Sample {
     transaction: u64,
     version: Version,
 }
 
-/// Slot in the hands of its session.
+/// A session's handle of its slot, through which the session publishes the version that it reads.
 pub(super) struct OpenView {
     id: u64,
     slot: Arc<Slot>,
@@ -97,20 +114,21 @@ impl OpenView {
         OpenView { id, slot, transactions: 0 }
     }
 
-    /// Notes that the session reads this version from now on.
+    /// Records that the session reads this version from now on, and starts the thread if necessary.
     #[inline]
     pub(super) fn begin(&mut self, version: Version) {
         self.transactions += 1;
         self.slot.index.store(version.index, Ordering::Relaxed);
         self.slot.digest.store(version.digest, Ordering::Relaxed);
-        // In this order, a thread that is about to end sees the transaction, or its end is seen here.
+        // Store the transaction before loading the flag. Then either a thread that is about to exit sees the
+        // transaction, or this code sees that the thread has exited.
         self.slot.transaction.store(self.transactions, Ordering::SeqCst);
         if !IS_WATCHED.load(Ordering::SeqCst) {
             slots().start_thread();
         }
     }
 
-    /// Says whether the session claims the write lock.
+    /// Sets whether the servers should reserve the write lock for this session.
     pub(super) fn claim_lock(&self, claims_lock: bool) {
         self.slot.claims_lock.store(claims_lock, Ordering::Relaxed);
     }
@@ -119,7 +137,7 @@ impl OpenView {
         *self.slot.token.lock().unwrap_or_else(PoisonError::into_inner) = token;
     }
 
-    /// Notes the end of the transaction.
+    /// Records that the transaction has ended.
     #[inline]
     pub(super) fn end(&self) {
         self.slot.transaction.store(0, Ordering::Relaxed);
@@ -133,13 +151,15 @@ impl Drop for OpenView {
 }
 
 impl Slots {
-    /// Forgets the thread, and the transactions of other threads, in a child of `fork`.
+    /// In a child of `fork`, forgets the parent's background thread and all open transactions, whose threads
+    /// do not exist in the child.
     pub(super) fn forget_parent(&mut self) {
         IS_WATCHED.store(false, Ordering::SeqCst);
         self.by_id.values().for_each(|(slot, _)| slot.transaction.store(0, Ordering::Relaxed));
     }
 
-    /// Starts the thread unless it runs. Without it, readers have only the history of the servers.
+    /// Starts the thread unless it is running. Without the thread, long transactions depend on the limited
+    /// history that the servers keep anyway.
     #[cold]
     fn start_thread(&mut self) {
         if IS_WATCHED.load(Ordering::SeqCst) || now() < self.retry_at {
@@ -152,7 +172,8 @@ impl Slots {
         }
     }
 
-    /// Gives the thread up unless a transaction is open. Returns whether it did.
+    /// Marks the thread as no longer running, unless a transaction is open. Returns whether the thread must
+    /// exit.
     fn end_thread(&mut self) -> bool {
         IS_WATCHED.store(false, Ordering::SeqCst);
         let is_needed = self.by_id.values().any(|(slot, _)| slot.transaction.load(Ordering::SeqCst) != 0);
@@ -160,7 +181,8 @@ impl Slots {
         !is_needed
     }
 
-    /// Adds the versions of the transactions that were open at the last look too.
+    /// Samples all slots. Adds to `databases` the versions of transactions that were also open at the
+    /// previous sample, and any reservations of the write lock.
     fn find_long(&mut self, databases: &mut BTreeMap<u64, Announcer>) {
         for (slot, last) in self.by_id.values_mut() {
             let transaction = slot.transaction.load(Ordering::Acquire);
@@ -186,14 +208,14 @@ impl Slots {
     }
 }
 
-/// Database with long transactions.
+/// Sends the KEEP requests for one database.
 struct Announcer {
     database: Arc<Database>,
     needs: Needs,
     told: Vec<Told>,
 }
 
-/// Content of a KEEP.
+/// Content of a KEEP request: the versions to keep, and whether to reserve the write lock.
 #[derive(Clone, Default, PartialEq)]
 struct Needs {
     versions: Vec<Version>,
@@ -201,14 +223,14 @@ struct Needs {
     token: Option<Token>,
 }
 
-/// Channel to a server, with its last KEEP.
+/// Channel to a server, with the content and the time of the last KEEP that was sent on it.
 struct Told {
     channel: Channel,
     needs: Needs,
     at: Duration,
 }
 
-/// Servers that have failed, with the times of that.
+/// Addresses of servers that have failed, with the time of each failure.
 type Failed = BTreeMap<Arc<str>, Duration>;
 
 fn run() {
@@ -230,8 +252,8 @@ impl Announcer {
         if self.needs.claims_lock { CLAIM_REPEAT_PERIOD } else { REPEAT_PERIOD }
     }
 
-    /// Tells the versions to each server that may lead, first to the leader, and forgets them. Returns
-    /// whether there were any.
+    /// Sends the collected `needs` to every server that may become the leader, starting with the current
+    /// leader, and then clears them. Returns whether there were any needs.
     fn announce(&mut self, failed: &mut Failed) -> bool {
         let known = self.database.with_entry(|entry| entry.known.clone());
         let mut addresses = self.database.route.addresses(&known);
@@ -241,7 +263,7 @@ impl Announcer {
         for address in addresses {
             let position = earlier.iter().position(|told| told.channel.address == address);
             let told = position.map(|position| earlier.swap_remove(position));
-            // By the end of a backoff, the leader would have dropped the version.
+            // Never back off from the leader, which would have dropped the version by the end of the backoff.
             let is_backed_off = failed.get(&address).is_some_and(|at| now() < *at + self.repeat_period())
                 && known.leader.as_ref() != Some(&address);
             if told.is_none() && (self.needs == Needs::default() || is_backed_off) {
@@ -255,7 +277,8 @@ impl Announcer {
         std::mem::take(&mut self.needs) != Needs::default()
     }
 
-    /// Sends KEEP to a server if that is due. Returns `None` if it does not answer.
+    /// Sends KEEP to one server, unless that server has recently received the same content. Returns `None` if
+    /// the server does not respond.
     fn tell(&self, told: Option<Told>, address: &Arc<str>, known: &Known) -> Option<Told> {
         let mut channel = match told {
             Some(told) if told.needs == self.needs && now() < told.at + self.repeat_period() => {
@@ -267,7 +290,8 @@ impl Announcer {
         let Needs { versions, claims_lock, token } = self.needs.clone();
         let keep = Keep { name: Bytes::copy_from_slice(self.database.name()), versions, claims_lock, token };
         let answer = channel.call(&Request::Keep(keep), &mut until(now() + ATTEMPT_TIMEOUT));
-        // An older server refuses the request, and only has its history.
+        // A refusal also counts as a response. An older server does not know KEEP, and only has its limited
+        // history.
         matches!(answer, Ok(_) | Err(CallError::Refused(_))).then(|| Told {
             channel,
             needs: self.needs.clone(),

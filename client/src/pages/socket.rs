@@ -1,9 +1,18 @@
-//! Non-blocking socket that a child of `fork` does not keep. No call raises SIGPIPE or fails with EINTR.
+//! Provides a non-blocking socket that is safe to use inside an application that does not know that the
+//! socket exists.
 //!
-//! A daemon may close all descriptors, and get their numbers for its own files. So a descriptor is used and
-//! closed only after a check that it is still the same socket. Its number is high, so that the next files of
-//! the program do not get it between that check and the use. It is never one of 0 to 2, to which a program
-//! may write although it has closed them.
+//! This client is loaded into unmodified SQLite applications, which may do anything with their process.
+//! [`Socket`] guards against the following:
+//!
+//! * The application may fork. Every socket is registered, so that the fork handlers close it in the child.
+//! * A daemon may close all descriptors, and its own files then reuse their numbers. Writing a request into
+//!   such a file would corrupt it. So before a descriptor is used or closed, its inode is checked to be still
+//!   that of the socket.
+//! * The descriptor could be reused between that check and the use. To make this unlikely, it is moved to a
+//!   high number, because new files get the lowest free number.
+//! * An application may write to the descriptors 0 to 2 even after closing them. So a socket never has one of
+//!   those numbers.
+//! * The application owns the signal handlers. So no call raises SIGPIPE or fails with EINTR.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,22 +28,25 @@ use super::now;
 use super::process::{self, Inode};
 
 const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
-/// Lowest descriptor after those of the standard streams.
+/// Lowest descriptor number after the standard streams.
 const FIRST_DESCRIPTOR: RawFd = 3;
-/// Lowest descriptor of a socket, if the limit of the process allows that.
+/// Lowest descriptor number for a socket, if the process's descriptor limit allows it.
 const HIGH_DESCRIPTOR: RawFd = 700;
-/// Longest single wait. The clock of `poll` stops while the machine sleeps.
+/// Maximum duration of one `poll`. Its timeout does not advance while the machine is suspended, so the
+/// deadline must be checked regularly.
 const POLL_MAX: Duration = Duration::from_secs(1);
 
+/// Non-blocking stream socket that can tell whether its descriptor still belongs to it.
 pub(super) struct Socket {
-    /// Descriptor, until the socket is dropped.
+    /// The descriptor. It is `None` only during `drop`.
     descriptor: Option<OwnedFd>,
     inode: Inode,
     forks: u64,
 }
 
 impl Socket {
-    /// Registers a new socket. The caller has held the lock since its creation, so no `fork` lies between.
+    /// Moves a new socket to a high descriptor number, and adds it to `sockets`. The caller must have held
+    /// the lock of that list since it created the socket, so that no `fork` can happen in between.
     fn register(mut descriptor: OwnedFd, sockets: &mut Vec<(RawFd, Inode)>) -> io::Result<Socket> {
         if let Ok(high) = rustix::io::fcntl_dupfd_cloexec(&descriptor, HIGH_DESCRIPTOR) {
             descriptor = high;
@@ -51,8 +63,9 @@ impl Socket {
         Socket::register(net::socket_with(family, SocketType::STREAM, FLAGS, None)?, &mut sockets)
     }
 
-    /// Takes over a non-blocking socket, unless a child has a copy. `children` is the value of
-    /// [`process::children`] before it was created.
+    /// Takes over a non-blocking socket that was created elsewhere. `children` is the value of
+    /// [`process::children`] from before its creation. Returns `None` if the process has forked since,
+    /// because the child then has a copy.
     pub(super) fn adopt(descriptor: OwnedFd, children: u64) -> Option<Socket> {
         let mut sockets = process::sockets();
         if children == process::children() { Socket::register(descriptor, &mut sockets).ok() } else { None }
@@ -63,7 +76,7 @@ impl Socket {
         let mut sockets = process::sockets();
         let (first, second) = net::socketpair(AddressFamily::UNIX, SocketType::STREAM, FLAGS, None)?;
         let [first, second] = [first, second].map(|descriptor| Socket::register(descriptor, &mut sockets));
-        // Dropping a socket takes the lock.
+        // Release the lock first. An error below drops a socket, and that takes the same lock.
         drop(sockets);
         Ok([first?, second?])
     }
@@ -75,7 +88,7 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Listens on an abstract Unix socket, whose connections nobody accepts.
+    /// Binds an abstract Unix socket and listens on it. Connections to it are never accepted.
     pub(super) fn listen_abstract(name: &str) -> io::Result<Socket> {
         let socket = Socket::new(AddressFamily::UNIX)?;
         net::bind(&socket, &SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
@@ -83,7 +96,7 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Connects with TCP.
+    /// Opens a TCP connection, and waits for it until `deadline`.
     pub(super) fn connect(address: SocketAddr, deadline: Duration) -> io::Result<Socket> {
         let socket = Socket::new(if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 })?;
         net::sockopt::set_tcp_nodelay(&socket, true)?;
@@ -95,24 +108,27 @@ impl Socket {
             return Err(io::ErrorKind::TimedOut.into());
         }
         net::sockopt::socket_error(&socket)??;
-        // If no process listens, the kernel can choose the port of the target and connect it to itself.
+        // Detect a TCP self-connection. If no process listens on a local port, the kernel can pick that same
+        // port as the source, and connect the socket to itself.
         if Some(net::getsockname(&socket)?) == net::getpeername(&socket)? {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         Ok(socket)
     }
 
-    /// Whether the socket is that of the parent. Its descriptor is closed, and may be another file by now.
+    /// Whether the socket was inherited from a parent process. Its descriptor has then been closed, and the
+    /// number may belong to another file by now.
     pub(super) fn is_inherited(&self) -> bool {
         self.forks != process::forks()
     }
 
-    /// Whether the descriptor is still this socket.
+    /// Whether the descriptor still refers to this socket.
     pub(super) fn is_ours(&self) -> bool {
         !self.is_inherited() && Inode::of(self).is_ok_and(|inode| inode == self.inode)
     }
 
-    /// Ends the stream, also if a child that has not yet called `exec` has a copy of the descriptor.
+    /// Shuts the connection down. Unlike closing, this works even if a child that has not yet called `exec`
+    /// has a copy of the descriptor.
     pub(super) fn shut_down(&self) {
         if self.is_ours() {
             let _ = net::shutdown(self, net::Shutdown::Both);
@@ -124,7 +140,8 @@ impl Socket {
         wait_for_any(&mut [PollFd::new(self, events)], deadline)
     }
 
-    /// Appends what has arrived, up to the capacity of the buffer. Returns 0 at the end of the stream.
+    /// Appends the bytes that have arrived to `buffer`, up to its capacity. Returns their number, which is 0
+    /// at the end of the stream.
     pub(super) fn receive(&self, buffer: &mut Vec<u8>) -> io::Result<usize> {
         Ok(retry_on_intr(|| net::recv(self, spare_capacity(&mut *buffer), RecvFlags::empty()))?.0)
     }
@@ -169,7 +186,8 @@ impl io::Write for &Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         let is_ours = self.is_ours();
-        // A child of `fork` drops the sockets of its parent while it holds the lock.
+        // Do not take the lock for an inherited socket. A child of `fork` drops its parent's sockets while it
+        // already holds that lock.
         let mut sockets = (!self.is_inherited()).then(process::sockets);
         if let Some(sockets) = &mut sockets {
             sockets.retain(|open| *open != (self.as_fd().as_raw_fd(), self.inode));

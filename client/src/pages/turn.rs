@@ -1,27 +1,44 @@
-//! Turns at the write lock among the sessions of one process, such as a mount.
+//! Arbitrates a database's write lock locally among the SQLite connections (sessions) of one process.
 //!
-//! A program's busy handler polls for the lock. A leader that refuses pollers gives nobody the idle lock, and
-//! each transaction then pays further round trips. So the process refuses by itself what the leader would
-//! refuse, and the idle lock passes among its sessions without a message. The first refusal after a quiet
-//! time is left to the leader, which reports a transaction that blocks others.
+//! The sessions work on a replicated database, whose write lock is granted by the cluster's leader. A process
+//! that writes often keeps that lock between transactions (the *idle lock*), which saves round trips in each
+//! transaction. The leader grants the idle lock only while no other client is asking for the lock. But
+//! SQLite's busy handler asks again and again, so two sessions of the same process would cost each other that
+//! saving.
 //!
-//! A poller waits for a commit that is under way, and so gets the same chance as its sender. Whoever is
-//! refused for long all the same asks the leader, which has fair turns and can take the lock from a holder.
+//! A session therefore has a [`Turn`] from its request for the lock until its commit. During that turn, the
+//! other sessions of the process get `SQLITE_BUSY` without a request to the leader.
+//!
+//! For example, sessions A and B belong to one process. While A writes, B's repeated attempts are refused
+//! locally. Once A has sent its commit, B waits for the response before it tries again, so B has the same
+//! chance at the next turn as A. If B comes first, B takes over the idle lock.
+//!
+//! This is only an optimisation: the leader still checks every commit. Three kinds of attempt do go to the
+//! leader:
+//!
+//! * The first attempt after a quiet period, so that the leader can report who blocks whom.
+//! * Any attempt once A's turn is older than `TURN_AGE_MAX`, because A may have lost the lock.
+//! * The attempts of a session that has been refused for `STARVATION`. Only the leader queues clients fairly,
+//!   and only the leader can take the lock away from its holder.
 
 use std::time::Duration;
 
 use super::{Token, process};
 
-/// Age from which a turn keeps nobody out. It may have lost the lock, which only the leader knows.
+/// Age from which a turn no longer keeps other sessions out. Its session may have lost the lock, and only the
+/// leader knows that.
 const TURN_AGE_MAX: Duration = Duration::from_millis(250);
-/// Longest time between two refusals in a row. SQLite's own handler sleeps up to 100 ms.
+/// Maximum time between two refusals that count as consecutive. SQLite's own busy handler sleeps for up to
+/// 100 ms.
 const POLL_GAP_MAX: Duration = Duration::from_millis(250);
-/// Time of refusals in a row after which a session is starving.
+/// Duration of consecutive refusals after which a session counts as starving, and asks the leader.
 const STARVATION: Duration = Duration::from_secs(1);
 
-/// Turn of a session, from its request for the lock until the cache has its commit.
+/// A session's turn at the write lock. It lasts from the session's request for the lock until its commit has
+/// been applied to the cache.
 pub(super) struct Turn {
-    /// Number of forks of the process in which it has begun.
+    /// Value of [`process::forks`] when the turn began. A turn that was inherited from a parent process keeps
+    /// nobody out.
     forks: u64,
     token: Option<Token>,
     begun_at: Duration,
@@ -32,7 +49,8 @@ impl Turn {
         Turn { forks: process::forks(), token, begun_at: now }
     }
 
-    /// Whether this turn keeps a later one out. That of another holder of a lock may be fenced.
+    /// Whether this turn makes the `later` turn fail. A turn with a different fencing token never does,
+    /// because the leader may have fenced its session.
     pub(super) fn keeps_out(&self, later: &Turn) -> bool {
         self.forks == later.forks
             && self.token == later.token
@@ -40,7 +58,8 @@ impl Turn {
     }
 }
 
-/// Times of the first and the last of the refusals that a session or a process has had in a row.
+/// Times of the first and the last refusal in the current series of consecutive refusals, for one session or
+/// for a whole process.
 #[derive(Default)]
 pub(super) struct Refusals(Option<(Duration, Duration)>);
 

@@ -1,16 +1,32 @@
-//! Open write transaction of a database, as the other sessions of the process see it.
+//! Protects an open write transaction that has lost its write lock in a failover, so that the transaction can
+//! still commit.
 //!
-//! A write lock ends with its leader or its socket, but the transaction can still commit if nobody writes
-//! first. The other connections of a pool would, because they are waiting for the lock. So a session that
-//! gets the lock while such a transaction is open gives it back. A failover then fails no commit of a process
-//! that is the only writer, if the transaction ends within [`LOST_LOCK_GRACE`]. That matters because some
-//! drivers, such as sqlite-jdbc, leave their connection in autocommit mode after a failed commit.
+//! An application's own SQLite takes the write lock of a replicated database from the leader. That lock is
+//! lost when the leader changes or the socket breaks. The transaction can still commit afterwards, provided
+//! that no other client writes first. But the application's other SQLite connections (sessions) are often
+//! waiting for the lock, and would get it from the new leader at once.
 //!
-//! A transaction whose lock is *renewed* keeps the others out until the leader refuses that.
+//! So each write transaction is registered in its process as a [`Writer`]. A session that gets the lock while
+//! another session's transaction is still open on the same content releases the lock again, and reports
+//! `SQLITE_BUSY`.
 //!
-//! Links have no such renewal, and their writers are often several processes. So their transactions leave a
-//! [`MachineMark`], to which the others give way for as long as a new leader says that it may have lost a
-//! lock. Like the lock itself, this only avoids refusals.
+//! For example, sessions A and B belong to one connection pool. A is in a write transaction when the leader
+//! S1 crashes. B gets the lock from the new leader S2, finds A's `Writer`, and releases the lock. A's commit
+//! then succeeds on S2, and B writes afterwards.
+//!
+//! So a failover fails no commit of a process that is the only writer, if the transaction ends within
+//! [`LOST_LOCK_GRACE`]. This matters because some drivers, such as sqlite-jdbc, leave their connection in
+//! autocommit mode after a failed commit. Like the lock itself, all of this only avoids refused commits. The
+//! leader still checks each commit for conflicts.
+//!
+//! # Variants
+//!
+//! * A session of `dqlite mount`, our FUSE file system, actively takes a lost lock again. Its transaction
+//!   keeps the other sessions out until the leader refuses such a renewal.
+//! * Sessions of our SQLite extension do not renew their lock, and their writers are often separate
+//!   processes. So their transactions also set a [`MachineMark`], which every process on the machine can see.
+//!   Other writers yield to that mark for as long as a new leader reports that a lock may have been lost in
+//!   the failover.
 
 use std::io::ErrorKind;
 use std::sync::OnceLock;
@@ -20,18 +36,19 @@ use std::time::Duration;
 use super::socket::Socket;
 use super::{Token, now, process};
 
-/// Time for which a transaction without its lock still keeps the others out. It is limited because the leader
-/// may have taken the lock on purpose, at the transaction timeout.
+/// Time for which a transaction that has lost its lock still keeps other sessions out. The time is limited
+/// because the leader may have taken the lock away on purpose, at the transaction timeout.
 const LOST_LOCK_GRACE: Duration = Duration::from_secs(3);
 
-/// Write transaction. It is open until its session drops it.
+/// Open write transaction, as the other sessions of the process see it. The transaction is open until its
+/// session drops this value.
 pub(super) struct Writer {
-    /// Number of forks of the process in which it has begun.
+    /// Value of [`process::forks`] when the transaction began.
     forks: u64,
-    /// Digest of the state that it has read. On any other one it cannot commit.
+    /// Digest of the state that the transaction has read. The transaction cannot commit on any other state.
     digest: u64,
     token: Option<Token>,
-    /// Time at which another session first got the lock.
+    /// Time at which another session first got the lock while this transaction was open.
     lock_lost_at: OnceLock<Duration>,
     is_renewed: AtomicBool,
 }
@@ -47,7 +64,7 @@ impl Writer {
         }
     }
 
-    /// Whether its session takes the lock again after a loss.
+    /// Whether the transaction's session takes the lock again after losing it.
     pub(super) fn is_renewed(&self) -> bool {
         self.is_renewed.load(Ordering::Relaxed)
     }
@@ -56,18 +73,21 @@ impl Writer {
         self.is_renewed.store(false, Ordering::Relaxed);
     }
 
-    /// Whether another session has got the lock.
+    /// Whether another session has got the lock while this transaction was open.
     pub(super) fn has_lost_lock(&self) -> bool {
         self.lock_lost_at.get().is_some()
     }
 
-    /// Whether the transaction belongs to a parent of this process.
+    /// Whether the transaction was inherited from a parent process.
     pub(super) fn is_inherited(&self) -> bool {
         self.forks != process::forks()
     }
 
-    /// Whether another session, which has just got the lock on the state with this digest, must give it back.
-    /// If it has got it as another holder of the same lock of `dqlite run`, this transaction is fenced.
+    /// Returns whether another session must release the lock that it has just got on the state with this
+    /// `digest`.
+    ///
+    /// It need not if its fencing `token` names a different holder of the same `dqlite run` lock, because
+    /// this transaction has then been fenced and cannot commit.
     pub(super) fn has_precedence(&self, digest: u64, token: Option<&Token>) -> bool {
         let tokens = self.token.as_ref().zip(token);
         let is_fenced = tokens.is_some_and(|(own, other)| own.database == other.database && own != other);
@@ -78,17 +98,17 @@ impl Writer {
     }
 }
 
-/// Mark of an open write transaction for all processes of the machine: an abstract Unix socket. It needs no
-/// file and no thread, and ends with its process.
+/// Announces an open write transaction to all processes on this machine. The mark is a listening abstract
+/// Unix socket, so it needs no file and no thread, and disappears with its process.
 pub(super) struct MachineMark(Socket);
 
 impl MachineMark {
-    /// Sets a mark, unless the system refuses or the name is in use.
+    /// Sets the mark with this name. Returns `None` if the name is in use or the system refuses.
     pub(super) fn set(name: &str) -> Option<MachineMark> {
         Socket::listen_abstract(name).ok().map(MachineMark)
     }
 
-    /// Whether a transaction has the mark with this name.
+    /// Whether any transaction on this machine has set the mark with this name.
     pub(super) fn exists(name: &str) -> bool {
         Socket::connect_abstract(name).map_or_else(|error| error.kind() == ErrorKind::WouldBlock, |_| true)
     }

@@ -1,8 +1,31 @@
-//! Pages of one database at its newest known version, and the lease on that version.
+//! Caches the pages of one replicated database for all SQLite connections of a process.
 //!
-//! The cache counts the changes of its content with a *stamp*. A page stays only as long as it is unchanged,
-//! so it is valid for every snapshot from the stamp of its arrival on. The cache also remembers which pages
-//! have changed lately, so that a transaction goes on filling it while others write.
+//! Fetching a page from the cluster costs a round trip, so pages should stay cached while other clients
+//! write. When the client asks the leader for the current version of the database, the leader lists the pages
+//! that have changed since the version that the client has. The cache evicts only those pages.
+//!
+//! The difficulty is that open transactions still read older versions, while the cache holds only the newest.
+//! The cache therefore counts the changes of its content, and calls the value of this counter a *stamp*. Each
+//! transaction has the stamp at which it began, and each cached page has the stamp since which it is known to
+//! be unchanged. A transaction may use a page if the page's stamp is not higher than its own. The cache also
+//! remembers which pages have changed recently, so that it can accept a page that an older transaction has
+//! fetched.
+//!
+//! # Example
+//!
+//! Page 3 has been cached since stamp 2. Transaction A begins at stamp 5. Then another client changes page 7,
+//! so the cache evicts that page and moves to stamp 6. Transaction B begins and fetches the new page 7, which
+//! gets the stamp 6.
+//!
+//! * A reads page 3 from the cache, because 2 ≤ 5.
+//! * A cannot use the cached page 7, because 6 > 5. It fetches its own version of that page from a server.
+//! * A fetches page 9. Only page 7 has changed after stamp 5, so the cache accepts page 9, and B can use it
+//!   too.
+//!
+//! # Read lease
+//!
+//! The cache also stores the end of the *read lease*, the leader's promise that the cached version stays
+//! current for a short time. Until then, a transaction can begin without asking the leader.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,50 +35,53 @@ use super::ClientDefect;
 use crate::pages::Page;
 use crate::wire::pages::{Changed, Current, Version};
 
-/// Stamp of a cache without a version, and of a snapshot whose content the cache has not had.
+/// Stamp of a cache that has no version yet, and of a snapshot whose content the cache has never held.
 const NO_STAMP: u64 = 0;
-/// Largest number of changes of pages that the cache remembers.
+/// Maximum number of recent page changes that the cache remembers.
 const CHANGES_MAX: usize = 1024;
 
 static IS_MEMORY_LOW: AtomicBool = AtomicBool::new(false);
 
-/// Says whether an allocation of the process has failed. No cache grows meanwhile.
+/// Sets whether the process is short of memory, because an allocation has failed. No cache grows while this
+/// flag is set.
 pub fn set_memory_low(is_low: bool) {
     IS_MEMORY_LOW.store(is_low, Ordering::Relaxed);
 }
 
-/// State of a database that a transaction reads.
+/// State of a database that a transaction reads, together with its position in the history of the cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Snapshot {
-    /// Version, as the leader knows it.
+    /// Log index and digest (checksum of the content) by which the servers identify this state.
     pub version: Version,
-    /// Size in pages.
+    /// Size of the database in pages.
     pub size: u32,
-    /// Whether something was committed to the database, and it was not deleted since.
+    /// Whether the database has had a commit, and has not been deleted since.
     pub exists: bool,
-    /// Number of times that the cache was emptied. Different generations may have different histories.
+    /// Number of times that the cache has been emptied because any page might have changed. Snapshots of
+    /// different generations may belong to different histories of the database.
     pub generation: u64,
-    /// Stamp that the cache had with this content.
+    /// Value of the cache's change counter while the cache held this content.
     pub stamp: u64,
 }
 
 struct Slot {
     number: u32,
-    /// Stamp from which on the page is known to have this content.
+    /// Stamp since which the page is known to have had this content.
     since: u64,
-    /// Whether the page was read since the hand has last passed it.
+    /// Whether the page has been read since the hand of the clock algorithm last passed it.
     is_referenced: AtomicBool,
     page: Box<Page>,
 }
 
-/// Cache of one database. It evicts with the clock algorithm, so that a hit needs no exclusive access.
+/// Page cache of one database. It evicts with the CLOCK algorithm, so that a hit needs only shared access.
 #[derive(Default)]
 pub struct Cache {
     current: Snapshot,
     lease_end: Duration,
     slots: Vec<Slot>,
     positions: HashMap<u32, usize>,
-    /// Stamps and the pages that have changed with them, oldest first: all after the stamp `changes_since`.
+    /// Recent changes, oldest first, each as its stamp and the number of the changed page. The list is
+    /// complete for all stamps after `changes_since`.
     changes: VecDeque<(u64, u32)>,
     changes_since: u64,
     hand: usize,
@@ -64,12 +90,13 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// Returns a cache without a version, for this number of pages.
+    /// Creates an empty cache that holds at most `capacity` pages. It has no version until the first response
+    /// is applied.
     pub fn new(capacity: usize) -> Cache {
         Cache { capacity, ..Cache::default() }
     }
 
-    /// Switches a defect on.
+    /// Enables a deliberate bug, for the simulator.
     #[cfg(feature = "planted-bugs")]
     pub fn plant(&mut self, defect: ClientDefect) {
         self.defect = Some(defect);
@@ -80,12 +107,12 @@ impl Cache {
         cfg!(feature = "planted-bugs") && self.defect == Some(defect)
     }
 
-    /// Returns the newest state that the cache knows, which may be old.
+    /// Returns the newest state that the cache knows. The database may have changed since.
     pub fn snapshot(&self) -> Snapshot {
         self.current
     }
 
-    /// Whether an answer of a leader has arrived.
+    /// Returns whether the cache has received a version from a server.
     pub fn has_version(&self) -> bool {
         self.current.stamp != NO_STAMP
     }
@@ -94,15 +121,21 @@ impl Cache {
         self.has_version() && self.current.version.digest == version.digest
     }
 
-    /// Applies the answer to a request that has named `held`, a result of [`Cache::snapshot`]. Returns a
-    /// state that is at least as new as the answer, or `None` if the request must be sent again.
+    /// Updates the cache with a response that states the current version and the changed pages. `held` is the
+    /// result of [`Cache::snapshot`] whose version was sent in the request.
     ///
-    /// Other answers may have arrived since `held`, in any order.
+    /// Returns a state that is at least as new as the response, or `None` if the response is unusable and the
+    /// request must be sent again.
+    ///
+    /// Several threads share the cache, so other responses may have been applied since `held` was taken, in
+    /// any order.
     pub fn apply(&mut self, held: &Snapshot, answer: &Current) -> Option<Snapshot> {
         let version = answer.version;
         let is_unmoved = *held == self.current;
         let is_newer = version.index > self.current.version.index;
-        // After a recovery or a deletion, the same pages can have another history.
+        // After a recovery of the cluster or a deletion of the database, the same content can have a
+        // different history. So if the leader cannot relate its version to `held`, equal digests do not
+        // suffice.
         let has_no_lineage = answer.changed == Changed::All && held.stamp == self.current.stamp;
         if self.has_content_of(version) && !has_no_lineage {
             if is_newer || is_unmoved {
@@ -110,7 +143,8 @@ impl Cache {
             }
             return Some(self.current);
         }
-        // An answer that others have overtaken must not pass for that of a recovered cluster.
+        // A response with an older index and `Changed::All` could come from a recovered cluster. But if other
+        // responses were applied meanwhile, it may merely be late, and must not reset the cache.
         let is_overtaken = !is_newer && !is_unmoved && answer.changed == Changed::All;
         if held.generation != self.current.generation || is_overtaken {
             return None;
@@ -120,7 +154,9 @@ impl Cache {
                 return Some(self.current);
             }
             Changed::Pages(numbers) if is_newer && self.has_version() => {
-                // The list says nothing about a page that has changed after `held` and has changed back.
+                // The list of changed pages compares the new version with `held`. It omits a page that
+                // changed after `held` and then changed back. So pages that were cached after `held` cannot
+                // be trusted.
                 if held.stamp != self.current.stamp {
                     self.remove_if(|slot| slot.since > held.stamp);
                     self.forget_changes();
@@ -144,8 +180,8 @@ impl Cache {
         Some(self.current)
     }
 
-    /// Applies an answer like [`Cache::apply`] that has come from a server in place of the leader. That
-    /// server may be behind the cache, which then stays as it is.
+    /// Works like [`Cache::apply`], for a response from a fallback server instead of the leader. That server
+    /// may be behind the cache, in which case the cache stays unchanged.
     pub fn apply_unless_older(&mut self, held: &Snapshot, answer: &Current) -> Option<Snapshot> {
         if self.has_version() && answer.version.index <= self.current.version.index {
             return Some(self.current);
@@ -153,7 +189,8 @@ impl Cache {
         self.apply(held, answer)
     }
 
-    /// Notes a commit of this process on `base`. Returns the state after it.
+    /// Updates the cache with a commit of this process, which has turned `base` into `version`. Returns the
+    /// state after the commit.
     pub fn committed<'a>(
         &mut self,
         base: &Snapshot,
@@ -166,7 +203,7 @@ impl Cache {
             self.advance(version, size, true);
             for (position, (number, page)) in pages.into_iter().enumerate() {
                 self.note_change(self.current.stamp, number);
-                // Further pages of a large transaction would only evict its first ones.
+                // Storing more pages of a large transaction would only evict its first pages.
                 if position < self.capacity {
                     self.store(number, self.current.stamp, page);
                 }
@@ -178,7 +215,7 @@ impl Cache {
         Snapshot { version, size, exists: true, generation: base.generation, stamp }
     }
 
-    /// Removes a page that changes with this stamp.
+    /// Evicts a page, and records that it changes at this stamp.
     fn note_change(&mut self, stamp: u64, number: u32) {
         self.remove(number);
         if self.changes.len() == CHANGES_MAX {
@@ -188,7 +225,7 @@ impl Cache {
         self.changes.push_back((stamp, number));
     }
 
-    /// Notes that any page may change with the next stamp.
+    /// Records that any page may change at the next stamp.
     fn forget_changes(&mut self) {
         self.changes.clear();
         self.changes_since = self.current.stamp + 1;
@@ -207,9 +244,14 @@ impl Cache {
         self.lease_end = Duration::ZERO;
     }
 
-    /// Takes a lease on `version`, after its answer was applied. The leader counts from some time between
-    /// `sent` and `received`, and its clock may run faster by an eighth. Returns the end of the lease, or 0
-    /// if the cache cannot use it.
+    /// Starts to use a read lease on `version`. The response that granted the lease must have been applied
+    /// first.
+    ///
+    /// The leader started its timer at some time between `sent` and `received`, and its clock may run faster
+    /// than the client's by up to an eighth. So the client counts from `sent`, and uses only seven eighths of
+    /// the duration `lease`. The lease then always ends for the client before it ends for the leader.
+    ///
+    /// Returns the time at which the lease ends, or zero if the cache cannot use the lease.
     pub fn take_lease(
         &mut self,
         version: Version,
@@ -225,34 +267,38 @@ impl Cache {
         self.lease_end
     }
 
-    /// Stops using the lease. This must precede the request that returns it.
+    /// Stops using the read lease. This must happen before the client sends the request that returns the
+    /// lease, because the leader may commit a write as soon as that request arrives.
     pub fn end_lease(&mut self) {
         if !self.has(ClientDefect::LeaseOutlivesReturn) {
             self.lease_end = Duration::ZERO;
         }
     }
 
-    /// Returns the time from which the lease cannot be used.
+    /// Returns the time from which the read lease must no longer be used.
     pub fn lease_end(&self) -> Duration {
         self.lease_end
     }
 
-    /// Returns the state for a transaction that begins without a message, if there is a lease.
+    /// If the read lease is valid at `now`, returns the state on which a transaction can begin without asking
+    /// the leader.
     pub fn leased(&self, now: Duration) -> Option<Snapshot> {
         (now < self.lease_end).then_some(self.current)
     }
 
-    /// Returns a page of a snapshot.
+    /// Returns page `number` as of `snapshot`, or `None` if the cache does not have that page for that state.
     pub fn get(&self, snapshot: &Snapshot, number: u32) -> Option<&Page> {
         let slot = self.slot(snapshot, number)?;
-        // A store at each hit would move the memory between the processors of the readers.
+        // Write the flag only if it is clear. A store on every hit would bounce the cache line between the
+        // readers' CPUs.
         if !slot.is_referenced.load(Ordering::Relaxed) {
             slot.is_referenced.store(true, Ordering::Relaxed);
         }
         Some(&slot.page)
     }
 
-    /// Offers a page that was read at a snapshot. The cache takes it if it is known to be unchanged since.
+    /// Offers a page that was fetched for `snapshot`. The cache accepts the page only if it knows that the
+    /// page has not changed since that snapshot.
     pub fn insert(&mut self, snapshot: &Snapshot, number: u32, page: &Page) {
         if self.positions.contains_key(&number) {
             return;
@@ -265,12 +311,13 @@ impl Cache {
         }
     }
 
-    /// Whether the cache may grow by the pages of a snapshot.
+    /// Returns whether the cache can currently grow by pages that are fetched for `snapshot`. If not,
+    /// prefetching is pointless.
     pub fn takes_pages_of(&self, snapshot: &Snapshot) -> bool {
         self.knows_changes_since(snapshot) && !IS_MEMORY_LOW.load(Ordering::Relaxed)
     }
 
-    /// Whether [`Cache::get`] would return a page. This does not count as its use.
+    /// Returns whether [`Cache::get`] would return the page, without marking the page as recently used.
     pub fn serves(&self, snapshot: &Snapshot, number: u32) -> bool {
         self.slot(snapshot, number).is_some()
     }
@@ -286,13 +333,13 @@ impl Cache {
         self.slots.len()
     }
 
-    /// Sets the largest number of pages.
+    /// Sets the maximum number of pages, and evicts any pages beyond it.
     pub fn set_capacity(&mut self, capacity: usize) {
         self.capacity = capacity;
         self.shrink_to(capacity);
     }
 
-    /// Evicts pages until at most this number is left.
+    /// Evicts pages until at most `pages` remain.
     pub fn shrink_to(&mut self, pages: usize) {
         if pages == 0 {
             self.slots = Vec::new();
@@ -304,7 +351,7 @@ impl Cache {
         }
     }
 
-    /// Stores a page that the cache does not have.
+    /// Stores a page that is not in the cache yet. Evicts another page if the cache cannot grow.
     fn store(&mut self, number: u32, since: u64, page: &Page) {
         if self.slots.len() < self.capacity && !IS_MEMORY_LOW.load(Ordering::Relaxed) {
             self.positions.insert(number, self.slots.len());
@@ -320,7 +367,7 @@ impl Cache {
         }
     }
 
-    /// Returns the position of a page that was not read for a whole round of the hand.
+    /// Returns the position of a page that has not been read during a full turn of the clock hand.
     fn victim(&mut self) -> usize {
         loop {
             self.hand = (self.hand + 1) % self.slots.len();

@@ -1,78 +1,108 @@
-//! Rules for when a process asks for a lease, and for the idle lock. A lease costs messages at every write,
-//! an idle lock costs another writer a round trip, and a refusal costs a request.
+//! Decides when it pays for a page client to ask the leader for a read lease, or to keep the write lock
+//! between transactions.
 //!
-//! The first read brings a lease, because most requests of a program have several. That ends when writers
-//! make such leases useless, and begins again when a lease is used or a read finds nothing new.
+//! A page client runs its own SQLite on pages from the cluster, and normally needs a round trip to the leader
+//! to begin each transaction. The leader offers three optimisations, each of which can also do harm.
+//! [`Demand`] watches the recent reads and commits of the process, and asks for an optimisation only while it
+//! helps. These are heuristics: no decision here affects correctness.
 //!
-//! A firm lock saves each transaction a round trip, but costs other writers seconds if this process is
-//! stopped. So it is for a process that is far from the leader, while it commits with hardly a pause.
+//! # Read lease
+//!
+//! A read lease is the leader's promise that the database will not change for a short time, so that
+//! transactions can begin without a request. But every write of another client must first ask for the lease
+//! back, and a refused lease wastes a request.
+//!
+//! The first read asks for a lease, because an application usually makes several reads in a row. After two
+//! leases in a row have ended unused, the process stops asking. It starts again when a lease is used, or when
+//! a read finds the database unchanged.
+//!
+//! # Idle lock
+//!
+//! An idle lock is the write lock, kept between transactions as part of a lease. It costs any other writer an
+//! extra round trip. So the process asks for it only when it writes twice in a row, with no other writer in
+//! between.
+//!
+//! # Firm lock
+//!
+//! With an ordinary idle lock, a transaction still sends the request LOCK and waits for its response. A firm
+//! lock is an idle lock that saves this wait. But if the process is then suspended, other writers are blocked
+//! for seconds. So the process asks for a firm lock only if the leader is far away and the waits for LOCK
+//! take more than a fiftieth of the time.
+//!
+//! For example, with a round trip of 1 ms, each commit adds a debt of 50 ms, which is paid off as time
+//! passes. A process that commits every 100 ms never builds up a debt. A process that commits every 5 ms
+//! exceeds the allowance of 250 ms with its sixth commit, and asks for a firm lock.
 
 use std::time::Duration;
 
 use crate::wire::pages::Wants;
 
-/// Number of reads in a row that must have found nothing new, before a process waits for a lease.
+/// Number of consecutive reads that must find the database unchanged before the process sends WATCH, which
+/// waits for a lease.
 const QUIET_READS: u32 = 4;
-/// Shortest pause after a refusal.
+/// Minimum backoff after the leader has refused a lease.
 const PAUSE_MIN: Duration = Duration::from_micros(200);
-/// Longest pause after a refusal, which a process reaches if the leader has turned leases off.
+/// Maximum backoff after a refused lease. A process reaches it if leases are turned off on the leader.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// Number of unused leases in a row after which a process asks for no further one. Between two quick writes,
-/// a busy reader may not get a processor.
+/// Number of consecutive unused leases after which the process stops asking for leases. One unused lease
+/// proves little, because a busy reader may not be scheduled between two quick writes.
 const UNUSED_LEASES_MAX: u32 = 2;
-/// Time after a lease or a commit in which the process asks for a lease with its next commit.
+/// Time after a lease or a commit during which the process asks for a lease with its next commit.
 const ACTIVE_PERIOD: Duration = Duration::from_secs(2);
 
-/// Round trip below which the leader is near, so that the wait for LOCK adds little to a commit.
+/// Round trip below which the leader counts as near, so that the wait for LOCK adds little to a commit.
 const NEAR_ROUND_TRIP: Duration = Duration::from_micros(400);
-/// Number of answers from which their shortest time counts as the round trip. The first ones are slow,
-/// because they bring a lease and pages.
+/// Number of responses that are needed before their shortest time counts as the round trip. The first
+/// responses are slow, because they carry a lease and pages.
 const ANSWERS_MIN: u32 = 10;
-/// Time in which one wait for LOCK is negligible, as a multiple of that wait.
+/// A wait for LOCK is negligible if it happens at most once in a period this many times as long as the wait.
 const LOCK_WAIT_FACTOR: u32 = 50;
-/// Longest wait for LOCK that counts.
+/// Upper bound on the round trip that is used in the decision about a firm lock.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(40);
-/// Credit for a short burst of commits, which needs no firm lock: that of 5 ms of waits.
+/// Allowance for a short burst of commits, which needs no firm lock. It corresponds to 5 ms of waiting for
+/// LOCK.
 const BURST_CREDIT: Duration = Duration::from_millis(250);
 
-/// Recent reads, commits and refusals of one database.
+/// Statistics about a process's recent reads, commits and refused leases on one database.
 #[derive(Debug, Default)]
 pub struct Demand {
     quiet_reads: u32,
-    /// Time of the first refusal since the last lease.
+    /// Time of the first refusal since the last granted lease.
     refused_since: Option<Duration>,
     pause_end: Duration,
     unused_leases: u32,
-    /// Number of leases in a row that have come with a read, and not saved another one so far.
+    /// Number of consecutive leases that came with a read and have not saved a later request.
     wasted_leases: u32,
     /// Time of the last lease or commit.
     active_at: Option<Duration>,
-    /// Digest of the state that the last commit has produced.
+    /// Digest of the state that this process's last commit produced.
     written: Option<u64>,
-    /// Number of answers of this leader, and the shortest time that one has taken.
+    /// Number of responses from the current leader. `round_trip` is the shortest time that one of them took.
     answers: u32,
     round_trip: Duration,
-    /// Time by which a wait for LOCK in each commit so far is negligible.
+    /// Time at which the debt from the waits for LOCK is paid off. Each commit adds [`LOCK_WAIT_FACTOR`]
+    /// round trips.
     waits_repaid_at: Duration,
 }
 
 impl Demand {
-    /// Whether a read that must ask the leader should ask for a lease too.
+    /// Returns whether a read that must ask the leader anyway should also ask for a lease.
     pub fn wants_lease_with_read(&self) -> bool {
         self.wasted_leases < UNUSED_LEASES_MAX
     }
 
-    /// Notes a lease that a read has brought. Must follow [`Demand::note_read`].
+    /// Records that the response to a read came with a lease. Must be called after [`Demand::note_read`].
     pub fn note_lease_with_read(&mut self) {
         self.wasted_leases = self.wasted_leases.saturating_add(1);
     }
 
-    /// Notes that a lease has saved a request.
+    /// Records that a lease has saved a request.
     pub fn note_use(&mut self) {
         self.wasted_leases = 0;
     }
 
-    /// Notes a read that had to ask the leader. Returns whether the process should send WATCH.
+    /// Records a read that had to ask the leader. Returns whether the process should now ask for a lease with
+    /// WATCH.
     pub fn note_read(&mut self, found_change: bool, now: Duration) -> bool {
         self.quiet_reads = if found_change { 0 } else { self.quiet_reads.saturating_add(1) };
         if !found_change {
@@ -81,8 +111,8 @@ impl Demand {
         self.quiet_reads >= QUIET_READS && now >= self.pause_end
     }
 
-    /// Notes the answer to a request for a lease. The pause after a refusal is a quarter of the time for
-    /// which they last.
+    /// Records the response to a request for a lease. After a refusal, the process backs off for a quarter of
+    /// the time for which the refusals have lasted so far.
     pub fn note_answer(&mut self, is_granted: bool, now: Duration) {
         self.quiet_reads = 0;
         if is_granted {
@@ -94,13 +124,14 @@ impl Demand {
         }
     }
 
-    /// Notes the recall of a lease. Returns whether the process should ask for the next one.
+    /// Records that the leader has asked for a lease back. Returns whether the process should ask for the
+    /// next lease.
     pub fn note_recall(&mut self, was_used: bool, has_idle_lock: bool) -> bool {
         self.unused_leases = if was_used { 0 } else { self.unused_leases.saturating_add(1) };
         has_idle_lock || self.unused_leases < UNUSED_LEASES_MAX
     }
 
-    /// Notes a commit of this process, and the digest after it if that is known.
+    /// Records a commit of this process. `digest` is that of the resulting state, if it is known.
     pub fn note_write(&mut self, digest: Option<u64>, now: Duration) {
         self.quiet_reads = 0;
         self.active_at = Some(now);
@@ -109,29 +140,33 @@ impl Demand {
         self.waits_repaid_at = self.waits_repaid_at.clamp(now, now + BURST_CREDIT + cost) + cost;
     }
 
-    /// Notes how long an answer of the leader has taken.
+    /// Records how long the leader took to respond to a request.
     pub fn note_round_trip(&mut self, time: Duration) {
         self.round_trip = time.min(if self.answers == 0 { LOCK_WAIT_MAX } else { self.round_trip });
         self.answers = self.answers.saturating_add(1);
     }
 
-    /// Returns the round trip to the leader, if that is known to be far.
+    /// Returns the round trip to the leader if the leader is known to be far away, and `None` otherwise.
     pub fn far_round_trip(&self) -> Option<Duration> {
         (self.answers >= ANSWERS_MIN && self.round_trip >= NEAR_ROUND_TRIP).then_some(self.round_trip)
     }
 
-    /// Forgets the round trip, because the next leader may be elsewhere.
+    /// Discards the measured round trip, because the next leader may be at a different distance.
     pub fn forget_round_trip(&mut self) {
         self.answers = 0;
     }
 
-    /// Whether the process commits so often that it should not wait for LOCK.
+    /// Returns whether the process commits so often that it should ask for a firm lock, with which it need
+    /// not wait for LOCK.
     pub fn needs_firm_lock(&self, now: Duration) -> bool {
         self.waits_repaid_at > now + BURST_CREDIT
     }
 
-    /// Returns what a transaction on the state with this digest should ask for its commit. The idle lock is
-    /// for a process that writes twice in a row: where processes take turns, it would only be recalled.
+    /// Returns what a write transaction on the state with this `digest` should ask to receive with the
+    /// response to its commit.
+    ///
+    /// It asks for the idle lock only if this process has also made the previous commit. If processes take
+    /// turns at writing, the leader would just have to ask for the lock back each time.
     pub fn wants_for_commit(&self, digest: u64, now: Duration) -> Wants {
         let lease = self.active_at.is_some_and(|at| now < at + ACTIVE_PERIOD);
         let idle_lock = lease && self.written == Some(digest);

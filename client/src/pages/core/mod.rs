@@ -1,5 +1,22 @@
-//! Decisions of a page client, without sockets, threads and clocks, so that the simulator can run them. A
-//! time is the [`Duration`](std::time::Duration) since any origin.
+//! Makes the caching decisions of a page client, without sockets, threads or clocks.
+//!
+//! A page client runs its own SQLite, and fetches and commits database pages over the network. It caches
+//! these pages. It can also hold a *read lease*, the leader's promise that the database will not change for a
+//! short time, during which the client reads its cache without sending any request. A mistake in this logic
+//! would silently return stale data. So the logic is free of I/O, and the deterministic simulator runs the
+//! same code under network faults and clock drift. Times are passed in as a [`Duration`](std::time::Duration)
+//! since an arbitrary origin.
+//!
+//! * [`Cache`] holds the pages and the lease, and decides which transaction may use which page.
+//! * [`Demand`] decides when it pays to ask for a lease.
+//! * [`Miss`] decides how many pages to prefetch after a cache miss.
+//!
+//! # Order of calls
+//!
+//! Words in capitals are messages. VERSION asks the leader for the current state of the database, WATCH asks
+//! for the same together with a lease, and READ fetches pages. LOCK takes the write lock, and COMMIT sends
+//! the changed pages. With EMPTY the leader asks for the lease back, and the client's next request returns
+//! it.
 //!
 //! ```text
 //! begin    Cache::leased, or else: held = Cache::snapshot; VERSION; Cache::apply
@@ -20,20 +37,20 @@ pub use prefetch::{Miss, Misses};
 
 pub use crate::rules::page_commit::{Attempt, CommitRetry, Decision};
 
-/// Known defect that the simulator switches on, to prove that it finds it.
+/// Deliberate bug that the simulator can enable, to prove that its checks detect the bug.
 #[cfg_attr(not(feature = "planted-bugs"), allow(dead_code))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientDefect {
-    /// The cache keeps the last of the pages that have changed.
+    /// The cache fails to evict the last page in a list of changed pages.
     CacheKeepsChangedPage,
-    /// A lease counts from the arrival of the answer instead of the sending of the request.
+    /// A lease is timed from the arrival of the response instead of from the sending of the request.
     LeaseCountsFromAnswer,
-    /// A lease is used after it was returned.
+    /// A lease is still used after it has been returned to the leader.
     LeaseOutlivesReturn,
 }
 
 impl ClientDefect {
-    /// All defects.
+    /// Every defect, so that the simulator can try each in turn.
     pub const ALL: &[ClientDefect] = &[
         ClientDefect::CacheKeepsChangedPage,
         ClientDefect::LeaseCountsFromAnswer,

@@ -1,24 +1,34 @@
-//! Rules for the pages that a miss fetches. A round trip costs as much as dozens of pages, so one lookup
-//! fetches only its own, and many lookups cost about one scan.
+//! Decides how many database pages to fetch from the cluster when a page is missing from the client's cache.
 //!
-//! | misses | pages | bound |
+//! The client serves the page reads of an application's own SQLite. A network round trip costs as much as
+//! transferring dozens of pages, so fetching one page at a time would make a table scan very slow. But always
+//! fetching many pages would slow down a single lookup. So the size of a READ request adapts to the recent
+//! misses:
+//!
+//! | pattern of misses | pages to fetch | limit |
 //! |---|---|---|
-//! | follow each other | twice as many as the last time, from the missing one on | one READ |
-//! | scattered | half as many as there were recent misses, around the missing one | also the free cache |
+//! | sequential | twice as many as last time, starting at the missing page | the size of one READ |
+//! | scattered | half as many as there were recent misses, around the missing page | also the free cache |
+//!
+//! For example, a scan that starts at page 10 fetches page 10, then 11 to 12, then 13 to 16, and so on, up to
+//! 256 pages at once. After 20 recent scattered misses, the next miss fetches 10 neighbouring pages. So a
+//! single lookup fetches only the pages that it needs, and many lookups together cost about as much as one
+//! scan.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use crate::wire::pages::READ_PAGES_MAX;
 
-/// Time without a miss that halves their count.
+/// Time without a miss after which the count of recent misses is halved.
 const HALF_LIFE: Duration = Duration::from_secs(1);
-/// Number of pages that a READ may fetch however small the cache is.
+/// Number of pages that a READ may always fetch, however small the cache is.
 const SMALL_READ_PAGES: usize = 64;
-/// Size of the cache as a multiple of a larger READ, whose buffer adds to it.
+/// A READ above [`SMALL_READ_PAGES`] is limited to the size of the cache divided by this number, because its
+/// buffer takes memory in addition to the cache.
 const CACHE_READS_MIN: usize = 16;
 
-/// Recent misses of one database.
+/// Decaying count of the recent cache misses of one database.
 #[derive(Debug, Default)]
 pub struct Misses {
     count: u32,
@@ -26,7 +36,7 @@ pub struct Misses {
 }
 
 impl Misses {
-    /// Notes a miss, and returns the count.
+    /// Records a miss, and returns the number of recent misses including this one.
     pub fn note(&mut self, now: Duration) -> u32 {
         let halvings = now.saturating_sub(self.last_at).div_duration_f32(HALF_LIFE) as u32;
         self.last_at = now;
@@ -35,23 +45,24 @@ impl Misses {
     }
 }
 
-/// Page that a transaction needs, and the cache does not have.
+/// Cache miss: a page that a transaction needs and the cache does not have, with the context for prefetching.
 #[derive(Debug, Clone)]
 pub struct Miss {
-    /// Number of the page.
+    /// Number of the missing page.
     pub number: u32,
     /// Size of the database in pages.
     pub size: u32,
-    /// Pages that the connection has fetched last.
+    /// Pages that this connection fetched with its previous READ.
     pub previous: Range<u32>,
-    /// Result of [`Misses::note`].
+    /// Number of recent misses, from [`Misses::note`].
     pub recent_misses: u32,
-    /// Size of the cache in pages.
+    /// Capacity of the cache in pages.
     pub cache_pages: usize,
 }
 
 impl Miss {
-    /// Returns the pages to fetch, if the cache has room for `spare_pages` that nobody has asked for.
+    /// Returns the range of pages to fetch, which includes the missing page. `spare_pages` is the free room
+    /// in the cache for pages that are fetched on speculation.
     pub fn pages_to_fetch(&self, spare_pages: usize, is_cached: impl Fn(u32) -> bool) -> Range<u32> {
         let most =
             (self.cache_pages / CACHE_READS_MIN).clamp(SMALL_READ_PAGES, READ_PAGES_MAX as usize) as u32;
@@ -70,15 +81,17 @@ impl Miss {
         pages
     }
 
-    /// Returns the miss that will follow the fetch of these pages, if this one belongs to a long scan.
+    /// If this miss belongs to a long scan, predicts the miss that will follow once the pages `fetched` have
+    /// been read.
     pub fn next_of_scan(&self, fetched: &Range<u32>) -> Option<Miss> {
         let is_long = self.scan_pages() as usize > SMALL_READ_PAGES && fetched.len() >= SMALL_READ_PAGES;
         let next = Miss { number: fetched.end, previous: fetched.clone(), recent_misses: 0, ..*self };
         (is_long && next.number <= self.size).then_some(next)
     }
 
-    /// Returns the number of pages for a scan. That skips the pages of other trees and those in the cache, so
-    /// a miss continues the last one if it is not far beyond its end.
+    /// Returns how many pages to fetch if this miss continues a scan, and 1 otherwise. A scan skips pages of
+    /// other b-trees and pages that are cached, so a miss also counts as sequential if it is a little beyond
+    /// the previous READ.
     fn scan_pages(&self) -> u32 {
         let previous = self.previous.len() as u32;
         match self.number.checked_sub(self.previous.end) {

@@ -1,4 +1,19 @@
-//! Errors of the requests that change no data: which of them are final, and their codes and texts.
+//! Decides what an application's own SQLite is told when a request to the cluster fails: whether the client
+//! retries, and which SQLite result code it reports.
+//!
+//! This covers the requests that change no data: beginning a transaction, reading pages and taking the write
+//! lock. The application reacts to the result code, so the code must match the situation:
+//!
+//! * A temporary failure is retried until the timeout. Beginning a transaction or locking then returns
+//!   `BUSY_RECOVERY`, which the application may retry. A read returns `IOERR_READ`, which fails the
+//!   transaction.
+//! * A failure that no retry can fix, such as a missing right, is reported at once with a code such as
+//!   `CANTOPEN` or `READONLY`.
+//!
+//! SQLite's busy handler repeats a busy call dozens of times, and counts only its own sleeps toward the busy
+//! timeout. If each repetition waited for the full timeout of the client, an outage would block the
+//! application for many minutes. So after one timeout, immediate repetitions fail at once, and the cluster is
+//! probed only once a second.
 
 use std::time::Duration;
 
@@ -12,18 +27,19 @@ use crate::wire::failure::NOT_PERMITTED;
 use crate::wire::permission::Need;
 use crate::wire::rights::Right;
 
-/// Longest pause between two calls of one busy handler. That of SQLite sleeps for at most 100 ms.
+/// Maximum gap between two calls that are taken for repetitions by one busy handler. SQLite's own handler
+/// sleeps for at most 100 ms.
 const RETRY_GAP: Duration = Duration::from_millis(250);
-/// Time between the attempts of a session in an outage, and their time limit.
+/// Interval between a session's attempts during an outage, and also the timeout of each attempt.
 const PROBE_PERIOD: Duration = Duration::from_secs(1);
-/// Time for which a session that was served retries when all servers refuse its certificate. Their files may
-/// be in the middle of a change.
+/// Time for which a session that has worked before keeps retrying when all servers refuse its certificate.
+/// The certificate files may be in the middle of being replaced.
 const CERTIFICATE_GRACE: Duration = Duration::from_secs(3);
 
 const VERSION_LOST: &str = "the transaction has failed, because the leader does not have the state that it \
     reads any more: repeat it from its beginning";
 
-/// Stage of a transaction.
+/// The step of a transaction that a request belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     Begin,
@@ -31,31 +47,34 @@ pub(super) enum Stage {
     Lock,
 }
 
-/// Time limit that a session has just reached. A busy handler retries the call dozens of times, and counts
-/// only its own sleeps, so these calls must not each wait as long.
+/// Records that a session has just reached its timeout, so that the repetitions by a busy handler do not each
+/// wait for as long again.
 struct Outage {
     message: String,
-    /// Time at which the last attempt has ended.
+    /// Time at which the last real attempt ended.
     tried_at: Duration,
-    /// Time at which the last call has returned.
+    /// Time at which the last call returned, with or without an attempt.
     failed_at: Duration,
 }
 
-/// Whether the process has reached its limit of descriptors. A cause keeps only the text of that error.
+/// Whether the process has run out of file descriptors. A `Cause` keeps only the text of that error, so the
+/// text is compared.
 fn lacks_descriptors(cause: &Cause) -> bool {
     cause.to_string().contains(&std::io::Error::from(rustix::io::Errno::MFILE).to_string())
 }
 
-/// Errors of one session, which depend on how its earlier requests have ended.
+/// Turns the failed requests of one session into errors. The result depends on how the session's earlier
+/// requests have ended.
 pub(super) struct Failures {
     database: String,
     timeout: Duration,
-    /// Whether a leader has served the session.
+    /// Whether the session has successfully begun a transaction before.
     pub(super) was_served: bool,
-    /// Whether a read can be retried after the time limit.
+    /// Whether the session is resumable, so that a read that has timed out can be retried. See
+    /// `Session::make_lasting`.
     pub(super) is_lasting: bool,
     outage: Option<Outage>,
-    /// Time since which all servers refuse the certificate.
+    /// Time since which all servers have been refusing the certificate.
     refused_since: Option<Duration>,
 }
 
@@ -80,7 +99,8 @@ impl Failures {
         self.refused_since = None;
     }
 
-    /// Returns the time limit of a request, or the error of the outage if it is too early for an attempt.
+    /// Returns the timeout for the next request. During an outage, returns a shorter timeout, or the outage's
+    /// error if it is too early for another attempt.
     pub(super) fn limit_in_outage(&mut self, stage: Stage, limit: Duration) -> Result<Duration, Error> {
         let Some(outage) = &mut self.outage else { return Ok(limit) };
         let now = now();
@@ -94,7 +114,7 @@ impl Failures {
         Err(Error { code: BUSY_RECOVERY, message: outage.message.clone() })
     }
 
-    /// Returns the error at the time limit.
+    /// Returns the error for a request that has reached its timeout, and records the outage.
     pub(super) fn give_up(&mut self, stage: Stage, last: &CallError) -> Error {
         let code = if stage == Stage::Read && !self.is_lasting { IOERR_READ } else { BUSY_RECOVERY };
         let error = self.error(code, self.unavailable(last));
@@ -104,7 +124,7 @@ impl Failures {
         error
     }
 
-    /// Describes the last failure before the time limit.
+    /// Builds the message for a timeout from the `last` failure before it.
     pub(super) fn unavailable(&self, last: &CallError) -> String {
         let limit = self.timeout;
         match last {
@@ -120,7 +140,8 @@ impl Failures {
         }
     }
 
-    /// Returns the error for a failure that another attempt would not change.
+    /// Returns the error for a failure that a retry would not fix, or `None` if the request should be
+    /// retried.
     pub(super) fn final_error(
         &mut self,
         stage: Stage,
@@ -130,11 +151,12 @@ impl Failures {
         let later = if stage == Stage::Read { IOERR_READ } else { BUSY_RECOVERY };
         let code = if self.was_served { later } else { CANTOPEN };
         match error {
-            // A file could not be opened either.
+            // Fail at once, as opening a local file would.
             CallError::NotSent(cause) if !self.was_served && lacks_descriptors(cause) => {
                 Some(self.error(code, format_args!("{cause}. Close files, or raise the limit (ulimit -n)")))
             }
-            // Later, such a leader is mostly a step of a rolling upgrade.
+            // The leader does not support page clients. That is final only for a new session. Later on, such
+            // a leader is usually a passing step of a rolling upgrade.
             CallError::Misuse(problem) if has_searched && !self.was_served => Some(self.error(code, problem)),
             CallError::NotSent(cause) if cause.is_wrong_cluster() => Some(self.error(code, cause)),
             CallError::NotSent(cause) if cause.is_certificate() => {
@@ -145,8 +167,8 @@ impl Failures {
         }
     }
 
-    /// Returns the error for a search in which all servers have refused the certificate. It is not BUSY,
-    /// because a retry would not help.
+    /// Returns the error for a search in which all servers have refused the certificate, or `None` to retry.
+    /// The code is not BUSY, because a retry by the application would not help.
     fn certificate_error(&mut self, stage: Stage, problems: &str) -> Option<Error> {
         if !certificate::is_sole_cause(problems) {
             return None;
@@ -164,7 +186,8 @@ impl Failures {
             (Stage::Lock, AUTH) => self.missing_right(),
             (Stage::Lock, code @ (BUSY | BUSY_SNAPSHOT | FULL | READONLY)) => self.error(code, message),
             (_, BUSY | NOMEM) | (Stage::Begin, BUSY_SNAPSHOT) => return None,
-            // Programs look for the words "database is locked" too, with which the node's text begins.
+            // Replace the node's text, which begins with "database is locked". Some applications look for
+            // those words and would retry the read.
             (Stage::Read, BUSY_SNAPSHOT) => self.error(IOERR_READ, VERSION_LOST),
             (_, AUTH) if message.starts_with(NOT_PERMITTED.text) => {
                 let code = if stage == Stage::Read { IOERR_READ } else { CANTOPEN };

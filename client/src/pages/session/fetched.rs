@@ -1,4 +1,9 @@
-//! Pages of the last READ of a session. The cache may be too small for them, or have a newer version.
+//! Holds the database pages that one SQLite connection has most recently fetched from the cluster.
+//!
+//! After a cache miss, the client fetches a range of consecutive pages, which SQLite then reads one by one.
+//! The process's shared page cache cannot be relied on to keep them: it may be too small, or may already hold
+//! a newer version of the database than this connection's transaction reads. So each connection keeps its
+//! last response in a [`Fetched`], and looks there before it fetches again.
 
 use std::ops::Range;
 
@@ -8,7 +13,7 @@ use crate::pages::{PAGE_SIZE, Page};
 use crate::values::CallError;
 use crate::wire::response::Response;
 
-/// Consecutive pages.
+/// Range of consecutive pages from one READ response.
 #[derive(Default)]
 pub(super) struct Fetched {
     pub(super) numbers: Range<u32>,
@@ -16,7 +21,8 @@ pub(super) struct Fetched {
 }
 
 impl Fetched {
-    /// Takes the answer to a READ of the pages `asked`. It must reach at least the needed one.
+    /// Decodes the response to a READ of the pages `asked`. The response may have fewer pages than were asked
+    /// for, but must include the page `needed`.
     pub(super) fn decode(answer: Response, asked: &Range<u32>, needed: u32) -> Result<Fetched, CallError> {
         let end = |images: &Bytes| asked.start.saturating_add((images.len() / PAGE_SIZE) as u32);
         match answer {
@@ -35,7 +41,8 @@ impl Fetched {
         self.numbers.clone().zip(self.images.chunks(PAGE_SIZE).filter_map(<[u8]>::first_chunk))
     }
 
-    /// Drops the images. The numbers stay, because a scan may continue in the next transaction.
+    /// Frees the content of the pages. Their numbers are kept for prefetching, because a scan may continue in
+    /// the next transaction.
     #[inline]
     pub(super) fn free(&mut self) {
         if !self.images.is_empty() {

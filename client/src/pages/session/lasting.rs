@@ -1,4 +1,20 @@
-//! Transactions that outlast an outage, their write lock and their process, as those of a mount must.
+//! Lets a transaction survive an outage of the cluster, the loss of its write lock, and the replacement of
+//! the process that serves it.
+//!
+//! `dqlite mount` is a FUSE file system that shows replicated databases as SQLite files. The application's
+//! SQLite runs in another process and believes that it has a local file. It does not expect a file lock to
+//! vanish at a failover, or a read to fail because the mount's worker process is restarted. So the mount
+//! makes its sessions *resumable* ([`Session::make_lasting`]), which adds three things:
+//!
+//! * **Outages.** A read or an unsent commit that times out returns a retryable error, and the transaction
+//!   stays open.
+//! * **Lost locks.** The write lock ends with the connection to the leader. [`Session::renew_lock`] takes it
+//!   again from the new leader, and checks that the content of the database has not changed in between.
+//! * **Restarts.** A [`Bookmark`] records which version of the database a transaction reads. A new worker
+//!   process passes it to [`Session::resume`], and continues the transaction.
+//!
+//! None of this weakens consistency, because the leader still accepts a commit only if the database has not
+//! changed since the version that the transaction has read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,46 +28,53 @@ use crate::pages::now;
 use crate::pages::writer::Writer;
 use crate::wire::pages::{Operation, Version, Wants};
 
-/// Time between the renewals of a kept lock. Only a request finds out that the leader has changed.
+/// Interval at which a lock that is kept between transactions is renewed. Without a request, the session
+/// would not notice that the leader has changed.
 const RENEWAL_PERIOD: Duration = Duration::from_millis(500);
-/// Longest wait of a renewal for the lock, and its time limit.
+/// Maximum time for which the leader lets a renewal wait for the lock. `RENEWAL_TIMEOUT` limits the whole
+/// renewal.
 const RENEWAL_WAIT: Duration = Duration::from_millis(500);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Generation of a state that did not come from the cache of this process.
+/// Cache generation for a state that did not come from this process's cache. It matches no real generation.
 const FOREIGN_GENERATION: u64 = u64::MAX;
 
-/// State that a transaction reads, from which a session of another process can continue it.
+/// Identifies the state that a transaction reads, so that a session in another process can continue the
+/// transaction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Bookmark {
-    /// Version of the pages.
+    /// Version of the database that the transaction reads.
     pub version: Version,
-    /// Size in pages.
+    /// Size of the database in pages.
     pub size: u32,
-    /// Whether something was committed to the database.
+    /// Whether the database has had a commit.
     pub exists: bool,
-    /// Whether a commit has led from this version to one that is not known.
+    /// Whether the session's own commit has superseded this version, and the resulting version is unknown.
     pub is_overtaken: bool,
 }
 
 impl Session {
-    /// Lets the transactions of this session last. The caller must call [`Session::renew_lock`] often.
+    /// Makes the session resumable, so that its transactions survive outages and lost locks. The caller must
+    /// then call [`Session::renew_lock`] frequently.
     ///
     /// * At the timeout, a read and a commit that was never sent fail with `BUSY_RECOVERY`, and can be
     ///   retried.
-    /// * A commit asks each leader for its outcome until the commit timeout, also after one has forgotten it.
-    /// * No other session of the process takes a write lock that was lost by accident.
+    /// * A commit whose outcome is unknown keeps asking each new leader until the commit timeout, even after
+    ///   one leader has said that it does not remember.
+    /// * If the session loses the write lock by accident, no other session of this process takes that lock.
     pub fn make_lasting(&mut self) {
         self.failures.is_lasting = true;
     }
 
-    /// Returns the state that the open transaction reads.
+    /// Returns the state that the open transaction reads, for [`Session::resume`] in another process.
     pub fn bookmark(&self) -> Bookmark {
         let Snapshot { version, size, exists, .. } = self.snapshot;
         Bookmark { version, size, exists, is_overtaken: self.is_overtaken }
     }
 
-    /// Continues a transaction of another process. Sends no request. With a ticket, the next commit must have
-    /// the pages of that one, and is a copy of it.
+    /// Continues a transaction that another process has begun. This sends no request.
+    ///
+    /// A `ticket` names a commit that the other process may already have sent. The next commit of this
+    /// session must then have the same pages, and is sent as a copy of that commit.
     pub fn resume(&mut self, bookmark: Bookmark, ticket: Option<CommitTicket>) {
         let Bookmark { version, size, exists, is_overtaken } = bookmark;
         let generation = FOREIGN_GENERATION;
@@ -60,7 +83,8 @@ impl Session {
         self.inherited_commit = ticket;
     }
 
-    /// Makes the open transaction a writer without asking for the lock. Its commit is checked all the same.
+    /// Turns the open transaction into a write transaction without asking the leader for the lock. This is
+    /// safe, because the leader checks the commit in any case.
     pub fn assume_lock(&mut self) {
         let digest = self.snapshot.version.digest;
         let writer = Arc::new(Writer::new(digest, self.token.clone(), self.failures.is_lasting));
@@ -70,14 +94,18 @@ impl Session {
         self.set_claim(true);
     }
 
-    /// Says whether the servers are to reserve a kept lock for this session when it has lost it.
+    /// Sets whether the servers should reserve the write lock for this session if the session loses it. This
+    /// applies only to a resumable session that keeps its lock between transactions.
     pub(super) fn set_claim(&mut self, claims_lock: bool) {
         self.lock.set_claimed(claims_lock && self.failures.is_lasting);
         self.open_view.claim_lock(self.lock.is_claimed());
     }
 
-    /// Takes the write lock again if it is lost. Fails with `BUSY_SNAPSHOT`, once, if the database has
-    /// changed or the leader has taken the lock on purpose. Any other failure is left to the next call.
+    /// Takes the write lock again if it has been lost.
+    ///
+    /// Fails with `BUSY_SNAPSHOT` if the database has changed in the meantime, or if the leader has taken the
+    /// lock away on purpose. That error is returned once, and renewals then stop. Any other failure is
+    /// ignored, and the next call tries again.
     pub fn renew_lock(&mut self) -> Result<(), Error> {
         let Some(writer) = self.lock.writer.clone().filter(|writer| writer.is_renewed()) else {
             return Ok(());
@@ -85,7 +113,8 @@ impl Session {
         let is_lost =
             writer.has_lost_lock() || !self.lock.held.as_mut().is_some_and(|held| held.channel.is_open());
         let is_due = is_lost || self.lock.is_kept() && now() >= self.lock.renewed_at + RENEWAL_PERIOD;
-        // The inherited commit may be what has changed the database.
+        // Do not renew while an inherited commit is pending. That commit may itself have changed the
+        // database, which would look like a conflict.
         if !is_due || self.inherited_commit.is_some() {
             return Ok(());
         }
@@ -100,7 +129,8 @@ impl Session {
         }
     }
 
-    /// Asks for the lock on the content of the open transaction, and moves on to its newest version.
+    /// Asks for the write lock again, and fails unless the database still has the content that the open
+    /// transaction has read. Moves the transaction to the newest version with that content.
     pub(super) fn lock_again(&mut self) -> Result<(), Error> {
         let held = self.database.with_cache(Cache::snapshot);
         let wait_us = RENEWAL_WAIT.as_micros() as u64;
@@ -114,7 +144,7 @@ impl Session {
             self.release_in_cluster();
             return Err(self.error(BUSY_SNAPSHOT, "another client has written while the write lock was lost"));
         }
-        // With the stamp of the cache, a resumed transaction can prefetch.
+        // Adopt the cache's stamp, which a resumed transaction lacks and needs for prefetching.
         let cached = self.database.change_cache(|cache| cache.apply(&held, &current));
         let cached = cached.filter(|cached| cached.version.digest == current.version.digest);
         self.snapshot.stamp = cached.map_or(self.snapshot.stamp, |cached| cached.stamp);

@@ -1,12 +1,34 @@
-//! Transactions of one SQLite connection.
+//! Runs the transactions of one connection of an application's own SQLite against a replicated database.
+//!
+//! SQLite executes the SQL itself. Our SQLite extension, or the FUSE file system of `dqlite mount`,
+//! translates SQLite's file operations into calls of a [`Session`], in this order:
 //!
 //! ```text
 //! [wait_for_lock]  begin_read  read...  [lock  read...  commit or unlock]...  end
 //! ```
 //!
-//! Programs retry a call that has failed with a code of the BUSY family, and SQLite then keeps their
-//! transaction. So only a begin and a lock return such a code, as with a file; a read and a commit never do,
-//! unless the transaction is [`lasting`].
+//! `begin_read` fixes the version of the database that the transaction sees. It asks the leader for the
+//! current version, unless the process holds a *read lease*, the leader's promise that the database will not
+//! change for a short time. `read` returns pages of that version. `lock` takes the database's write lock on
+//! the leader, and `commit` sends the changed pages.
+//!
+//! # Errors
+//!
+//! Applications retry a call that has failed with one of SQLite's BUSY codes, and SQLite then keeps their
+//! transaction open. With a local file, only beginning a transaction and taking the lock fail in that way. So
+//! a session's `read` and `commit` never return a BUSY code either. The exception is a session of
+//! `dqlite mount`, which retries these calls itself (see [`lasting`]).
+//!
+//! # Submodules
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `read`, `fetched` | fetch the pages that are not cached |
+//! | `write`, `write_lock` | take the write lock, and commit |
+//! | `upload` | sends the pages of a commit |
+//! | `outcome`, `ticket` | find out whether a commit without a response has succeeded |
+//! | `failure` | maps failed requests to SQLite's result codes |
+//! | `lasting` | lets a transaction survive an outage or move to another process |
 
 mod failure;
 mod fetched;
@@ -43,55 +65,61 @@ pub use lasting::Bookmark;
 pub use ticket::CommitTicket;
 use write_lock::{Held, WriteLock};
 
-/// Largest number of changed pages that a reader without a lease wants with a version. It may need none.
+/// Maximum number of changed pages whose content a reader without a lease wants along with a version. The
+/// limit is low because the reader may need none of them.
 const VERSION_IMAGES_MAX: u32 = 8;
-/// Age at which a cache with `max_age=any` asks for a newer state, and the time limit for that.
+/// With `max_age=any`: the age at which the cache asks for a newer state, and the timeout of that request.
 const ANY_AGE_REFRESH: Duration = Duration::from_secs(1);
-/// Time after a failure of that request for which the cache answers alone.
+/// With `max_age=any`: the time after such a request has failed during which reads use only the cache.
 const ANY_AGE_PAUSE: Duration = Duration::from_secs(5);
 
 /// State of the database that a transaction sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct View {
-    /// Number that differs from that of the session's previous view if the content may differ. Never 0.
+    /// Serial number of the view, which differs from that of the session's previous view if the content may
+    /// differ. Never 0.
     pub serial: u64,
-    /// Number that changes when the database may have another history, in which its schema cookie repeats.
+    /// Changes whenever the database may have a different history, in which the same schema cookie can stand
+    /// for a different schema.
     pub generation: u64,
-    /// Size in pages, at least 1.
+    /// Size of the database in pages, at least 1.
     pub size: u32,
-    /// Whether something was committed to the database, and it was not deleted since.
+    /// Whether the database has had a commit, and has not been deleted since.
     pub exists: bool,
-    /// Version at which the session first saw this content. The default if a commit was not told its version.
+    /// Version at which the session first saw this content. It has the default value after a commit whose
+    /// resulting version the leader did not report.
     pub version: Version,
 }
 
-/// Function that is told of each commit before it is sent.
+/// Callback that receives the ticket of each commit before the commit is sent.
 type CommitHook = Box<dyn FnMut(CommitTicket) + Send>;
-/// Function that is told why an outcome is still unknown.
+/// Callback that receives the reason why the outcome of a commit is still unknown.
 type UnknownHook = Box<dyn FnMut(&Error) + Send>;
 
-/// Page client of one SQLite connection.
+/// Access of one SQLite connection to the pages of a replicated database.
 pub struct Session {
     database: Arc<Database>,
     options: Options,
-    /// Program that nodes name as the client, if it is not this process.
+    /// The application that the nodes show to operators as the client, if that is not this process.
     pub program: Option<Program>,
     token: Option<Token>,
     snapshot: Snapshot,
     view: View,
     open_view: OpenView,
-    /// Whether a commit has led from the snapshot to a version that is not known.
+    /// Whether the session's own commit has superseded `snapshot`, and the resulting version is unknown.
     is_overtaken: bool,
     fetched: Fetched,
     ahead: Option<Box<ReadAhead>>,
-    /// Channel on which the last answer has brought a lease, until that answer is applied.
+    /// Channel on which the last response granted a read lease. It is kept here until that response has been
+    /// applied to the cache.
     leased_channel: Option<Channel>,
     lock: WriteLock,
     /// Time at which the last transaction began.
     begun_at: Duration,
-    /// Commit of another process that the next one repeats.
+    /// Commit that another process may already have sent. The next commit of this session is sent as a copy
+    /// of it.
     inherited_commit: Option<CommitTicket>,
-    /// Longest wait for the outcome of a commit that may have been sent.
+    /// Maximum wait for the outcome of a commit that may have been sent.
     commit_timeout: Duration,
     before_commit: Option<CommitHook>,
     while_unknown: Option<UnknownHook>,
@@ -99,7 +127,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Returns a session. Reads the files that the options name, and connects later.
+    /// Creates a session. This reads the files that the options name, but does not connect yet.
     pub fn open(options: &Options) -> Result<Session, Error> {
         let database = Database::open(options)?;
         Ok(Session {
@@ -124,19 +152,20 @@ impl Session {
         })
     }
 
-    /// Names the holder of a lock for which the session writes. Leaders refuse a former one.
+    /// Sets the fencing token that is sent with this session's writes. The token names a holder of a
+    /// `dqlite run` lock, and the leader refuses the writes once that holder has lost the lock.
     pub fn set_token(&mut self, token: Option<Token>) {
         self.open_view.set_token(token.clone());
         self.token = token;
     }
 
-    /// Returns the id of the cluster, once it is known.
+    /// Returns the id of the cluster, or `None` if it is not known yet.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.database.with_entry(|entry| entry.known.cluster)
     }
 
-    /// Checks that the cluster serves pages, and learns its id. With a maximum staleness any of its servers
-    /// will do, although only a leader could tell that the database does not exist.
+    /// Connects to the cluster, checks that it supports page clients, and learns its id. With `max_age`,
+    /// reaching any server is enough, although only the leader could tell that the database does not exist.
     pub fn connect(&mut self) -> Result<(), Error> {
         let needs_leader = self.options.identity.max_age.is_none();
         if !needs_leader && Call::new(&self.database, None, self.options.timeout).reaches_stand_in() {
@@ -145,9 +174,11 @@ impl Session {
         self.begin_read().map(|_| self.open_view.end())
     }
 
-    /// Asks whether the certificate has the right to write pages. Takes no lock and recalls no lease.
+    /// Returns whether the client's certificate has the right to write pages. This takes no lock, and does
+    /// not make the leader recall any read lease.
     pub fn may_write(&mut self) -> Result<bool, Error> {
-        // A change of rights ends the connection, and with it the lease.
+        // A valid lease proves that the rights are unchanged, because a change of rights closes the
+        // connection and so ends the lease.
         if self.leased(now()).is_some() && self.database.with_entry(|entry| entry.may_write) {
             return Ok(true);
         }
@@ -161,8 +192,8 @@ impl Session {
         Ok(current.may_write)
     }
 
-    /// Begins a transaction on a state with every commit that was acknowledged before this call, or before
-    /// the maximum staleness of the options.
+    /// Begins a read transaction. Its state includes every commit that was acknowledged before this call.
+    /// With `max_age`, it includes every commit that was acknowledged at least that long ago.
     pub fn begin_read(&mut self) -> Result<View, Error> {
         let begin = now();
         let previous = std::mem::replace(&mut self.begun_at, begin);
@@ -180,8 +211,8 @@ impl Session {
         if has_lease { self.database.leased(&self.snapshot, now) } else { None }
     }
 
-    /// Waits for the next lease if that is quicker, and otherwise asks the leader. The last transaction began
-    /// `gap` ago.
+    /// Gets the current state when there is no valid read lease. Waits for the next lease if that is likely
+    /// to be quicker, and otherwise asks the leader. `gap` is the time since the previous transaction began.
     fn snapshot_without_lease(&mut self, gap: Duration) -> Result<Snapshot, Error> {
         if self.options.uses_leases {
             self.database.wait_for_lease(gap, self.lock.refusals.is_polling(now()));
@@ -195,7 +226,7 @@ impl Session {
         Ok(snapshot)
     }
 
-    /// Moves the session to a state.
+    /// Makes `snapshot` the state that the session reads, and returns its view.
     fn show(&mut self, snapshot: Snapshot) -> View {
         let Snapshot { version, generation, size, exists, .. } = snapshot;
         let is_same = version.digest == self.snapshot.version.digest && generation == self.view.generation;
@@ -209,11 +240,11 @@ impl Session {
         self.view
     }
 
-    /// Asks the leader for the current state.
+    /// Asks the leader for the current state, and applies the response to the cache.
     fn fresh_snapshot(&mut self, limit: Duration) -> Result<Snapshot, Error> {
         let max_age = self.options.identity.max_age;
         let deadline = now() + limit;
-        // A cache with a maximum staleness is like one with a lease that nobody recalls.
+        // Treat the maximum staleness as a read lease that the leader never recalls.
         let lease = max_age.map(|max_age| match max_age {
             MaxAge::Limit(age) => age,
             MaxAge::Any => ANY_AGE_REFRESH,
@@ -242,7 +273,8 @@ impl Session {
                     Some(_) => cache.apply(&held, &current)?,
                     None => cache.apply_unless_older(&held, &current)?,
                 };
-                // A stand-in does not say how much of the age its state has used up.
+                // A fallback server does not report how stale its state already is. So its response starts a
+                // lease only if any staleness is accepted.
                 let sent = sent.or((max_age == Some(MaxAge::Any)).then(now));
                 if let Some((lease, sent)) = lease.zip(sent) {
                     cache.take_lease(snapshot.version, lease, sent, now());
@@ -268,7 +300,8 @@ impl Session {
         }
     }
 
-    /// Returns the current state if a leader answers soon, and otherwise that of the cache.
+    /// For `max_age=any`: returns the current state if a server responds quickly, and otherwise the cached
+    /// state.
     fn any_snapshot(&mut self) -> Result<Snapshot, Error> {
         if !self.database.with_cache(Cache::has_version) {
             return self.fresh_snapshot(self.options.timeout);
@@ -282,7 +315,7 @@ impl Session {
         })
     }
 
-    /// Ends the transaction.
+    /// Ends the transaction. Releases the write lock, unless the session [keeps it](Session::keep_lock).
     pub fn end(&mut self) {
         self.open_view.end();
         self.unlock();
@@ -292,8 +325,11 @@ impl Session {
         }
     }
 
-    /// Sends a request that changes no data until a leader answers it. `operation` is told whether it goes to
-    /// a stand-in. Returns the answer, and the time at which its request was sent if that went to the leader.
+    /// Sends a request that changes no data, and retries it until it is answered or `limit` has passed.
+    ///
+    /// `operation` builds the request, and its argument says whether the request goes to a fallback server
+    /// instead of the leader. Returns the decoded response. If the leader has answered, also returns the time
+    /// at which the request was sent.
     fn ask<T>(
         &mut self,
         stage: Stage,
@@ -333,7 +369,8 @@ impl Session {
                 break Err(self.failures.give_up(stage, &error));
             }
         };
-        // A lock that was lost with its channel is only asked for again by the commit.
+        // If the write lock was lost together with its channel, do not ask for it again here. The commit will
+        // do that.
         self.lock.held =
             locked.and_then(|version| Some(Held { channel: call.take_channel()?, version, has_lease }));
         if has_lease && !self.lock.is_held() {

@@ -1,8 +1,27 @@
-//! Outcome of a commit whose answer is missing: the wait for it, and the question by a ticket.
+//! Finds out whether a commit of database pages has succeeded when its response never arrived.
 //!
-//! "Not stored" must stay true while a copy is still on its way. No leader accepts a copy once the database
-//! has changed since its base. So if the content is still the same, the client first commits a *fence*: page
-//! 1 as it is. Then it asks with OUTCOME, which searches the leader's ids and its log.
+//! The client commits the pages that an application's own SQLite has written. It sends them with a random
+//! commit id and a *base*, the version of the database that the transaction has read. If the response is
+//! lost, resending the commit usually settles the matter. This module handles the remaining cases: the
+//! leader's recent commit ids do not reach back far enough, the leader refuses every copy, or a process only
+//! knows the id and the base of a commit that its predecessor sent.
+//!
+//! Simply asking the leader is not enough. A delayed copy of the commit may still be in the network, and
+//! could be committed after the leader has answered "no". So the client first makes that impossible. No
+//! leader accepts a commit once the database has been written after the commit's base. If the content is
+//! still unchanged, the client therefore sends a *no-op commit*, which writes page 1 with its existing
+//! content. If the matter is still open, it then sends the request OUTCOME, for which the leader searches its
+//! recent commit ids and its log.
+//!
+//! # Example
+//!
+//! The commit with the id 77 and the base index 40 has no response.
+//!
+//! * The database still has the content of index 40. The client sends a no-op commit on base 40, and the
+//!   leader commits it at index 41. At most one commit can follow a base, so commit 77 has not succeeded and
+//!   never will.
+//! * Or the database has different content, at index 45. Commit 77 can then no longer be accepted, so the
+//!   response to OUTCOME is final. It says whether one of the entries 41 to 45 has the id 77.
 
 use std::time::Duration;
 
@@ -21,29 +40,35 @@ const LOOK: &str = "the transaction may or may not be committed, look at the dat
 const FORGOTTEN: &str = "the answer was lost, and the leader does not remember that far";
 const ASKS_LATER_LEADERS: &str = "Transfer the leadership to a node that has run for longer. If none knows, \
     kill the program, and check its data";
-/// Time after which a lasting session asks again for an outcome that the leader has forgotten.
+/// Time after which a resumable session asks again for an outcome that the leader does not remember.
 const FORGOTTEN_BACKOFF: Duration = Duration::from_secs(1);
 
 impl Session {
-    /// Sets how long a commit that may have been sent waits for its outcome; `None` for no limit. The default
-    /// is the timeout of the options, at which a commit that was never sent fails in any case.
+    /// Sets how long a commit that may have been sent waits for its outcome. `None` means no limit. The
+    /// default is the `timeout` of the options.
+    ///
+    /// A commit that could not be sent at all fails at that `timeout` in any case.
     pub fn set_commit_timeout(&mut self, timeout: Option<Duration>) {
         self.commit_timeout = timeout.unwrap_or(Duration::MAX);
     }
 
-    /// Sets a function that is called once for each commit, before its first byte is sent.
+    /// Sets a callback that receives the ticket of each commit, once, before the first byte of the commit is
+    /// sent.
     pub fn before_commit(&mut self, hook: CommitHook) {
         self.before_commit = Some(hook);
     }
 
-    /// Sets a function that is called with the cause when the wait for an outcome outlasts the timeout of the
-    /// options, and again from time to time.
+    /// Sets a callback that is called with the cause when the wait for the outcome of a commit exceeds the
+    /// `timeout` of the options. It is called again from time to time while the wait goes on.
     pub fn while_unknown(&mut self, hook: UnknownHook) {
         self.while_unknown = Some(hook);
     }
 
-    /// Returns whether a commit is stored. After `false` it never will be. Releases the write lock. Fails
-    /// with the code 10506 at the commit timeout, or if the leader's ids and log do not reach back.
+    /// Returns whether the commit that `ticket` identifies has succeeded. After `false`, it never will.
+    /// Releases the session's write lock.
+    ///
+    /// Fails with the code 10506 (outcome unknown) at the commit timeout, or if neither the leader's commit
+    /// ids nor its log reach back far enough.
     pub fn outcome(&mut self, ticket: &CommitTicket) -> Result<bool, Error> {
         self.check_writable()?;
         self.release_lock();
@@ -63,7 +88,7 @@ impl Session {
         loop {
             match self.ask_for_outcome(call, ticket, needs_fence) {
                 Ok(Some(is_stored)) => return Ok(is_stored),
-                // The next leader may have a longer log.
+                // Keep asking, because the next leader may have a longer log.
                 Ok(None) if self.failures.is_lasting && now() < end => {
                     needs_fence = false;
                     let cause = self.error(UNKNOWN, format_args!("{FORGOTTEN}. {ASKS_LATER_LEADERS}"));
@@ -77,7 +102,8 @@ impl Session {
         }
     }
 
-    /// Pauses before the next attempt to learn an outcome. Prolongs the call until `end`, and fails then.
+    /// Sleeps before the next attempt to learn the outcome of a commit. Extends the call's timeout as often
+    /// as necessary, and fails with an unknown outcome at the time `end`.
     pub(super) fn retry_in_doubt(
         &mut self,
         call: &mut Call,
@@ -96,7 +122,8 @@ impl Session {
         Ok(())
     }
 
-    /// Makes one attempt to learn whether a commit is stored. Returns `None` if the leader has forgotten it.
+    /// Makes one attempt to learn whether a commit has succeeded. Returns `None` if the leader does not
+    /// remember.
     fn ask_for_outcome(
         &self,
         call: &mut Call,
@@ -107,27 +134,32 @@ impl Session {
         let newest = current(self.attempt(call, Operation::Version { held: base, max_age_ms: 0 })?)?;
         if needs_fence && newest.version.digest == base.digest {
             match self.commit_fence(call, base, &newest) {
-                // At most one commit follows a base.
+                // At most one commit can follow a base, and the no-op commit is that one.
                 Ok(()) => return Ok(Some(false)),
-                // A leader that has loaded a snapshot refuses a base that the next leader may accept.
+                // A leader that has loaded a snapshot refuses an older base, but the next leader might accept
+                // that base. So make the base outdated for every leader, with a no-op commit on the newest
+                // version.
                 Err(error) if is_conflict(&error) => self.commit_fence(call, newest.version, &newest)?,
                 Err(error) => return Err(error),
             }
         }
-        // No connection has the first id 0, so the leader ends none.
+        // OUTCOME normally closes the connection that `first_id` names. No connection has the id 0, so the
+        // leader closes none.
         let request = Request::Outcome(Ticket { first_id: 0, id, index: base.index });
         match call.attempt(|channel, wait| channel.send(&request, wait)) {
             Ok(Response::Outcome(Outcome::Committed(_))) => Ok(Some(true)),
             Ok(Response::Outcome(Outcome::NotCommitted)) => Ok(Some(false)),
             Ok(Response::Outcome(Outcome::Forgotten)) => Ok(None),
             Ok(other) => Err(CallError::unexpected(&other)),
-            // The leader refuses a writer only if it has found the id, in a database that is dropped by now.
+            // The leader refuses a client with the right to write only after it has found the id, in a
+            // database that has since been dropped. So the commit has succeeded.
             Err(CallError::Refused(error)) if error.code == AUTH && newest.may_write => Ok(Some(true)),
             Err(error) => Err(error),
         }
     }
 
-    /// Commits page 1 as it is, on a base with the content of the `newest` version.
+    /// Makes a no-op commit, which writes page 1 unchanged. `base` must have the same content as the `newest`
+    /// version.
     fn commit_fence(&self, call: &mut Call, base: Version, newest: &Current) -> Result<(), CallError> {
         let read = self.attempt(call, Operation::Read { version: newest.version, first: 1, count: 1 })?;
         let page = if let Response::Pages(images) = &read { images.first_chunk() } else { None };
@@ -135,7 +167,8 @@ impl Session {
         let fence = new_commit(base, newest.size, vec![1]).map_err(|error| {
             CallError::NotSent(Cause::Connection(format!("the kernel gives no random id: {error}")))
         })?;
-        // It changes no data, so a former holder of a lock may learn its outcome too.
+        // Send no fencing token. The commit changes no data, so even a client that has been fenced may use it
+        // to learn an outcome.
         self.send_copy(call, None, &fence, &[(1, page)]).map(drop)
     }
 

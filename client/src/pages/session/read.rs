@@ -1,4 +1,13 @@
-//! Pages of a transaction: from the cache, from a near follower, or from the leader.
+//! Serves the page reads of an application's own SQLite during a transaction on a replicated database.
+//!
+//! Every page must come from the version of the database at which the transaction began, and a network round
+//! trip for each page would be slow. So a read looks first in the process's page cache, and then among the
+//! pages that this connection fetched last. On a miss, it fetches the page from a nearby follower if there is
+//! one, and otherwise from the leader. Each request names the transaction's version, so any server returns
+//! the same content.
+//!
+//! A fetch also brings neighbouring pages that are likely to be needed soon. During a long scan, the next
+//! range is requested while SQLite is still reading the current one.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -13,10 +22,10 @@ use crate::pages::read_ahead::ReadAhead;
 use crate::wire::pages::{Operation, Wants};
 
 impl Session {
-    /// Copies the part of a page that begins at `offset`.
+    /// Fills `buffer` with the part of page `number` that starts at `offset`, as of the open transaction.
     ///
     /// # Panics
-    /// If the part ends beyond the page.
+    /// Panics if the requested part extends beyond the end of the page.
     pub fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error> {
         let part = offset..offset + buffer.len();
         let copy = |cache: &Cache| {
@@ -32,7 +41,7 @@ impl Session {
         Ok(())
     }
 
-    /// Fetches a page, with those that are likely to be needed soon.
+    /// Fetches a page into `self.fetched`, together with pages that are likely to be needed soon.
     fn fetch(&mut self, number: u32) -> Result<(), Error> {
         let size = self.snapshot.size;
         if number == 0 || number > size {
@@ -60,7 +69,9 @@ impl Session {
         Ok(())
     }
 
-    /// Whether no write lock is held. A leader takes that from a channel that is silent for too long.
+    /// Whether requests may use channels other than the session's own, which is the case while it holds no
+    /// write lock. The leader takes the lock away from a channel that stays silent for too long, so a writer
+    /// sends its reads on that channel.
     fn may_use_any_channel(&self) -> bool {
         !self.lock.is_held()
     }
@@ -70,8 +81,8 @@ impl Session {
         self.database.change_cache(add);
     }
 
-    /// Waits for the pages that are under way. Returns them if the needed one is among them, and otherwise
-    /// leaves them to the cache.
+    /// Waits for the pages of the pending read-ahead, if there is one. Returns them if they include the page
+    /// `needed`. Otherwise offers them to the cache.
     pub(super) fn take_read_ahead(&mut self, needed: Option<u32>) -> Option<Fetched> {
         let ahead = self.ahead.take()?;
         let snapshot = ahead.snapshot;
@@ -97,7 +108,8 @@ impl Session {
         self.fetch_from_leader(miss.number, numbers)
     }
 
-    /// Asks for these pages. A retry asks only for the needed one, because the leader may lack memory.
+    /// Fetches the pages `numbers` from the leader. A retry asks only for the page `needed`, because the
+    /// leader may have refused for lack of memory.
     fn fetch_from_leader(&mut self, needed: u32, numbers: Range<u32>) -> Result<Fetched, Error> {
         let version = self.snapshot.version;
         let numbers = RefCell::new(numbers);
@@ -110,7 +122,8 @@ impl Session {
         };
         let decode = |answer| Fetched::decode(answer, &numbers.borrow(), needed);
         let answer = self.ask(Stage::Read, self.options.timeout, operation, Wants::default(), decode);
-        // Otherwise the next transaction would begin on the same version, which may be lost.
+        // Drop the cached version. Otherwise the next transaction would begin on the same version, which the
+        // servers may no longer have.
         if answer.is_err() && self.options.identity.max_age.is_some() {
             self.database.end_lease();
         }

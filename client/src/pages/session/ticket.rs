@@ -1,8 +1,16 @@
-//! Ticket of a commit, which a process can keep for its successor.
+//! Defines [`CommitTicket`], a small token that identifies one commit of database pages, so that another
+//! process can find out whether the commit has succeeded.
+//!
+//! `dqlite mount`, our FUSE file system, commits on behalf of applications, and its worker process can crash
+//! while a commit is in flight. So the worker saves a ticket before it sends each commit. The ticket has the
+//! commit's random id and the version of the database that the transaction has read. With the ticket, the
+//! next worker can resend the same commit or ask the leader for its outcome, without the risk of committing
+//! twice.
 
 use crate::wire::pages::{Commit, Version};
 
-/// Name of a commit, by which any session of the same database and cluster can ask for its outcome.
+/// Identifies a commit. With the ticket, any session of the same database and cluster can ask for the
+/// commit's outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CommitTicket {
     pub(super) id: u64,
@@ -10,20 +18,21 @@ pub struct CommitTicket {
 }
 
 impl CommitTicket {
-    /// Size of the byte form.
+    /// Size of a serialized ticket in bytes.
     pub const SIZE: usize = 24;
 
     pub(super) fn of(commit: &Commit) -> CommitTicket {
         CommitTicket { id: commit.id, base: commit.base }
     }
 
-    /// Returns the byte form, which never changes: the id, and index and digest of the base, little-endian.
+    /// Serializes the ticket as three little-endian `u64`s: the commit id, and the index and the digest of
+    /// the base version. This format never changes.
     pub fn to_bytes(self) -> [u8; CommitTicket::SIZE] {
         let words = [self.id, self.base.index, self.base.digest].map(u64::to_le_bytes);
         std::array::from_fn(|at| words[at / 8][at % 8])
     }
 
-    /// Reads the byte form. Returns `None` for the id 0, which no commit has.
+    /// Parses the output of [`CommitTicket::to_bytes`]. Returns `None` for the id 0, which no commit has.
     pub fn from_bytes(bytes: [u8; CommitTicket::SIZE]) -> Option<CommitTicket> {
         let word = |start: usize| u64::from_le_bytes(std::array::from_fn(|at| bytes[start + at]));
         let base = Version { index: word(8), digest: word(16) };

@@ -1,5 +1,12 @@
-//! Requests that carry one copy of a commit: a COMMIT, or the [parts](crate::wire::commit_parts) of a large
-//! one.
+//! Sends the changed database pages of one commit to the leader.
+//!
+//! A small transaction fits into a single COMMIT request. A large transaction is split into [PART
+//! requests](crate::wire::commit_parts), which the leader collects and commits together when the last part
+//! arrives. If the leader is too old to know PART, the client falls back to one COMMIT. Each request ends
+//! with a checksum, because the client shares its process with an application that could write into the
+//! socket by mistake.
+//!
+//! This module makes one attempt. The caller reads the final response and decides about retries.
 
 use crate::pages::Page;
 use crate::pages::channel::{Channel, Wait};
@@ -9,7 +16,8 @@ use crate::wire::commit_parts::CommitPart;
 use crate::wire::pages::{Checksum, Commit};
 use crate::wire::token::Token;
 
-/// Sends a commit. The next answer on the channel is that to the whole commit.
+/// Sends one copy of a commit. Afterwards, the next response on the channel is the response to the whole
+/// commit.
 pub(super) fn send_commit(
     channel: &mut Channel,
     name: &[u8],

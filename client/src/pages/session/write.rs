@@ -1,4 +1,43 @@
-//! Write lock and commit of a session.
+//! Takes the write lock and commits the pages that an application's own SQLite has written to a replicated
+//! database.
+//!
+//! SQLite allows one writer at a time, and the writers of a cluster run on different machines. So the leader
+//! grants a write lock for each database (the request LOCK), which belongs to the network connection that
+//! asked for it. The request COMMIT sends the changed pages and releases the lock.
+//!
+//! Safety does not depend on that lock, which is lost with its connection or its leader. Each COMMIT names
+//! the version of the database that the transaction has read, and the leader accepts it only if nothing was
+//! committed since. The lock merely keeps writers from doing work that would then be refused. For the same
+//! reason a COMMIT without a response can be sent again ([`crate::rules::page_commit`]).
+//!
+//! # Taking the lock
+//!
+//! [`Session::lock`] never waits for another writer, because SQLite's busy handler does the waiting. It
+//! proceeds in three steps:
+//!
+//! 1. It fails without a request if this process knows that the leader would refuse: the cache has a newer
+//!    version, or another SQLite connection of the process is writing ([`crate::pages::turn`]).
+//! 2. It uses the *idle lock* if the process has it, and otherwise sends an ordinary LOCK. The idle lock is
+//!    the write lock, kept by the process between its transactions. It comes with a *read lease*, the
+//!    leader's promise that the database will not change for a short time.
+//! 3. It releases the lock again if an open transaction on this machine has lost the lock in a failover and
+//!    can still commit ([`crate::pages::writer`]).
+//!
+//! # Example of the idle lock
+//!
+//! Process P commits three transactions in quick succession.
+//!
+//! 1. The first transaction sends LOCK and COMMIT, and produces the version 41.
+//! 2. The second transaction begins on version 41, which P itself has written. So its LOCK also asks for the
+//!    idle lock. No other client is waiting, so the response to its COMMIT grants a read lease on version 42
+//!    together with the idle lock.
+//! 3. The third transaction begins under the lease, without a request. It still sends LOCK, on the lease's
+//!    connection, so that the leader can tell an open transaction from an idle client. If the leader has
+//!    granted a *firm* idle lock, which it keeps even for a late LOCK, P does not wait for the response. The
+//!    transaction then waits only for its COMMIT.
+//!
+//! If another client sends LOCK while P is between two transactions, the leader asks P to return the lease,
+//! and the idle lock is returned with it.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -25,21 +64,22 @@ use crate::wire::pages::{Commit, Committed, Operation, Version, Wants};
 use crate::wire::response::Response;
 use crate::wire::token::Token;
 
-/// Longest wait after a commit for the lock that the session keeps.
+/// Maximum wait, after a commit, to take the lock again for a session that keeps it between transactions.
 const RELOCK_WAIT: Duration = Duration::from_secs(1);
-/// Time by which each page extends the time limit of its commit: that of a network with 8 MB/s.
+/// Time that each page adds to the timeout of its commit. It corresponds to a network with 8 MB/s.
 const TIME_PER_PAGE: Duration = Duration::from_micros(500);
 
 const CHANGED: &str = "it has changed: repeat the transaction";
 const CONFLICT: &str = "nothing was committed, because the write lock was lost and the database has changed: \
     repeat the transaction";
 
-/// Answer to a commit that is stored, and the lease that it has brought, with its channel.
+/// Response to a successful commit, and the read lease that it has granted, if any, with the channel of that
+/// lease.
 type Stored = (Committed, Option<(Channel, Grant)>);
 
 impl Session {
-    /// Takes the write lock for the open transaction. Fails at once if another client has it, or if the
-    /// database has changed since the transaction began.
+    /// Takes the write lock for the open transaction, without waiting. Fails with `BUSY` if another client
+    /// holds the lock, and with `BUSY_SNAPSHOT` if the database has changed since the transaction began.
     pub fn lock(&mut self) -> Result<(), Error> {
         let locked = self.try_lock();
         match locked {
@@ -72,7 +112,8 @@ impl Session {
         Ok(())
     }
 
-    /// Begins a [turn](crate::pages::turn), or fails if this process knows that the leader would refuse.
+    /// Starts this session's [turn](crate::pages::turn) at the write lock. Fails without a request if this
+    /// process knows that the leader would refuse the lock.
     fn take_turn(&mut self, held: Version) -> Result<(), Error> {
         let now = now();
         let may_refuse = !self.lock.is_held() && !self.lock.refusals.is_starving(now);
@@ -98,22 +139,26 @@ impl Session {
         Ok(())
     }
 
-    /// Lets a write transaction keep out the other such sessions of this machine when the leader changes.
+    /// Makes this session's write transactions announce themselves to other processes on this machine. After
+    /// a failover, the sessions that use such marks then yield the lock to a transaction that is still open.
     pub fn use_machine_marks(&mut self) {
         self.lock.uses_marks = true;
     }
 
-    /// Returns the name of the mark of a transaction on the state with this digest.
+    /// Returns the name of the [`MachineMark`] for a transaction on the state with this `digest`. Returns
+    /// `None` if the session uses no marks or does not know the cluster id.
     fn mark_name(&self, digest: u64) -> Option<String> {
         let cluster = self.lock.uses_marks.then(|| self.cluster())??;
         let mut hasher = DefaultHasher::new();
         self.database.name().hash(&mut hasher);
-        // A frozen former holder of a lock must not keep its successor out.
+        // Include the holder from the fencing token, so that a frozen former holder of a `dqlite run` lock
+        // does not keep its successor out.
         self.token.as_ref().map(|token| token.holder).hash(&mut hasher);
         Some(format!("dqlite-writer/{cluster}/{:x}/{digest:x}", hasher.finish()))
     }
 
-    /// Takes the idle lock of the process, or asks the leader for the lock. Returns the newest version.
+    /// Uses the process's idle lock, or asks the leader for the lock. Returns the newest version, which has
+    /// the same content as `held`.
     fn get_lock(&mut self, held: Version) -> Result<Version, Error> {
         let wants = self.wants_for_commit(held);
         let operation = Operation::Lock { held, wait_us: 0 };
@@ -143,14 +188,18 @@ impl Session {
         }
     }
 
-    /// Makes the channel with the idle lock that of the transaction. If the lock is firm, tells the leader
-    /// and returns the version. Otherwise the caller must wait for a LOCK, which may arrive too late.
+    /// Takes over the channel with the process's idle lock for this transaction, if there is such a lock.
+    ///
+    /// If the lock is firm, sends LOCK without waiting for the response, and returns the version. Otherwise
+    /// returns `None`. The caller must then send LOCK and wait for the response, because that LOCK may reach
+    /// the leader after the idle lock has expired.
     fn use_idle_lock(&mut self, held: Version, wants: Wants) -> Option<Version> {
         let database = &self.database;
         let (mut channel, lock) = database.with_entry(|entry| {
             let idle_lock =
                 if entry.needs_list(now()) { None } else { entry.leases.take_idle_lock(held.digest) };
-            // Nobody else needs the lease now. On its own channel, LOCK returns it without a recall.
+            // No other session needs the read lease. So make its channel available for the LOCK, which then
+            // returns the lease, and the leader need not recall it.
             if idle_lock.is_none() && entry.has_one_session() {
                 entry.leases.take_holder(database).into_iter().for_each(|channel| entry.keep(channel));
             }
@@ -163,11 +212,13 @@ impl Session {
             channel.skip_answer();
         }
         self.lock.held = Some(Held { channel, version: lock.version, has_lease: true });
-        // A thread that was stopped before it could send must wait for an answer.
+        // If this thread was suspended until after the end of the lease, its LOCK may be too late. It must
+        // then wait for a response after all.
         (lock.is_firm && now() < lock.end).then_some(lock.version)
     }
 
-    /// Stops using the lease if the next COMMIT or UNLOCK returns it. Returns whether it has.
+    /// Stops using the read lease if the lease is on the channel of the write lock, where the next COMMIT or
+    /// UNLOCK returns it. Returns whether that was the case.
     pub(super) fn end_lease_of_lock(&mut self) -> bool {
         let had_lease = self.lock.held.as_mut().is_some_and(|held| std::mem::take(&mut held.has_lease));
         if had_lease {
@@ -176,7 +227,8 @@ impl Session {
         had_lease
     }
 
-    /// Releases a lock that was granted on this digest, if another session has lost it and can still commit.
+    /// Releases the lock that was just granted on the state with this `digest`, and fails, if another
+    /// transaction has lost the lock and can still commit.
     fn yield_to_open_writer(&mut self, digest: u64) -> Result<(), Error> {
         let writer = self.database.with_entry(|entry| entry.writer.upgrade());
         if writer.is_some_and(|writer| writer.has_precedence(digest, self.token.as_ref())) {
@@ -192,8 +244,8 @@ impl Session {
         Ok(())
     }
 
-    /// Waits for the write lock at the begin of a transaction: [`Session::begin_read`] must follow at once.
-    /// Returns `false` when `limit` has passed.
+    /// Waits for the write lock before a transaction begins. [`Session::begin_read`] must follow immediately.
+    /// Returns `false` if the lock was not granted within `limit`.
     pub fn wait_for_lock(&mut self, limit: Duration) -> Result<bool, Error> {
         self.check_writable()?;
         let held = self.database.with_cache(Cache::snapshot);
@@ -202,7 +254,7 @@ impl Session {
         let operation = |_| Operation::Lock { held: held.version, wait_us: wait_us() };
         let wants =
             Wants { images_max: IMAGES_MAX, version_if_busy: true, ..self.wants_for_commit(held.version) };
-        // Somebody else has just had the lock.
+        // Do not ask for the idle lock, because another client has just been writing.
         let wants = Wants { idle_lock: false, ..wants };
         let answer = self.ask(Stage::Lock, limit + self.options.timeout, operation, wants, current);
         let answer = answer.and_then(|(current, _)| {
@@ -232,8 +284,11 @@ impl Session {
         }
     }
 
-    /// Says whether the write lock stays between transactions. A leader that ignores this wish releases it at
-    /// each commit, so another client that is waiting just then still gets it.
+    /// Sets whether the session keeps the write lock between transactions, as in SQLite's exclusive locking
+    /// mode.
+    ///
+    /// A leader that ignores this wish releases the lock at each commit, so another client that is waiting at
+    /// that moment can still get it.
     pub fn keep_lock(&mut self, keeps: bool) {
         self.lock.set_kept(keeps);
         self.open_view.claim_lock(self.lock.is_claimed());
@@ -242,7 +297,7 @@ impl Session {
         }
     }
 
-    /// Ends the write transaction, and releases the write lock unless the session keeps it.
+    /// Ends the write transaction. Releases the write lock, unless the session keeps it between transactions.
     pub fn unlock(&mut self) {
         self.lock.end_transaction();
         self.inherited_commit = None;
@@ -256,28 +311,34 @@ impl Session {
         self.release_in_cluster();
     }
 
-    /// Releases the lock in the cluster, and leaves the transaction open.
+    /// Releases the write lock on the leader, but leaves the transaction open.
     pub(super) fn release_in_cluster(&mut self) {
         self.end_lease_of_lock();
         let Some(Held { mut channel, .. }) = self.lock.held.take() else { return };
         if channel.socket.is_inherited() {
             return;
         }
-        // Without the answer, the next writer of this program could still find the lock taken.
+        // Wait for the response. Otherwise the next writer of this application could still find the lock
+        // taken.
         let mut wait = until(now() + CHECK_AFTER.min(self.options.timeout));
         match channel.call(&self.database.request(Operation::Unlock), &mut wait) {
             Ok(Response::Empty) => {}
-            // The leader is slow. On a new channel, the next LOCK could overtake this request.
+            // The leader is slow. Keep the channel anyway, because a LOCK on a new channel could overtake
+            // this UNLOCK.
             Err(CallError::Lost(Cause::Timeout)) => channel.skip_answer(),
             _ => return,
         }
         self.database.with_entry(|entry| entry.keep(channel));
     }
 
-    /// Commits pages, and releases the write lock. Of pages with the same number the last one counts, and
-    /// those beyond `size` are dropped. Only the code 10506 leaves open whether they are committed.
+    /// Commits these pages and the new `size` of the database in pages, and releases the write lock. Returns
+    /// the state after the commit.
+    ///
+    /// If a page number occurs several times, the last page counts. Pages beyond `size` are dropped. Every
+    /// error means that nothing was committed, except for the code 10506, with which the outcome is unknown.
     pub fn commit(&mut self, size: u32, pages: &[(u32, &Page)]) -> Result<View, Error> {
-        // The servers need not keep the pages that a large commit replaces for its own sake.
+        // Stop announcing the version that this transaction reads. Otherwise the servers would keep all pages
+        // that a large commit replaces, only for the committing transaction.
         self.open_view.end();
         let mut pages: Vec<_> = pages.iter().rev().filter(|(number, _)| *number <= size).copied().collect();
         pages.sort_by_key(|(number, _)| *number);
@@ -290,7 +351,7 @@ impl Session {
         }
         let answer = self.send_on_any_base(commit, &pages);
         if answer.is_err() {
-            // A rollback reads on, and so does a retry.
+            // SQLite keeps reading the old version during a rollback or a retry.
             self.open_view.begin(self.snapshot.version);
         }
         if !answer.as_ref().is_err_and(|error| error.code == BUSY_RECOVERY) {
@@ -308,17 +369,19 @@ impl Session {
         let view = view?;
         if self.lock.is_claimed() && !self.is_overtaken {
             self.assume_lock();
-            // The commit stands either way, and the next renewal asks for the lock again.
+            // Ignore a failure. The commit has succeeded either way, and the next renewal asks for the lock
+            // again.
             let _ = self.lock_again();
         } else if self.lock.is_kept() {
-            // The commit stands either way, and the next write asks for the lock again.
+            // Ignore a failure. The commit has succeeded either way, and the next write asks for the lock
+            // again.
             let _ = self.wait_for_lock(RELOCK_WAIT);
             self.lock.forget_wait();
         }
         Ok(view)
     }
 
-    /// Moves the session to the state after its commit.
+    /// Moves the session to the state that its commit has produced.
     fn continue_after(&mut self, committed: &Committed, size: u32, pages: Vec<(u32, &Page)>) -> View {
         self.database.with_entry(|entry| entry.leases.demand.note_write(committed.digest, now()));
         match committed.version() {
@@ -327,7 +390,8 @@ impl Session {
                 let snapshot = self.database.change_cache(note);
                 self.show(snapshot)
             }
-            // Open statements read the new pages from their WAL, and the others are those of the snapshot.
+            // The resulting version is unknown, so stay on the old snapshot. Open statements read the new
+            // pages from their WAL, and all other pages are the same as in that snapshot.
             None => {
                 self.open_view.begin(self.snapshot.version);
                 self.is_overtaken = true;
@@ -352,8 +416,11 @@ impl Session {
             .map_err(|error| self.error(IOERR_WRITE, format_args!("the kernel gives no random id: {error}")))
     }
 
-    /// Sends a commit. A leader that has loaded a snapshot refuses older bases, although nobody may have
-    /// written. So the session then commits on the newest version with the same content.
+    /// Sends a commit, and sends it again on a newer base if the leader cannot check its original base.
+    ///
+    /// A leader that has loaded a snapshot refuses bases from before that snapshot, even if nobody has
+    /// written since. In that case the session takes the lock again, and commits on the newest version,
+    /// provided that it has the same content.
     fn send_on_any_base(&mut self, commit: Commit, pages: &[(u32, &Page)]) -> Result<Stored, Error> {
         let sent = match self.inherited_commit.take() {
             Some(CommitTicket { id, base }) => {
@@ -373,8 +440,8 @@ impl Session {
         self.send(&commit, pages, CommitRetry::default())?.ok_or_else(|| self.error(IOERR_WRITE, CONFLICT))
     }
 
-    /// Sends a COMMIT until its outcome is known or the time is over. Returns `None` if it is not committed
-    /// and never will be, because its base is older than what the leader remembers.
+    /// Sends copies of a COMMIT until its outcome is known or the time is up. Returns `None` if the commit
+    /// has not succeeded and never will, because its base is older than what the leader remembers.
     fn send(
         &mut self,
         commit: &Commit,
@@ -383,7 +450,8 @@ impl Session {
     ) -> Result<Option<Stored>, Error> {
         let ticket = CommitTicket::of(commit);
         self.before_commit.iter_mut().for_each(|hook| hook(ticket));
-        // A copy on a channel that is known to be broken would raise a needless doubt.
+        // Do not use a channel that is known to be broken. A copy sent on it would needlessly put the commit
+        // in doubt.
         let channel =
             self.lock.held.take().and_then(|mut held| held.channel.is_open().then_some(held.channel));
         let transfer = TIME_PER_PAGE * pages.len() as u32;
@@ -406,13 +474,15 @@ impl Session {
             };
             let is_refusal = CommitRetry::default().decide(Attempt::from(&error)) == Decision::Refused;
             match copies.decide(Attempt::from(&error)) {
-                // A size limit would refuse each retry. A fence ends the doubt.
+                // The commit is in doubt, and a refusal such as a size limit would repeat for every copy.
+                // Settle the outcome with a no-op commit instead.
                 Decision::Retry if is_refusal && self.failures.is_lasting => break,
                 Decision::Retry if copies.is_in_doubt() => self.retry_in_doubt(&mut call, error, end)?,
                 Decision::Retry => call.retry_after(error).map_err(|last| self.timeout_error(&last))?,
                 Decision::Refused => {
                     if error.says(TOO_LARGE_FOR_OLD_SERVER) {
-                        // A leader that knows no parts has kept the lock.
+                        // A leader that does not know PART has not seen a COMMIT, so it still holds the lock
+                        // for this channel.
                         self.lock.may_be_on(call.take_channel());
                         self.release_lock();
                     }
@@ -429,7 +499,7 @@ impl Session {
         Ok(self.wait_for_outcome(&mut call, &ticket, end)?.then(|| (Committed::default(), None)))
     }
 
-    /// Sends one copy of a COMMIT.
+    /// Sends one copy of a COMMIT, and waits for its response.
     pub(super) fn send_copy(
         &self,
         call: &mut Call,
@@ -445,7 +515,7 @@ impl Session {
         }
     }
 
-    /// Returns the error for a commit of which no copy was sent in time.
+    /// Returns the error for a commit that has timed out with no copy in doubt.
     fn timeout_error(&self, last: &CallError) -> Error {
         match self.failures.is_lasting && self.commit_timeout == Duration::MAX {
             true => self.error(BUSY_RECOVERY, self.failures.unavailable(last)),
@@ -459,7 +529,8 @@ impl Session {
 
     fn refusal_error(&self, error: &CallError) -> Error {
         let CallError::Refused(refusal) = error else { return self.unsent_error(error) };
-        // Refused pages are no damage of the database, which a program might discard.
+        // Pass on only harmless codes. Refused pages do not mean that the database is corrupt, and an
+        // application might discard a database that it believes to be corrupt.
         let code = match refusal.code {
             AUTH => return self.failures.missing_right(),
             code @ (FULL | NOMEM | READONLY) => code,

@@ -1,10 +1,20 @@
-//! Write lock of a session. `src/db/pages/mod.rs` has the rules by which the leader grants it.
+//! Tracks what one connection of an application's own SQLite knows about the write lock of a replicated
+//! database.
 //!
-//! | part | states | ends with |
+//! With a local file, holding the write lock and being in a write transaction are the same thing. In a
+//! cluster they are not. The leader grants the lock to a network connection, so a failover can take the lock
+//! away while SQLite's transaction is still open. Conversely, in SQLite's exclusive locking mode the lock
+//! stays between transactions. [`WriteLock`] therefore keeps three parts apart:
+//!
+//! | part | states | lasts until |
 //! |---|---|---|
-//! | lock in the cluster | *free*, or *held* on a channel. An *idle* one is the process's | its channel |
-//! | write transaction | none, or open; also after the lock was lost | [`WriteLock::end_transaction`] |
-//! | wish for exclusive mode | [`Keeping`] | the session |
+//! | lock on the leader | not held, or [`Held`] on a network connection | it is released or disconnected |
+//! | write transaction | none or open, even after the lock was lost | [`WriteLock::end_transaction`] |
+//! | wish to keep the lock | see [`Keeping`] | the session ends |
+//!
+//! A process can also keep the lock between transactions purely as an optimisation (the *idle lock*). That
+//! lock belongs to the process and is not tracked here. `src/db/pages/mod.rs` has the rules by which the
+//! leader grants the lock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,50 +25,56 @@ use crate::pages::turn::{Refusals, Turn};
 use crate::pages::writer::{MachineMark, Writer};
 use crate::wire::pages::Version;
 
-/// Time for which the answer to a wait for the write lock counts as fresh. SQLite begins again at once.
+/// Time for which the state from a wait for the write lock may be used to begin a transaction. SQLite begins
+/// the transaction immediately after the wait.
 const GRANT_FRESHNESS: Duration = Duration::from_millis(50);
-/// Time for which a wait in vain also answers the next attempt, which SQLite makes at once.
+/// Time for which an unsuccessful wait also answers the next attempt to take the lock, which SQLite makes
+/// immediately.
 const REFUSAL_FRESHNESS: Duration = Duration::from_millis(1);
 
-/// Lock that the leader has granted. It may have ended since, which only makes the commit fail.
+/// Write lock that the leader has granted on a channel. The lock may have been lost since, which can only
+/// make the commit fail.
 pub(super) struct Held {
     pub(super) channel: Channel,
     pub(super) version: Version,
-    /// Whether the lease of the process rests on the channel, so that COMMIT and UNLOCK return it.
+    /// Whether the process's read lease is on this channel, so that COMMIT and UNLOCK also return that lease.
     pub(super) has_lease: bool,
 }
 
-/// Whether the lock stays between transactions. Each state includes the ones before it.
+/// Says whether the session keeps the lock between transactions. Each variant implies the ones before it,
+/// apart from `Never`.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Keeping {
     #[default]
     Never,
-    /// The lock was kept earlier, so the leader may not release it at a commit.
+    /// The session kept the lock earlier, so the leader might still not release it at a commit.
     Formerly,
     Kept,
-    /// The servers also reserve it for the session when it is lost.
+    /// The session keeps the lock, and the servers also reserve it for the session if it is lost.
     Claimed,
 }
 
-/// State of the lock.
+/// A session's write lock and write transaction.
 #[derive(Default)]
 pub(super) struct WriteLock {
     pub(super) held: Option<Held>,
-    /// Open write transaction.
+    /// The open write transaction, which other sessions of the process can see.
     pub(super) writer: Option<Arc<Writer>>,
     pub(super) turn: Option<Arc<Turn>>,
     pub(super) refusals: Refusals,
-    /// Whether the transactions of this session leave marks, and give way to those of others.
+    /// Whether this session's transactions set a [`MachineMark`], and yield to the marks of other
+    /// transactions.
     pub(super) uses_marks: bool,
     pub(super) mark: Option<MachineMark>,
-    /// Whether the leader has said of this lock that another transaction may have lost it.
+    /// Whether the leader said, when it granted this lock, that another open transaction may have lost the
+    /// lock in a failover.
     pub(super) is_after_failover: bool,
-    /// Time of the last renewal.
+    /// Time at which the lock was last taken or renewed.
     pub(super) renewed_at: Duration,
     keeping: Keeping,
-    /// State that the last wait for the lock has returned, and the time of that.
+    /// State that the last wait for the lock returned, and the time at which it returned.
     granted: Option<(Snapshot, Duration)>,
-    /// Time at which that wait has ended without the lock.
+    /// Time at which the last wait ended without the lock.
     refused_at: Option<Duration>,
 }
 
@@ -84,32 +100,33 @@ impl WriteLock {
         self.keeping = if is_kept { keeping.max(Keeping::Kept) } else { keeping.min(Keeping::Formerly) };
     }
 
-    /// Claims a lock that is kept, or withdraws the claim.
+    /// Asks for or withdraws the reservation of the lock. Has no effect unless the lock is kept between
+    /// transactions.
     pub(super) fn set_claimed(&mut self, is_claimed: bool) {
         if self.is_kept() {
             self.keeping = if is_claimed { Keeping::Claimed } else { Keeping::Kept };
         }
     }
 
-    /// Notes a channel that may still have the lock. Only the next LOCK tells.
+    /// Records a channel that may still hold the lock. Only the next LOCK reveals whether it does.
     pub(super) fn may_be_on(&mut self, channel: Option<Channel>) {
         self.held = channel.map(|channel| Held { channel, version: Version::NONE, has_lease: false });
     }
 
-    /// Notes the answer to a wait for the lock.
+    /// Records the result of a wait for the lock.
     pub(super) fn note_wait(&mut self, snapshot: Option<Snapshot>, is_refused: bool, now: Duration) {
         self.granted = snapshot.map(|snapshot| (snapshot, now));
         self.refused_at = is_refused.then_some(now);
     }
 
-    /// Returns, once, the state that a wait has just brought.
+    /// Returns the state from a wait for the lock that has just ended. Later calls return `None`.
     #[inline]
     pub(super) fn take_granted(&mut self, now: Duration) -> Option<Snapshot> {
         let (snapshot, at) = self.granted.take()?;
         (now < at + GRANT_FRESHNESS).then_some(snapshot)
     }
 
-    /// Returns, once, whether a wait has just ended without the lock.
+    /// Returns whether a wait for the lock has just ended without success. Later calls return `false`.
     pub(super) fn take_refusal(&mut self, now: Duration) -> bool {
         self.refused_at.take().is_some_and(|at| now < at + REFUSAL_FRESHNESS)
     }
@@ -119,7 +136,7 @@ impl WriteLock {
         self.refused_at = None;
     }
 
-    /// Ends the write transaction. The lock in the cluster stays as it is.
+    /// Ends the write transaction. This does not release the lock on the leader.
     pub(super) fn end_transaction(&mut self) {
         self.writer = None;
         self.turn = None;
