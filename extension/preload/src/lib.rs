@@ -1,9 +1,25 @@
-//! The library that `dqlite run` preloads, so that unchanged programs can open link files.
+//! Lets an unmodified SQLite application open databases that are stored in a dqlite cluster.
 //!
-//! It takes the place of the functions that open a connection. They give the caller's SQLite stand-ins for
-//! the methods of the extension, and then call the real function. So SQLite itself interprets URIs, relative
-//! paths and symbolic links, and `ATTACH` works too. The extension starts when a stand-in first meets a
-//! database of a cluster.
+//! An application reaches such a database through a link file: a small text file that stands in place of an
+//! SQLite file and names a database in a cluster. Plain SQLite refuses a link file as "not a database". Our
+//! SQLite extension, `vfs.so`, can follow link files, but an unmodified application never loads that
+//! extension. The command `dqlite run` therefore starts the application with this library, `preload.so`, in
+//! `LD_PRELOAD`.
+//!
+//! This library interposes `sqlite3_open`, `sqlite3_open_v2`, `sqlite3_open16` and `sqlite3_os_init`. Each
+//! replacement calls the real function, and also installs small stub methods in the default VFS of the
+//! caller's SQLite. The stubs pass ordinary files on to SQLite's original methods, and start the extension
+//! the first time they meet a database in a cluster. Because the decision is made in the VFS, SQLite itself
+//! interprets URIs, relative paths and symbolic links, and `ATTACH` works too.
+//!
+//! # Modules
+//!
+//! * `stand_in` contains the stub methods and starts the extension.
+//! * `linker` asks the dynamic linker which SQLite library the caller uses.
+//! * `arrivals` detects an SQLite library that is loaded later in a way that bypasses the interposed
+//!   functions.
+//! * The other modules are source files that this library shares with the extension and with the client
+//!   crate.
 
 mod arrivals;
 #[allow(dead_code, reason = "the extension uses the rest")]
@@ -31,12 +47,14 @@ use linker::{Library, beside_this_library};
 
 type OpenV2 = unsafe extern "C" fn(*const c_char, *mut *mut c_void, c_int, *const c_char) -> c_int;
 
-/// Prints why a database cannot be opened. SQLite's own text does not say it.
+/// Prints to standard error why a database cannot be opened, because SQLite's own error text does not give
+/// the reason.
 fn report(reason: &str) {
     standard_error::print(&format!("dqlite: {reason}"));
 }
 
-/// Returns the library of the extension. Loading it runs nothing.
+/// Loads `vfs.so` from the directory of this library, on the first successful call, and returns it. Loading
+/// alone does not start the extension.
 fn load_extension() -> Result<&'static Library, String> {
     static EXTENSION: OnceLock<Library> = OnceLock::new();
     if let Some(extension) = EXTENSION.get() {
@@ -47,11 +65,12 @@ fn load_extension() -> Result<&'static Library, String> {
     Ok(EXTENSION.get_or_init(|| loaded))
 }
 
-/// Returns the caller's SQLite, and its function with this name.
+/// Returns the SQLite library that the caller would use without `preload.so`, together with that library's
+/// function `name`. Prints a message and returns `None` if the process has no such function.
 ///
 /// # Safety
 ///
-/// `F` is the type of the function.
+/// `F` must be the type of the function `name`.
 unsafe fn real<F: Copy>(name: &CStr) -> Option<(Library, F)> {
     let sqlite = catch_unwind(|| Library::of_caller(name)).ok().flatten();
     // SAFETY: promised by the caller.
@@ -62,38 +81,42 @@ unsafe fn real<F: Copy>(name: &CStr) -> Option<(Library, F)> {
     found
 }
 
-/// Reports a connection that could not even be allocated.
+/// Fails an open call in the way SQLite does when it cannot even allocate a connection: stores null in
+/// `*connection`, and returns `SQLITE_CANTOPEN`.
 unsafe fn fail(connection: *mut *mut c_void) -> c_int {
-    // SAFETY: the program passes a place for the connection.
+    // SAFETY: the application passes null or a writable pointer for the connection.
     if let Some(connection) = unsafe { connection.as_mut() } {
         *connection = ptr::null_mut();
     }
     CANTOPEN
 }
 
+/// Installs the stub methods and calls the real `sqlite3_open_v2`. Shared by `sqlite3_open` and
+/// `sqlite3_open_v2`.
 unsafe fn open(path: *const c_char, connection: *mut *mut c_void, flags: c_int, vfs: *const c_char) -> c_int {
-    // SAFETY: this is its type.
+    // SAFETY: `OpenV2` is the type of `sqlite3_open_v2`.
     let Some((sqlite, open)) = (unsafe { real::<OpenV2>(c"sqlite3_open_v2") }) else {
-        // SAFETY: the program passes a place for the connection.
+        // SAFETY: the application passes null or a writable pointer for the connection.
         return unsafe { fail(connection) };
     };
     stand_in::install(sqlite);
-    // SAFETY: the path is a string or null.
+    // SAFETY: `path` is null or a C string.
     let name = unsafe { path.as_ref().map(|path| CStr::from_ptr(path)) }.unwrap_or_default().to_bytes();
-    // Without a name SQLite makes a temporary database, and does not ask the VFS.
+    // For a URI with an empty name, SQLite would silently create a temporary database without asking the VFS
+    // to open it. Substitute a path that cannot be opened, so that the call fails.
     let is_unnamed = name.starts_with(b"file:?") && link_file::is_uri(name);
     if is_unnamed {
         report("the URI has no name of a database: write file:NAME?vfs=dqlite&servers=HOST:PORT");
     }
-    // SAFETY: the call is passed on.
+    // SAFETY: these are the caller's arguments, except that `path` may be another C string.
     unsafe { open(if is_unnamed { NOWHERE.as_ptr() } else { path }, connection, flags, vfs) }
 }
 
-/// Takes the place of SQLite's function.
+/// Interposes SQLite's `sqlite3_open_v2`: installs the stub methods, then calls the real function.
 ///
 /// # Safety
 ///
-/// The arguments are valid for that function of SQLite.
+/// The arguments must be valid for SQLite's `sqlite3_open_v2`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn sqlite3_open_v2(
     path: *const c_char,
@@ -101,50 +124,55 @@ pub unsafe extern "C" fn sqlite3_open_v2(
     flags: c_int,
     vfs: *const c_char,
 ) -> c_int {
-    // SAFETY: the call is passed on.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     unsafe { open(path, connection, flags, vfs) }
 }
 
-/// Takes the place of SQLite's function.
+/// Interposes SQLite's `sqlite3_open`: installs the stub methods, then opens the database.
 ///
 /// # Safety
 ///
-/// The arguments are valid for that function of SQLite.
+/// The arguments must be valid for SQLite's `sqlite3_open`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn sqlite3_open(path: *const c_char, connection: *mut *mut c_void) -> c_int {
-    // SAFETY: the call is passed on, with the flags that SQLite uses for it.
+    // SAFETY: the caller's arguments are forwarded, with the flags that SQLite's `sqlite3_open` uses.
     unsafe { open(path, connection, OPEN_READWRITE | OPEN_CREATE, ptr::null()) }
 }
 
-/// Takes the place of SQLite's function. That one also chooses the encoding of a new database.
+/// Interposes SQLite's `sqlite3_open16`: installs the stub methods, then calls the real function.
+///
+/// The call cannot be redirected to `sqlite3_open_v2`, because `sqlite3_open16` also chooses the text
+/// encoding of a new database.
 ///
 /// # Safety
 ///
-/// The arguments are valid for that function of SQLite.
+/// The arguments must be valid for SQLite's `sqlite3_open16`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn sqlite3_open16(path: *const c_void, connection: *mut *mut c_void) -> c_int {
     type Open16 = unsafe extern "C" fn(*const c_void, *mut *mut c_void) -> c_int;
-    // SAFETY: this is its type.
+    // SAFETY: `Open16` is the type of `sqlite3_open16`.
     let Some((sqlite, open)) = (unsafe { real::<Open16>(c"sqlite3_open16") }) else {
-        // SAFETY: the program passes a place for the connection.
+        // SAFETY: the application passes null or a writable pointer for the connection.
         return unsafe { fail(connection) };
     };
     stand_in::install(sqlite);
-    // SAFETY: the call is passed on.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     unsafe { open(path, connection) }
 }
 
-/// Takes the place of the function with which SQLite registers its VFSes when it starts.
+/// Interposes `sqlite3_os_init`, which SQLite calls during its initialization to register its VFSes. Calls
+/// the real function, then installs the stub methods.
 ///
-/// Programs that find their functions with `dlsym`, as ctypes does, bypass the functions above. SQLite's own
-/// call comes here all the same, unless its library was linked with `-Bsymbolic`.
+/// An application that looks up SQLite's functions with `dlsym`, as Python's ctypes does, bypasses the
+/// interposed open functions. SQLite's internal call of `sqlite3_os_init` still arrives here, unless the
+/// SQLite library was linked with `-Bsymbolic`.
 ///
 /// # Safety
 ///
-/// Only SQLite calls it.
+/// Only SQLite may call this function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn sqlite3_os_init() -> c_int {
-    // SAFETY: this is its type.
+    // SAFETY: this is the type of `sqlite3_os_init`.
     let Some((sqlite, start)) = (unsafe { real::<extern "C" fn() -> c_int>(c"sqlite3_os_init") }) else {
         return ERROR;
     };

@@ -1,31 +1,49 @@
-//! Turns the sleep of SQLite's busy handler into a wait in the queue of the write lane.
+//! Turns the sleeps of SQLite's busy handler into a wait in the cluster's queue for the write lock.
 //!
-//! A sleeping writer would lose against those in the queue. But `xSleep` does not say for which connection it
-//! sleeps, nor whether a retry follows, so it must not take the lane. Right after a refused write lock
-//! it only notes the time and returns. The connection spends this time in the queue when SQLite retries the
-//! transaction. So the lane is never held while SQLite holds no lock.
+//! This extension lets an application's own SQLite write to a database in a dqlite cluster. The leader hands
+//! out each database's write lock in FIFO order to the clients that wait for it. SQLite, however, never waits
+//! for a lock: it tries once, and on `SQLITE_BUSY` its busy handler sleeps and tries again. A writer that
+//! polls like this would keep losing to the writers in the queue.
+//!
+//! The VFS method `xSleep` cannot simply join the queue. It is not told for which connection it sleeps, nor
+//! whether a retry will follow, so it could acquire a lock that nobody releases. The wait is therefore
+//! deferred. When `xSleep` is called right after this thread was refused the write lock, it records the
+//! duration and returns at once. When SQLite then retries the transaction, the connection spends that
+//! duration in the queue. So the cluster's write lock is never held while SQLite holds no lock.
+//!
+//! # Example
+//!
+//! 1. A connection is refused the write lock, and calls [`Writer::refuse`].
+//! 2. The busy handler calls `xSleep` for 1 ms. [`sleep`] records the 1 ms and returns immediately.
+//! 3. SQLite restarts the transaction. [`Writer::begin`] returns 1 ms, and the connection waits in the
+//!    leader's queue for up to that long. If the lock is not granted, the cycle repeats with the handler's
+//!    next sleep, 2 ms.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Longest time between a refusal, the sleep and the retry. SQLite needs microseconds. If the thread
-/// loses its processor for longer, it sleeps or polls as with a file.
+/// Maximum time from a refusal to the sleep, and from the sleep to the retry, for the calls to count as
+/// related. SQLite needs only microseconds. If the thread is descheduled for longer, it falls back to
+/// sleeping or polling, as it would with a local file.
 const GAP_MAX: Duration = Duration::from_millis(10);
 
-/// First sleeps of SQLite's own busy handler. They tell it from a program that calls `sqlite3_sleep`, which
-/// must really sleep. Such a program loses at most these two, right after a refusal.
+/// The first two sleeps of SQLite's built-in busy handler. They distinguish the handler from an application
+/// that calls `sqlite3_sleep`, which must really sleep. At worst, such an application has these two sleeps
+/// skipped, and only right after a refusal.
 const HANDLER_SLEEPS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(2)];
 
-/// Latest refusal of a write lock on a thread.
+/// The most recent refusal of a write lock on a thread.
 #[derive(Clone, Copy)]
 struct Refusal {
+    /// The `id` of the `Writer` that was refused.
     writer: u64,
-    /// Time of the refusal, and then of the end of `xSleep`.
+    /// When the lock was refused. Updated when `xSleep` returns.
     at: Instant,
-    /// Number of `HANDLER_SLEEPS` that have come in a row.
+    /// Number of consecutive sleeps that were attributed to the busy handler. Indexes `HANDLER_SLEEPS`.
     recognised: usize,
-    /// Set by `xSleep`: the time that it has left to the queue.
+    /// The time that `xSleep` has deferred to the queue: zero if `xSleep` really slept, and `None` until
+    /// `xSleep` is called.
     owed: Option<Duration>,
 }
 
@@ -37,7 +55,11 @@ fn take_latest() -> Option<Refusal> {
     LATEST.take().filter(|refusal| refusal.at.elapsed() < GAP_MAX)
 }
 
-/// Does the work of `xSleep`. `is_handler` says that only a busy handler can be the caller.
+/// Implements `xSleep`: defers `time` to the retry if the call comes from the busy handler after a refusal,
+/// and otherwise calls `really` to sleep.
+///
+/// `is_handler` is true if the caller is known to be a busy handler. If it is false, the handler is
+/// recognized by the durations in `HANDLER_SLEEPS`.
 pub fn sleep(time: Duration, is_handler: bool, really: impl FnOnce()) {
     let Some(mut refusal) = take_latest().filter(|refusal| refusal.owed.is_none()) else { return really() };
     let expected = HANDLER_SLEEPS.get(refusal.recognised);
@@ -52,7 +74,7 @@ pub fn sleep(time: Duration, is_handler: bool, really: impl FnOnce()) {
     LATEST.set(Some(Refusal { at: Instant::now(), ..refusal }));
 }
 
-/// Attempts of one connection to get the write lock.
+/// Tracks the attempts of one connection to get the write lock.
 pub struct Writer {
     id: u64,
     is_refused: bool,
@@ -60,13 +82,14 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Returns a writer that was not refused yet.
+    /// Creates the state for a connection that has not been refused yet.
     pub fn new() -> Writer {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         Writer { id: NEXT.fetch_add(1, Ordering::Relaxed), is_refused: false, recognised: 0 }
     }
 
-    /// Records a refusal.
+    /// Records that this connection has just been refused the write lock, so that a following `xSleep` on
+    /// this thread can be attributed to the connection.
     pub fn refuse(&mut self) {
         self.is_refused = true;
         LATEST.set(Some(Refusal {
@@ -77,7 +100,8 @@ impl Writer {
         }));
     }
 
-    /// Begins a transaction. Returns how long it may wait in the queue, if it retries a refused one.
+    /// Called at the start of each transaction. If the transaction retries a refused one and `xSleep` has
+    /// deferred its sleep, returns how long the connection may wait in the queue.
     pub fn begin(&mut self) -> Option<Duration> {
         self.recognised = 0;
         if !std::mem::take(&mut self.is_refused) {

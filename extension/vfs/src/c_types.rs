@@ -1,19 +1,25 @@
-//! Structures and constants of SQLite's interface for VFSes, which never change.
+//! Declares the C structures and constants of SQLite's VFS interface, with a few helpers to call their
+//! methods.
 //!
-//! The extension cannot take them from `libsqlite3-sys`, because that crate links SQLite. The preloaded
-//! library compiles this file too, so it uses nothing else of the crate.
+//! This crate is a loadable extension, which must use the SQLite of the application that loads it. It
+//! therefore cannot take these declarations from `libsqlite3-sys`, because that crate links an SQLite of its
+//! own. Declaring them by hand is safe because SQLite never changes their layout or values.
+//!
+//! The crate in `extension/preload` includes this source file too, so the file must not use any other module
+//! of this crate.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 
-/// Name of the VFS that programs ask for.
+/// Name of the VFS that applications request with `vfs=dqlite`.
 pub const NAMED_VFS: &CStr = c"dqlite";
-/// Another name of that VFS.
+/// An alias of [`NAMED_VFS`] that is kept for compatibility.
 pub const SECOND_NAME: &CStr = c"dqlite-links";
-/// Name of SQLite's VFS for files, which is the default.
+/// Name of SQLite's default VFS, which accesses local files.
 pub const LOCAL_VFS: &CStr = c"unix";
-/// Names of its VFSes for files with other locks. They have the same methods, and find links too.
+/// Names of SQLite's VFSes for local files with other locking styles. They share their methods with
+/// [`LOCAL_VFS`], and are patched to follow link files too.
 pub const OTHER_LOCAL_VFSES: [&CStr; 2] = [c"unix-excl", c"unix-dotfile"];
-/// Directory that cannot exist.
+/// A directory that cannot exist, so that opening any path below it fails.
 pub const NOWHERE: &CStr = c"/dev/null/nowhere/";
 
 pub const OK: c_int = 0;
@@ -34,10 +40,10 @@ pub const OPEN_MAIN_DB: c_int = 0x100;
 pub const OPEN_PRIVATECACHE: c_int = 0x40000;
 pub const OPEN_WAL: c_int = 0x80000;
 
-/// Method of a VFS that opens a file.
+/// The type of `xOpen`.
 pub type Open = unsafe extern "C" fn(*mut Vfs, *const c_char, *mut File, c_int, *mut c_int) -> c_int;
 
-/// `sqlite3_vfs`, version 3.
+/// The C structure `sqlite3_vfs`, version 3. Methods that the extension never calls are untyped pointers.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct Vfs {
@@ -56,13 +62,14 @@ pub struct Vfs {
     pub time_errors_and_system_calls: [*const c_void; 6],
 }
 
-/// `sqlite3_file`: the start of the memory that SQLite reserves for an open file.
+/// The C structure `sqlite3_file`: the start of the memory that SQLite allocates for an open file.
 #[repr(C)]
 pub struct File {
     pub methods: *const Methods,
 }
 
-/// `sqlite3_io_methods`, version 2.
+/// The C structure `sqlite3_io_methods`, version 2. The methods named `*_index` are the `xShm*` methods for
+/// the WAL-index.
 #[repr(C)]
 pub struct Methods {
     pub version: c_int,
@@ -85,53 +92,60 @@ pub struct Methods {
 }
 
 impl Vfs {
-    /// Returns a copy of SQLite's own VFS with another name.
+    /// Returns an unregistered copy of the VFS `local`, named `name`.
     ///
     /// # Safety
     ///
-    /// `local` is a VFS of version 3 or higher.
+    /// `local` must point to a VFS of version 3 or higher.
     pub unsafe fn copy_of(local: *mut Vfs, name: &'static CStr) -> Vfs {
         // SAFETY: promised by the caller.
         Vfs { version: 3, next: std::ptr::null_mut(), name: name.as_ptr(), ..unsafe { *local } }
     }
 
-    /// Lets SQLite's own VFS make a name absolute. A database of a cluster must also open from a working
-    /// directory that cannot be searched. So if that fails, the result is a path that no local file can have.
+    /// Makes `name` absolute with the `xFullPathname` of `local`, and writes the result to `path`.
+    ///
+    /// That method fails if the process may not search its working directory. A database in a cluster must
+    /// open even then. So after `SQLITE_CANTOPEN` this function succeeds with a path below [`NOWHERE`], which
+    /// no local file can have.
     ///
     /// # Safety
     ///
-    /// The arguments are those of `full_path`.
+    /// The arguments must be valid for `xFullPathname`.
     pub unsafe fn resolve(local: *mut Vfs, name: *const c_char, room: c_int, path: *mut c_char) -> c_int {
         // SAFETY: promised by the caller.
         let code = unsafe { ((*local).full_path)(local, name, room, path) };
         if code & 0xff != CANTOPEN {
             return code;
         }
-        // SAFETY: the name is a string.
+        // SAFETY: `name` is a C string.
         let nowhere = [NOWHERE.to_bytes(), unsafe { CStr::from_ptr(name) }.to_bytes_with_nul()].concat();
         if nowhere.len() > room as usize {
             return code;
         }
-        // SAFETY: the buffer has room for it.
+        // SAFETY: `path` has `room` bytes, which is enough as checked above.
         unsafe { path.copy_from(nowhere.as_ptr().cast(), nowhere.len()) };
         OK
     }
 }
 
 impl File {
-    /// Fills a buffer from the start of the file, with zeros past its end. Returns whether that worked. Of a
-    /// database it reads only the header, as SQLite does: a mount takes more for a read without locks.
+    /// Fills `buffer` from the start of the file, with zeros past the end of the file. Returns false on a
+    /// read error.
     ///
-    /// Files must be read through their VFS: closing a descriptor of our own would release the locks that
-    /// other connections of the process hold on a local database.
+    /// If the file is an SQLite database, only its 100-byte header is read, as SQLite itself does when it
+    /// opens a file. The file may be on the FUSE file system of `dqlite mount`, which would interpret a
+    /// longer read as an application that reads without locks.
+    ///
+    /// The file must be read through its VFS. If we opened and closed a descriptor of our own, the close
+    /// would release the POSIX locks that other connections of this process hold on a local database.
     ///
     /// # Safety
     ///
-    /// `file` is open.
+    /// `file` must be open.
     pub unsafe fn read_start(file: *mut File, buffer: &mut [u8]) -> bool {
         const HEADER_BYTES: usize = 100;
         let read = |part: &mut [u8]| {
-            // SAFETY: an open file has methods, and the part has this length.
+            // SAFETY: an open file has methods, and the length is that of `part`.
             let code =
                 unsafe { ((*(*file).methods).read)(file, part.as_mut_ptr().cast(), part.len() as c_int, 0) };
             matches!(code, OK | IOERR_SHORT_READ)
@@ -139,24 +153,24 @@ impl File {
         read(&mut buffer[..HEADER_BYTES]) && (buffer.starts_with(b"SQLite format 3\0") || read(buffer))
     }
 
-    /// Returns the size of the file in bytes.
+    /// Returns the size of the file in bytes, or `None` on an error.
     ///
     /// # Safety
     ///
-    /// `file` is open.
+    /// `file` must be open.
     pub unsafe fn size(file: *mut File) -> Option<i64> {
         let mut bytes = 0;
         // SAFETY: an open file has methods.
         (unsafe { ((*(*file).methods).size)(file, &raw mut bytes) } == OK).then_some(bytes)
     }
 
-    /// Closes a file if it is open, so that its memory can be used for another.
+    /// Closes the file if it is open, so that its memory can be reused for another file.
     ///
     /// # Safety
     ///
-    /// `file` was passed to the `open` of a VFS.
+    /// `file` must have been passed to the `xOpen` of a VFS.
     pub unsafe fn close(file: *mut File) {
-        // SAFETY: `open` has set the methods, to null if the file is not open.
+        // SAFETY: `xOpen` has set `methods`, to null if the file is not open.
         if let Some(methods) = unsafe { (*file).methods.as_ref() } {
             // SAFETY: the file is open.
             unsafe { (methods.close)(file) };

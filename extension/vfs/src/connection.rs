@@ -1,14 +1,27 @@
-//! One SQLite connection to a database of a cluster. SQLite sees a database in WAL mode, whose WAL and
-//! WAL-index are private memory, and whose main file is a [`MainFile`].
+//! Translates the file operations of one SQLite connection into transactions on a database in a dqlite
+//! cluster.
 //!
-//! * The first read lock gets the newest state. If that is another one, the header of the index changes, so
-//!   that SQLite drops its cache and locks again.
-//! * The write lock takes the write lane, without waiting.
-//! * The write that completes a commit frame commits. An error makes SQLite roll back.
-//! * The guard fails the commit if SQLite reports it with frames that were not sent.
-//! * Releasing the last lock marks the WAL as checkpointed.
+//! A VFS is never told that a transaction begins or commits. It sees only locks, reads and writes, and must
+//! infer the transactions from those. This module presents the database to SQLite as a file in WAL mode. The
+//! main file is a [`MainFile`], which fetches pages from the cluster. The WAL and the WAL-index are memory
+//! that is private to the connection.
 //!
-//! It runs on the threads of the program, one at a time.
+//! # The steps of a write transaction
+//!
+//! 1. SQLite takes a read lock on the WAL-index, and the connection fetches the newest state of the database.
+//!    If that state differs from the one that SQLite has cached, the connection rewrites the header of the
+//!    WAL-index. SQLite notices the new header, drops its page cache, and takes the read lock again.
+//! 2. SQLite takes the write lock on the WAL-index. The connection asks the leader for the database's write
+//!    lock, without waiting, and returns `SQLITE_BUSY` if another writer has it.
+//! 3. SQLite writes frames to the WAL. During the write that completes the commit frame, the connection sends
+//!    the changed pages to the cluster and waits for the commit. If that fails, the write returns an error
+//!    and SQLite rolls back.
+//! 4. SQLite reports the commit with `SQLITE_FCNTL_COMMIT_PHASETWO`. As a safeguard,
+//!    [`Connection::confirm_commit`] fails the commit if the WAL-index lists frames that were never sent.
+//! 5. SQLite releases its last lock, and the connection marks the WAL as checkpointed. From then on SQLite
+//!    reads all pages from the main file, which includes the commit.
+//!
+//! All of this runs on the application's threads. SQLite calls a connection from one thread at a time.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -24,29 +37,31 @@ use super::c_types::CANTOPEN;
 use super::link::check_not_moved_back;
 use super::memory;
 
-/// Memory that the lists of a commit take for each page.
+/// Bytes that a commit allocates for each changed page, for its lists of pages.
 const COMMIT_BYTES_PER_PAGE: usize = 96;
 
-/// State of a connection.
+/// The state that the extension keeps for one SQLite connection to one database in a cluster.
 pub struct Connection {
     main: MainFile,
-    /// The memory that SQLite maps.
+    /// The WAL-index, which SQLite maps with `xShmMap`.
     pub index: WalIndex,
     wal: Wal,
     phase: Phase,
     writer: Writer,
-    /// Whether SQLite has taken the exclusive lock to close the WAL, and still has a lock.
+    /// Whether SQLite has taken the exclusive lock in order to close the WAL, and has not yet released all
+    /// locks on the main file.
     pub is_leaving_wal: bool,
-    /// Name of the database, while the program must not create it and it has not been seen to exist.
+    /// The name of the database, if the application opened it without the right to create it. Cleared once
+    /// the database has been seen to exist.
     pub must_exist: Option<String>,
-    /// Warning that the first write prints.
+    /// A warning to print at the first write, for a connection that was opened through a copy of a link file.
     pub write_warning: Option<String>,
-    /// Path of the link file through which it was opened.
+    /// Path of the link file through which the database was opened. `None` if it was opened by URI.
     pub link_path: Option<PathBuf>,
 }
 
 impl Connection {
-    /// Returns a connection without a transaction.
+    /// Creates an idle connection that reads and commits pages through `source`.
     pub fn new(source: Box<dyn Source>) -> Connection {
         Connection {
             main: MainFile::new(source),
@@ -61,7 +76,9 @@ impl Connection {
         }
     }
 
-    /// Takes a read lock. A writer also changes its lock for another one before its first frame.
+    /// Handles a read lock on the WAL-index. On an idle connection this begins a transaction. SQLite also
+    /// calls this within a write transaction, where it exchanges its read lock for another one before it
+    /// writes the first frame.
     pub fn lock_for_reading(&mut self) -> Result<(), Error> {
         match self.phase {
             Phase::Idle => self.begin_read()?,
@@ -71,11 +88,14 @@ impl Connection {
         Ok(())
     }
 
+    /// Begins a transaction on the newest state. If the transaction retries one that was refused the write
+    /// lock, first waits in the leader's queue for that lock (see `busy.rs`).
     fn begin_read(&mut self) -> Result<(), Error> {
         memory::check(0)?;
         if let Some(limit) = self.writer.begin() {
             let start = Instant::now();
-            // SQLite counts the time as slept. Whatever has gone wrong comes up again below.
+            // SQLite's busy handler believes that it has slept for `limit`, so use up the rest of that time.
+            // An error can be ignored here, because its cause will show again in the calls below.
             if !matches!(self.main.source().wait_for_lock(limit), Ok(true)) {
                 std::thread::sleep(limit.saturating_sub(start.elapsed()));
             }
@@ -100,7 +120,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Releases the read lock.
+    /// Handles the release of a read lock, which ends the transaction unless SQLite is only exchanging one
+    /// read lock for another.
     pub fn unlock_for_reading(&mut self) {
         if self.phase == Phase::Reading {
             self.phase = Phase::Idle;
@@ -110,7 +131,9 @@ impl Connection {
         }
     }
 
-    /// Takes the write lock. Without a read lock it is for a checkpoint, which has nothing to do.
+    /// Handles the write lock on the WAL-index by acquiring the database's write lock in the cluster, without
+    /// waiting. If SQLite holds no read lock, it wants the lock for a checkpoint, which has nothing to do, so
+    /// the cluster is not asked.
     pub fn lock_for_writing(&mut self) -> Result<(), Error> {
         if self.phase == Phase::Idle {
             return Ok(());
@@ -132,7 +155,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Releases the write lock, after a commit or a rollback.
+    /// Handles the release of the write lock, after a commit or a rollback. If SQLite and the cluster
+    /// disagree on which frames are committed, invalidates SQLite's cache.
     pub fn unlock_for_writing(&mut self) {
         if !self.is_writing() {
             return;
@@ -145,9 +169,11 @@ impl Connection {
         }
     }
 
-    /// Takes a lock on the main file above the shared one. Between transactions SQLite asks for it to close
-    /// the WAL, which is harmless: the next transaction opens it again. Any other use would bypass the locks
-    /// of the index, by which transactions are recognised.
+    /// Handles a lock on the main file above `SQLITE_LOCK_SHARED`.
+    ///
+    /// Between transactions, SQLite takes such a lock to close the WAL. That is harmless, because the next
+    /// transaction opens the WAL again. Any other use is refused: SQLite would stop using the locks of the
+    /// WAL-index, from which this module infers transactions.
     pub fn lock_main_file(&mut self, may_close_wal: bool) -> Result<(), Error> {
         if may_close_wal && self.phase == Phase::Idle {
             self.is_leaving_wal = true;
@@ -158,8 +184,9 @@ impl Connection {
         Err(error(IOERR_LOCK, problem))
     }
 
-    /// Answers the lock with which SQLite begins the exclusive mode, which was declined just now. In a
-    /// transaction it stands for the write lock, until SQLite unlocks the main file.
+    /// Handles the exclusive lock with which SQLite enters `locking_mode=EXCLUSIVE`, after the caller has
+    /// switched the connection back to normal mode. Within a transaction, this lock takes the place of the
+    /// write lock until SQLite unlocks the main file.
     pub fn lock_for_exclusive_mode(&mut self) -> Result<(), Error> {
         self.keep_write_lock(true);
         self.lock_for_writing()
@@ -175,24 +202,30 @@ impl Connection {
         self.phase == Phase::Writing
     }
 
-    /// Says whether the write lock stays between transactions, from the next write on.
+    /// Sets whether the connection keeps the cluster's write lock between transactions, starting with the
+    /// next write. This approximates `locking_mode=EXCLUSIVE`.
     pub fn keep_write_lock(&mut self, keeps: bool) {
         self.main.source().keep_lock(keeps);
     }
 
-    /// Takes `PRAGMA auto_vacuum`, which SQLite ignores once there is a page 1 that says otherwise. Returns
-    /// whether SQLite must read that page again first.
+    /// Records the value of `PRAGMA auto_vacuum` for a database that does not exist yet. Returns whether
+    /// SQLite must read page 1 again before it executes the pragma.
+    ///
+    /// SQLite ignores the pragma once it has seen a page 1 with another setting, and the extension shows a
+    /// page 1 even for a database that does not exist.
     pub fn choose_auto_vacuum(&mut self, is_on: bool) -> bool {
         self.is_idle() && self.main.begin_with_auto_vacuum(is_on)
     }
 
-    /// Makes the rest of the transaction fail, and the next one begin with empty caches.
+    /// Makes the rest of the current transaction fail, and makes the next transaction begin with empty
+    /// caches.
     pub fn invalidate(&mut self) {
         self.main.invalidate();
     }
 
-    /// Checks that the commit which SQLite is about to report was sent. The order of SQLite's calls is no
-    /// documented interface, so a new release could commit in a way that is not recognised.
+    /// Checks that the commit which SQLite is about to report to the application was sent to the cluster. The
+    /// order of SQLite's VFS calls is not a documented interface, so a future release could commit in a way
+    /// that `write_wal` does not recognize.
     pub fn confirm_commit(&self) -> Result<(), Error> {
         if self.index.frames() as usize > self.wal.committed_frames() {
             return Err(error(
@@ -203,18 +236,18 @@ impl Connection {
         Ok(())
     }
 
-    /// Frees the index, which SQLite does not use any more.
+    /// Frees the WAL-index after SQLite has unmapped it.
     pub fn unmap_index(&mut self) {
         self.index = WalIndex::default();
         self.main.forget_view();
     }
 
-    /// Returns the size of the main file.
+    /// Returns the size of the main file in bytes.
     pub fn database_bytes(&self) -> u64 {
         u64::from(self.main.view().map_or(PLACEHOLDER_PAGES, |view| view.size)) * PAGE_SIZE as u64
     }
 
-    /// Reads from the main file. Returns false if it ends before the buffer is full.
+    /// Reads from the main file. Returns false for a short read, where the file ends before `buffer` is full.
     pub fn read_database(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
         if self.phase == Phase::Idle {
             return self.read_placeholder(offset, buffer);
@@ -223,6 +256,8 @@ impl Connection {
         self.main.read(offset, buffer)
     }
 
+    /// Serves a read outside a transaction, with which SQLite learns the page size and the journal mode. Only
+    /// a synthetic page 1 can be read in this way.
     fn read_placeholder(&self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
         let page = first_page::placeholder(!self.is_leaving_wal);
         let part = usize::try_from(offset).ok().and_then(|start| page.get(start..)?.get(..buffer.len()));
@@ -232,12 +267,13 @@ impl Connection {
         Ok(true)
     }
 
-    /// Returns the size of the WAL.
+    /// Returns the size of the WAL in bytes.
     pub fn wal_bytes(&self) -> u64 {
         self.wal.bytes()
     }
 
-    /// Reads from the WAL. Returns false if the page of a frame is past the end of the database.
+    /// Reads from the WAL. Older frames are not kept in memory, so their pages are read from the main file.
+    /// Returns false if such a page is past the end of the database.
     pub fn read_wal(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
         match self.wal.read(offset, buffer)? {
             Some(number) => self.read_database(page_offset(number), buffer),
@@ -245,12 +281,14 @@ impl Connection {
         }
     }
 
-    /// Writes to the WAL, and commits if that completes a transaction.
+    /// Writes to the WAL. If this write completes a commit frame, commits the transaction in the cluster
+    /// before it returns.
     pub fn write_wal(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         if !self.is_writing() {
             return Err(error(IOERR_WRITE, "SQLite writes without the write lock"));
         }
-        // After the commit, an error would deny a transaction that the cluster has.
+        // Skip the check once the transaction has committed. An error would then make SQLite report a failure
+        // for a transaction that the cluster has stored.
         if !self.wal.has_committed() {
             memory::check(self.wal.growth_bytes())?;
         }

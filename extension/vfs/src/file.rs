@@ -1,7 +1,24 @@
-//! The methods that SQLite calls on the main file and the WAL of a database of a cluster.
+//! Implements the `sqlite3_io_methods` that SQLite calls on the main file and the WAL of a database in a
+//! dqlite cluster.
 //!
-//! They only convert arguments and errors for [`Connection`], and catch panics. SQLite calls the two files of
-//! a connection from one thread at a time, and closes the WAL first.
+//! Neither file exists on disk. [`Connection`] emulates both, and turns SQLite's locks and writes into
+//! transactions in the cluster. This module is the unsafe boundary in front of it: each method converts its C
+//! arguments, calls the `Connection`, converts errors to SQLite result codes, and keeps panics from unwinding
+//! into SQLite.
+//!
+//! The two files of a connection share one `Database` structure without a lock. This is sound because SQLite
+//! calls both files from one thread at a time, and closes the WAL before the main file, which owns the
+//! structure.
+//!
+//! # Calls back into SQLite
+//!
+//! A few methods also call back into the SQLite connection that is calling them:
+//!
+//! * `decline_exclusive_mode` switches off `locking_mode=EXCLUSIVE`. In that mode SQLite would stop taking
+//!   the locks from which the `Connection` infers transactions.
+//! * `Database::make_noticed` keeps SQLite from silently ignoring a failed read.
+//! * `Database::allow_for_earlier_commits` corrects the error of a transaction that spans several attached
+//!   databases and may be partly committed.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -21,12 +38,13 @@ use super::reasons::{report, warn};
 use super::routines::Routines;
 use crate::link_file::VFS_NAME;
 
-/// Words with which the error of a commit says that it is refused for certain.
+/// The phrase by which a commit's error message states that the transaction was definitely not committed.
 const NOT_COMMITTED: &str = "nothing was committed";
 
 const LOCK_SHARED: c_int = 1;
 const LOCK_EXCLUSIVE: c_int = 4;
-/// Without it, SQLite would repeat the commit frame up to the end of a sector.
+/// `SQLITE_IOCAP_POWERSAFE_OVERWRITE`. Without this flag, SQLite would pad the WAL to a sector boundary by
+/// repeating the commit frame.
 const IOCAP_POWERSAFE_OVERWRITE: c_int = 0x1000;
 
 const INDEX_UNLOCK_SHARED: c_int = 1 | 4;
@@ -46,37 +64,43 @@ const CONTROL_HAS_MOVED: c_int = 20;
 const CONTROL_COMMIT_PHASE_TWO: c_int = 22;
 const CONTROL_OWNER: c_int = 30;
 
-/// State that the main file owns and the WAL borrows.
+/// The state of one open database. The main file owns it, and the WAL borrows it.
 struct Database {
     connection: Connection,
     routines: Routines,
-    /// Place at which SQLite keeps the connection that is using the file. A shared cache has several.
+    /// Pointer to the variable in which SQLite keeps the `sqlite3*` that is currently using the file (the
+    /// owner). The value can change, because several connections use the same file in shared-cache mode.
     owner: *const *mut c_void,
-    /// Address of the path with which SQLite has opened the file. It tells the databases of an owner apart.
+    /// The path pointer that SQLite passed to `xOpen`. Its address identifies this database among the owner's
+    /// attached databases.
     path: *const c_char,
+    /// Whether SQLite has the WAL open.
     has_wal: bool,
-    /// Whether the extension itself is running a pragma.
+    /// Whether the extension itself is running a pragma, which must then reach SQLite unfiltered.
     is_in_own_pragma: bool,
-    /// Whether SQLite must read page 1 before it executes the pragma that it is compiling.
+    /// Whether SQLite must read page 1 again before it executes the pragma that it is compiling.
     must_read_first_page: bool,
-    /// Whether the exclusive mode of the owner is turned off until SQLite has opened the WAL.
+    /// Whether the owner's exclusive locking mode is temporarily switched off, until SQLite has opened the
+    /// WAL.
     has_paused_exclusive_mode: bool,
-    /// Whether SQLite has the exclusive lock, and so could begin that mode without another call.
+    /// Whether SQLite holds the exclusive lock on the main file, and so could enter exclusive locking mode
+    /// without calling `xLock` again.
     has_exclusive_lock: bool,
-    /// The setting `SQLITE_FCNTL_PERSIST_WAL`, which changes nothing for a WAL in memory.
+    /// The value of `SQLITE_FCNTL_PERSIST_WAL`. It is stored only to be read back, and has no effect on a WAL
+    /// in memory.
     persists_wal: bool,
-    /// The answer to `PRAGMA dqlite_last_error`.
+    /// The message of the last error, which `PRAGMA dqlite_last_error` returns.
     last_error: String,
 }
 
 impl Database {
-    /// Returns the connection of SQLite that is calling a method.
+    /// Returns the `sqlite3*` of the connection that is calling the current method.
     fn owner(&self) -> Option<*mut c_void> {
-        // SAFETY: the place is null, or lives as long as the file.
+        // SAFETY: `self.owner` is null, or points to a variable that lives as long as the file.
         unsafe { self.owner.as_ref() }.copied().filter(|owner| !owner.is_null())
     }
 
-    /// Returns the code of a read.
+    /// Converts the result of a read to SQLite's result code.
     fn finish_read(&self, read: Result<bool, Error>) -> Result<c_int, Error> {
         match read {
             Ok(is_complete) => Ok(if is_complete { OK } else { IOERR_SHORT_READ }),
@@ -84,16 +108,20 @@ impl Database {
         }
     }
 
-    /// Returns the name by which the calling connection knows this database.
+    /// Returns the schema name, such as `main`, under which the calling connection knows this database.
     fn name(&self) -> Option<String> {
-        // SAFETY: the connection is calling a method.
+        // SAFETY: the owner is open, because it is calling a method of this file.
         unsafe { self.routines.name_of(self.owner()?, self.path) }
     }
 
-    /// Corrects the error of a commit that follows those of other files. SQLite commits one after the other,
-    /// and a program that repeats the transaction would write twice.
+    /// Corrects the error of a refused commit if the same transaction has written to other attached files
+    /// first.
+    ///
+    /// SQLite commits the attached databases one after the other, so the earlier ones may already be
+    /// committed. An application that was told "nothing was committed" would retry the transaction and write
+    /// to them twice. The error therefore becomes `UNKNOWN`.
     fn allow_for_earlier_commits(&self, refusal: Error) -> Error {
-        // SAFETY: the connection is calling a method.
+        // SAFETY: the owner is open, because it is calling a method of this file.
         let is_later = |owner| unsafe { self.routines.writes_before(owner, self.path) };
         if !refusal.message.contains(NOT_COMMITTED) || !self.owner().is_some_and(is_later) {
             return refusal;
@@ -103,24 +131,30 @@ impl Database {
         error(UNKNOWN, refusal.message.replacen(NOT_COMMITTED, partly, 1))
     }
 
-    /// Keeps SQLite from hiding a read that has failed.
+    /// Adjusts the error of a failed read so that SQLite cannot hide the failure from the application.
     ///
-    /// After an I/O error SQLite rolls back, and commits each later statement by itself. But it ignores the
-    /// errors of some queries that it runs for itself. So a query that may be one of these gets another code,
-    /// with which the transaction stays open. If it has read or written before, its commit fails.
+    /// After an I/O error SQLite rolls the transaction back and returns to autocommit mode. But SQLite
+    /// ignores the errors of some queries that it runs internally. If such a query hits the error, the
+    /// application does not learn of the rollback, and each of its later statements commits separately.
+    ///
+    /// So if the failing query may be an internal one within an explicit transaction, the error becomes
+    /// `SQLITE_ABORT`, which leaves the transaction open. If the transaction has read or written before, its
+    /// commit then fails. A failed read of a query in a write transaction is treated in the same way.
     fn make_noticed(&self, error: Error) -> Error {
         let Some(owner) = self.owner().filter(|_| error.code & 0xff == IOERR) else { return error };
-        // SAFETY: the connection is calling this method.
+        // SAFETY: the owner is open, because it is calling a method of this file.
         let running = unsafe { self.routines.running(owner) };
         let is_attached = self.name().as_deref() != Some("main");
         let may_be_own = running.iter().any(|each| !each.changes_pages && (each.may_be_own || is_attached));
         let changes_pages = running.iter().any(|statement| statement.changes_pages);
-        // A check would go on, and return a row that reports damage. A write needs its rollback.
+        // Two cases need an interrupt. An integrity check would continue after the error, and return a row
+        // that falsely reports corruption. A statement that changes pages must be rolled back, even if SQLite
+        // ignores the error of an internal query within it.
         if running.iter().any(|statement| statement.is_check) || may_be_own && changes_pages {
             // SAFETY: the connection is open.
             unsafe { self.routines.interrupt(owner) };
         }
-        // SAFETY: the connection is calling this method.
+        // SAFETY: the owner is open, because it is calling a method of this file.
         let may_be_hidden = may_be_own && unsafe { self.routines.has_begun(owner) };
         let would_lose_writes = self.connection.is_writing() && error.code == IOERR_READ;
         if !running.is_empty() && !changes_pages && (may_be_hidden || would_lose_writes) {
@@ -130,14 +164,15 @@ impl Database {
     }
 }
 
-/// Either of the two files, in the memory that SQLite has reserved.
+/// Our subclass of `sqlite3_file`, for both the main file and the WAL. It lives in memory that SQLite
+/// allocates.
 #[repr(C)]
 pub struct OpenFile {
     base: File,
     database: *mut Database,
 }
 
-/// Paths of the open databases by their addresses.
+/// The path of each open `Database`, keyed by the address of the `Database`.
 static PATHS: Mutex<BTreeMap<usize, CString>> = Mutex::new(BTreeMap::new());
 
 fn paths() -> MutexGuard<'static, BTreeMap<usize, CString>> {
@@ -145,16 +180,19 @@ fn paths() -> MutexGuard<'static, BTreeMap<usize, CString>> {
 }
 
 thread_local! {
-    /// The database whose main file this thread has just locked, which SQLite does before it opens the WAL.
-    /// `sqlite3_database_file_object` would not do: it returns the file of a VFS that is stacked on ours.
+    /// The database whose main file this thread has just locked.
+    ///
+    /// SQLite locks the main file right before it opens the WAL, so this is how `open_wal` finds the database
+    /// to which a WAL belongs. `sqlite3_database_file_object` cannot be used for that: if another VFS is
+    /// stacked on ours, it returns the file object of that VFS.
     static LOCKED: Cell<*mut Database> = const { Cell::new(ptr::null_mut()) };
 }
 
-/// Opens the main file.
+/// Initializes `file` as the main file of a database in a cluster.
 ///
 /// # Safety
 ///
-/// `file` is what SQLite has passed to `open`.
+/// `file` must be the pointer that SQLite has passed to `xOpen`.
 pub unsafe fn open_main(routines: Routines, path: &CStr, file: *mut File, connection: Connection) {
     let database = Database {
         connection,
@@ -171,28 +209,31 @@ pub unsafe fn open_main(routines: Routines, path: &CStr, file: *mut File, connec
     };
     let database = Box::into_raw(Box::new(database));
     paths().insert(database.addr(), path.into());
-    // SAFETY: the VFS asks for at least this much memory.
+    // SAFETY: `vfs::local` has checked that the `szOsFile` of the VFS is large enough for an `OpenFile`.
     unsafe { file.cast::<OpenFile>().write(OpenFile { base: File { methods: &MAIN }, database }) };
 }
 
-/// Returns the database of a cluster that this thread has just locked, if the path is that of its WAL.
+/// Returns the database that this thread has just locked, if that database is still open and `path` is the
+/// path of its WAL.
 fn owner_of_wal(path: &CStr) -> Option<*mut Database> {
     let database = LOCKED.get();
     let is_its_wal = |main: &CString| path.to_bytes().strip_suffix(b"-wal") == Some(main.to_bytes());
     (!database.is_null() && paths().get(&database.addr()).is_some_and(is_its_wal)).then_some(database)
 }
 
-/// Whether a path is the WAL of a database of a cluster. That always exists, so that SQLite opens it also
-/// where it ignores page 1, as when it resets a database.
+/// Whether `path` is the WAL of a database in a cluster. `xAccess` always reports such a WAL as existing, so
+/// that SQLite opens the WAL even when it ignores the journal mode in page 1, as it does when it resets a
+/// database.
 pub fn is_wal(path: &CStr) -> bool {
     owner_of_wal(path).is_some()
 }
 
-/// Opens a WAL if it belongs to a database of a cluster. Returns false for that of a local file.
+/// Initializes `file` as the WAL of a database in a cluster. Returns false, and does nothing, if `path` is
+/// the WAL of a local database.
 ///
 /// # Safety
 ///
-/// `file` is what SQLite has passed to `open`.
+/// `file` must be the pointer that SQLite has passed to `xOpen`.
 pub unsafe fn open_wal(path: &CStr, file: *mut File) -> bool {
     let Some(database) = owner_of_wal(path) else { return false };
     LOCKED.set(ptr::null_mut());
@@ -200,23 +241,24 @@ pub unsafe fn open_wal(path: &CStr, file: *mut File) -> bool {
     let state = unsafe { &mut *database };
     state.has_wal = true;
     if std::mem::take(&mut state.has_paused_exclusive_mode) {
-        // SAFETY: the connection is calling the VFS, and the reference has ended.
+        // SAFETY: the owner is calling the VFS, and the reference `state` is not used again.
         unsafe { set_locking_mode(database, None, "exclusive") };
     }
-    // SAFETY: the VFS asks for at least this much memory.
+    // SAFETY: `vfs::local` has checked that the `szOsFile` of the VFS is large enough for an `OpenFile`.
     unsafe { file.cast::<OpenFile>().write(OpenFile { base: File { methods: &WAL }, database }) };
     true
 }
 
-/// Runs the body of a method, and returns its code.
+/// Runs `body` on the state of `file`, and returns SQLite's result code. An error is reported and stored for
+/// `PRAGMA dqlite_last_error`. A panic becomes `SQLITE_IOERR`.
 ///
 /// # Safety
 ///
-/// SQLite has called a method of this file.
+/// The caller must be a method that SQLite has called on `file`.
 unsafe fn call(file: *mut File, body: impl FnOnce(&mut Database) -> Result<c_int, Error>) -> c_int {
-    // SAFETY: the file is one of ours, the main file is open, and no other method of it is running.
+    // SAFETY: `file` is an `OpenFile`, its main file is open, and no other method is using the `Database`.
     let database = unsafe { &mut *(*file.cast::<OpenFile>()).database };
-    // Unwind safety: after a panic the connection starts from empty caches.
+    // Unwind safety: after a panic the connection is invalidated, so it starts again from empty caches.
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         body(database).unwrap_or_else(|error| {
             report(&database.routines, &error);
@@ -261,7 +303,7 @@ static WAL: Methods = Methods {
 };
 
 unsafe extern "C" fn close(file: *mut File) -> c_int {
-    // SAFETY: the main file owns the database, and SQLite closes it once.
+    // SAFETY: the main file owns the `Database`, and SQLite closes the main file only once.
     let database = unsafe { Box::from_raw((*file.cast::<OpenFile>()).database) };
     let closed = catch_unwind(AssertUnwindSafe(move || {
         paths().remove(&ptr::from_ref(&*database).addr());
@@ -301,14 +343,15 @@ unsafe extern "C" fn read_wal(file: *mut File, buffer: *mut c_void, length: c_in
     unsafe { call(file, read) }
 }
 
-/// Refuses to write: only a checkpoint would, and there is never a frame for it.
+/// Refuses to write to the main file. Only a checkpoint would do so, and the WAL never has a frame that is
+/// not marked as checkpointed.
 unsafe extern "C" fn write_main(file: *mut File, _: *const c_void, _: c_int, _: i64) -> c_int {
     // SAFETY: SQLite calls this method.
     unsafe { call(file, |_| Err(error(IOERR_WRITE, "the database can be written only through its WAL"))) }
 }
 
 unsafe extern "C" fn write_wal(file: *mut File, bytes: *const c_void, length: c_int, offset: i64) -> c_int {
-    // SAFETY: SQLite passes so many bytes.
+    // SAFETY: SQLite passes a buffer of `length` bytes.
     let bytes = unsafe { slice::from_raw_parts(bytes.cast(), length as usize) };
     let write = |database: &mut Database| {
         if let Some(warning) = database.connection.write_warning.take() {
@@ -322,20 +365,20 @@ unsafe extern "C" fn write_wal(file: *mut File, bytes: *const c_void, length: c_
 }
 
 unsafe extern "C" fn size_of_main(file: *mut File, bytes: *mut i64) -> c_int {
-    // SAFETY: SQLite calls this method, with a place for the result.
+    // SAFETY: SQLite calls this method, and `bytes` is writable.
     unsafe { call(file, |database| Ok(answer(bytes, database.connection.database_bytes() as i64))) }
 }
 
 unsafe extern "C" fn size_of_wal(file: *mut File, bytes: *mut i64) -> c_int {
-    // SAFETY: SQLite calls this method, with a place for the result.
+    // SAFETY: SQLite calls this method, and `bytes` is writable.
     unsafe { call(file, |database| Ok(answer(bytes, database.connection.wal_bytes() as i64))) }
 }
 
-/// Stores the result of a method.
+/// Stores `value` in the output parameter of a method, and returns `SQLITE_OK`.
 ///
 /// # Safety
 ///
-/// `place` can be written.
+/// `place` must be valid for writes.
 unsafe fn answer<T>(place: *mut T, value: T) -> c_int {
     // SAFETY: promised by the caller.
     unsafe { place.write(value) };
@@ -369,21 +412,25 @@ unsafe extern "C" fn lock(file: *mut File, level: c_int) -> c_int {
         // SAFETY: SQLite calls this method.
         return unsafe { call(file, lock) };
     }
-    // SAFETY: the file is one of ours.
+    // SAFETY: SQLite calls this method only on an `OpenFile`.
     LOCKED.set(unsafe { (*file.cast::<OpenFile>()).database });
     OK
 }
 
-/// Sets the normal locking mode if SQLite wants its exclusive lock for the other one. Returns whether it has.
-/// A pragma without the name of a database reaches an attached one unseen.
+/// Switches the connection back to normal locking mode if SQLite wants the exclusive lock in order to enter
+/// exclusive locking mode. Returns whether the mode was switched.
+///
+/// Usually the `pragma` function intercepts `PRAGMA locking_mode`. But a pragma without a schema name also
+/// applies to attached databases, and SQLite does not show it to their files. For an attached database, the
+/// exclusive lock is the first sign of the mode.
 ///
 /// # Safety
 ///
-/// SQLite has called a method of this file.
+/// The caller must be a method that SQLite has called on `file`.
 unsafe fn decline_exclusive_mode(file: *mut File) -> bool {
-    // SAFETY: the file is one of ours.
+    // SAFETY: `file` is an `OpenFile`.
     let place = unsafe { (*file.cast::<OpenFile>()).database };
-    // SAFETY: no other method is running, and the reference ends before the pragma calls one.
+    // SAFETY: no other method is running, and the reference is not used once the pragma can call a method.
     let database = unsafe { &mut *place };
     if database.connection.is_leaving_wal || database.has_wal && database.connection.is_idle() {
         return false;
@@ -394,28 +441,31 @@ unsafe fn decline_exclusive_mode(file: *mut File) -> bool {
     if unsafe { set_locking_mode(place, Some(&name), "normal") } {
         return true;
     }
-    // While ATTACH loads the schema, SQLite takes no name in a pragma.
+    // While `ATTACH` is loading the schema, SQLite rejects a pragma with a schema name. So switch all
+    // databases to normal mode, and let `open_wal` restore the exclusive mode.
     // SAFETY: promised by the caller.
     let is_paused = !has_wal && unsafe { set_locking_mode(place, None, "normal") };
-    // SAFETY: the pragma has returned.
+    // SAFETY: the pragma has returned, so no other reference to the `Database` exists.
     unsafe { (*place).has_paused_exclusive_mode = is_paused };
     is_paused
 }
 
-/// Runs `PRAGMA locking_mode` on the owner of a database. Returns whether that has worked.
+/// Runs `PRAGMA locking_mode = <mode>` on the connection that is using the database, for the schema `name` or
+/// for all schemas. Returns whether the pragma succeeded.
 ///
 /// # Safety
 ///
-/// The owner is calling the VFS, and there is no reference to the database.
+/// That connection must be calling the VFS, and no reference to the `Database` may be live, because the
+/// pragma calls our methods again.
 unsafe fn set_locking_mode(place: *mut Database, name: Option<&str>, mode: &str) -> bool {
-    // SAFETY: the reference ends before the pragma calls a method.
+    // SAFETY: the reference is not used once the pragma can call a method.
     let database = unsafe { &mut *place };
     let Some(owner) = database.owner() else { return false };
     let routines = database.routines;
     database.is_in_own_pragma = true;
     // SAFETY: promised by the caller.
     let is_set = unsafe { routines.set_locking_mode(owner, name, mode) };
-    // SAFETY: the pragma has returned.
+    // SAFETY: the pragma has returned, so no other reference to the `Database` exists.
     unsafe { (*place).is_in_own_pragma = false };
     is_set
 }
@@ -432,9 +482,10 @@ unsafe extern "C" fn unlock(file: *mut File, level: c_int) -> c_int {
     unsafe { call(file, unlock) }
 }
 
-/// Claims that a writer exists, so that SQLite leaves a local journal alone that happens to have our name.
+/// Implements `xCheckReservedLock` by always reporting a writer. Otherwise SQLite would treat a local file
+/// that happens to have the name of this database's rollback journal as a hot journal.
 unsafe extern "C" fn is_reserved(_: *mut File, result: *mut c_int) -> c_int {
-    // SAFETY: SQLite passes a place for the result.
+    // SAFETY: SQLite passes a writable pointer for the result.
     unsafe { answer(result, 1) }
 }
 
@@ -462,7 +513,7 @@ unsafe extern "C" fn map_index(
                 "the WAL belongs to another VFS, or its index has an unknown format",
             ));
         }
-        // SAFETY: SQLite passes a place for the result.
+        // SAFETY: SQLite passes a writable pointer for the result.
         Ok(unsafe { answer(address, database.connection.index.map(region as usize)) })
     };
     // SAFETY: SQLite calls this method.
@@ -478,14 +529,16 @@ unsafe extern "C" fn unmap_index(file: *mut File, _: c_int) -> c_int {
     unsafe { call(file, unmap) }
 }
 
+/// Implements `xShmLock`. The read locks and the write lock of the WAL-index mark the start and end of
+/// transactions.
 unsafe extern "C" fn lock_index(file: *mut File, first: c_int, _: c_int, flags: c_int) -> c_int {
-    // SAFETY: the file is one of ours.
+    // SAFETY: SQLite calls this method only on an `OpenFile`.
     let place = unsafe { (*file.cast::<OpenFile>()).database };
     // SAFETY: no other method is running.
     let database = unsafe { &*place };
     if database.has_exclusive_lock && database.connection.is_idle() {
         if let Some(name) = database.name() {
-            // SAFETY: SQLite calls this method, and the reference has ended.
+            // SAFETY: SQLite calls this method, and the reference `database` is not used again.
             unsafe { set_locking_mode(place, Some(&name), "normal") };
         }
     }
@@ -504,7 +557,7 @@ unsafe extern "C" fn lock_index(file: *mut File, first: c_int, _: c_int, flags: 
                 locked => locked?,
             },
             (INDEX_UNLOCK_EXCLUSIVE, WRITE_LOCK) => connection.unlock_for_writing(),
-            // The other locks keep out other users of the index, and there are none.
+            // The remaining locks only exclude other users of the WAL-index, and this WAL-index is private.
             _ => {}
         }
         Ok(OK)
@@ -521,35 +574,36 @@ unsafe extern "C" fn control(file: *mut File, operation: c_int, argument: *mut c
     let control = |database: &mut Database| match operation {
         CONTROL_COMMIT_PHASE_TWO => database.connection.confirm_commit().map(|()| OK),
         CONTROL_PRAGMA if database.is_in_own_pragma => Ok(NOTFOUND),
-        // SAFETY: the argument is an array of result, name and value.
+        // SAFETY: for this operation, `argument` is an array of three strings: result, name and value.
         CONTROL_PRAGMA => Ok(unsafe { pragma(database, &mut *argument.cast()) }),
         CONTROL_VFS_NAME => {
-            // SAFETY: the argument is a place for a text.
+            // SAFETY: for this operation, `argument` is a writable `char **`.
             Ok(unsafe { answer(argument.cast(), database.routines.texts.allocate(VFS_NAME)) })
         }
-        // SAFETY: the argument is a place for a size.
+        // SAFETY: for this operation, `argument` is a writable `sqlite3_int64 *`.
         CONTROL_MMAP_SIZE => Ok(unsafe { answer(argument.cast(), 0_i64) }),
-        // SAFETY: the argument is a place for a truth value.
+        // SAFETY: for this operation, `argument` is a writable `int *`.
         CONTROL_HAS_MOVED => Ok(unsafe { answer::<c_int>(argument.cast(), 0) }),
-        // SAFETY: the argument is a truth value, or negative to ask for it.
+        // SAFETY: for this operation, `argument` points to an `int`: a boolean, or negative for a query.
         CONTROL_PERSIST_WAL => Ok(persist_wal(database, unsafe { &mut *argument.cast() })),
         CONTROL_OWNER => {
             database.owner = argument.cast();
             Ok(OK)
         }
-        // Drivers treat it as an error if these hints are unknown.
+        // Accept and ignore these hints, because database drivers treat `SQLITE_NOTFOUND` as an error.
         CONTROL_SIZE_HINT | CONTROL_CHUNK_SIZE => Ok(OK),
         _ => Ok(NOTFOUND),
     };
     // SAFETY: SQLite calls this method.
     let code = unsafe { call(file, control) };
-    // SAFETY: the file is one of ours.
+    // SAFETY: SQLite calls this method only on an `OpenFile`.
     let place = unsafe { (*file.cast::<OpenFile>()).database };
-    // SAFETY: no other method is running, and the reference ends before the pragma calls one.
+    // SAFETY: no other method is running, and the reference is not used once the pragma can call a method.
     let database = unsafe { &mut *place };
     if std::mem::take(&mut database.must_read_first_page) {
         if let (Some(owner), Some(name), routines) = (database.owner(), database.name(), database.routines) {
-            // SAFETY: the connection is calling this method.
+            // Reading the schema version makes SQLite read page 1.
+            // SAFETY: the owner is open, because it is calling this method.
             unsafe { routines.pragma(owner, Some(&name), "schema_version") };
         }
     }
@@ -558,7 +612,8 @@ unsafe extern "C" fn control(file: *mut File, operation: c_int, argument: *mut c
 
 fn persist_wal(database: &mut Database, value: &mut c_int) -> c_int {
     if *value < 0 {
-        // SQLite would otherwise delete a local file that happens to have the name of the WAL.
+        // While SQLite closes the WAL, report the WAL as persistent. SQLite would otherwise delete a local
+        // file that happens to have the name of the WAL.
         *value = (database.persists_wal || database.connection.is_leaving_wal).into();
     } else {
         database.persists_wal = *value != 0;
@@ -566,16 +621,17 @@ fn persist_wal(database: &mut Database, value: &mut c_int) -> c_int {
     OK
 }
 
-/// Sees a pragma before SQLite does.
+/// Handles `SQLITE_FCNTL_PRAGMA`, with which SQLite offers a pragma to the VFS before executing it. Returning
+/// `NOTFOUND` lets SQLite execute the pragma.
 ///
 /// # Safety
 ///
-/// The name is a string, and the value null or a string that SQLite has allocated for this pragma.
+/// `name` must be a C string. `value` must be null or a C string that SQLite has allocated for this pragma.
 unsafe fn pragma(database: &mut Database, [result, name, value]: &mut [*mut c_char; 3]) -> c_int {
     // SAFETY: promised by the caller.
     let text = |text: *mut c_char| unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned();
     let given = (!value.is_null()).then(|| text(*value));
-    // SAFETY: the connection is calling this method.
+    // SAFETY: the owner is open, because it is calling a method of this file.
     let has_attached = database.owner().is_some_and(|owner| unsafe { database.routines.has_attached(owner) });
     let (code, answer) = match pragma::treatment(&text(*name), given.as_deref(), has_attached) {
         Treatment::Pass => return NOTFOUND,
@@ -592,8 +648,11 @@ unsafe fn pragma(database: &mut Database, [result, name, value]: &mut [*mut c_ch
             if declined == Treatment::KeepLock(true) {
                 warn(&database.routines, EXCLUSIVE_WARNING);
             }
-            // SQLite takes an unknown mode for a question. An answer of ours would name its column wrongly.
-            // SAFETY: the string has this length, and SQLite reads it only after this call.
+            // Overwrite the first character of the value. SQLite treats an unknown mode as a query, and
+            // returns the current mode. If we returned the mode ourselves, the result column would have the
+            // wrong name.
+            // SAFETY: at most one byte of a non-empty string is written, and SQLite reads the string only
+            // after this call.
             unsafe { value.write_bytes(b'?', given.unwrap_or_default().len().min(1)) };
             return NOTFOUND;
         }

@@ -1,23 +1,31 @@
-//! Reads the parameters of a URI while SQLite resolves its name.
+//! Reads the query parameters of a database URI during `xFullPathname`, where SQLite offers no API for them.
 //!
-//! SQLite keeps them after the name, as strings that an empty one ends. Its own functions may read them
-//! only in `open`, but a shared cache is chosen before that. Others who resolve a name pass a plain string,
-//! so no page of memory is touched until the kernel has found it readable.
+//! A URI such as `file:app?servers=10.0.0.1:9001` names a database in a dqlite cluster. In shared-cache mode,
+//! SQLite decides from the result of `xFullPathname` whether two connections use the same database. That
+//! result must therefore include the servers, or databases of the same name in two clusters would share a
+//! cache. But SQLite passes only the name `app`, and `sqlite3_uri_parameter` may not be used before `xOpen`.
 //!
-//! The preloaded library compiles this file too, so it uses nothing else of the crate but `link_file`.
+//! SQLite stores the parameters directly after the name, as NUL-terminated keys and values that end with an
+//! empty string. This module reads them from there. Other callers of `xFullPathname` may pass a plain C
+//! string, which can be followed by unmapped memory. So before the read crosses into another memory page, a
+//! system call checks that the page is readable.
+//!
+//! The crate in `extension/preload` includes this source file too, so the file must not use any module of
+//! this crate except `link_file`.
 
 use std::ffi::{CStr, c_char};
 
 use crate::link_file::LINK_BYTES_MAX;
 
-/// Smallest size of a page of memory.
+/// The smallest size of a memory page on any supported system.
 const MEMORY_PAGE_BYTES: usize = 4096;
 
-/// Returns the parameters after a name if they name servers.
+/// Returns the URI parameters that follow `name` in memory, if they include `servers` and so name a database
+/// in a cluster.
 ///
 /// # Safety
 ///
-/// `name` is a string.
+/// `name` must be a C string.
 pub unsafe fn cluster_parameters(name: *const c_char) -> Option<Vec<(String, String)>> {
     // SAFETY: promised by the caller.
     let start = name.wrapping_add(unsafe { CStr::from_ptr(name) }.count_bytes() + 1);
@@ -26,7 +34,8 @@ pub unsafe fn cluster_parameters(name: *const c_char) -> Option<Vec<(String, Str
         if address.addr() % MEMORY_PAGE_BYTES == 0 && !is_readable(address) {
             return None;
         }
-        // SAFETY: the byte is in the page of the one before, or in one that the kernel has just read.
+        // SAFETY: the byte is in the same memory page as the previous byte, or `is_readable` has just checked
+        // its page.
         Some(unsafe { address.cast::<u8>().read_volatile() })
     });
     let mut next_text = || {
@@ -35,14 +44,16 @@ pub unsafe fn cluster_parameters(name: *const c_char) -> Option<Vec<(String, Str
     };
     let next_pair = || Some(next_text()).filter(|name| !name.is_empty()).map(|name| (name, next_text()));
     let parameters: Vec<_> = std::iter::from_fn(next_pair).collect();
-    // The singular is a likely slip, and must not create a local database.
+    // Accept `server` too. It is a likely typing error, which must not silently create a local database.
     let has_servers = parameters.iter().any(|(name, _)| name == "servers" || name == "server");
     has_servers.then_some(parameters)
 }
 
+/// Whether the memory at `address` is readable. Passes the address to the kernel as a path, which fails with
+/// `EFAULT` instead of crashing.
 fn is_readable(address: *const c_char) -> bool {
     let mut target = 0;
-    // SAFETY: the kernel checks the address, and writes at most one byte.
+    // SAFETY: the kernel validates `address`, and writes at most one byte to `target`.
     let length = unsafe { libc::readlinkat(-1, address, &raw mut target, 1) };
     length >= 0 || std::io::Error::last_os_error().raw_os_error() != Some(libc::EFAULT)
 }

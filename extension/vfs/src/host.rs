@@ -1,4 +1,17 @@
-//! Keeps the page client from disturbing the process of the program: signals, `fork` and `exit`.
+//! Makes the extension's network client safe for the signals, `fork` and `exit` of the application that
+//! loaded it.
+//!
+//! This SQLite extension talks to a dqlite cluster through a client library (`dqlite_client::pages`) that has
+//! background threads, mutexes and sockets. The application believes that it is using a plain file, and knows
+//! nothing of these. This module installs the hooks that keep them from causing harm:
+//!
+//! * **Signals.** The client's threads start with all signals blocked, so that they never receive a signal
+//!   that is meant for the application.
+//! * **`fork`.** The client's mutexes are held across the `fork`, so that the child inherits a consistent
+//!   state. The child then closes its copies of the sockets. Otherwise they would keep the parent's write
+//!   lock in the cluster alive after the parent is killed.
+//! * **`exit`.** The client returns its read leases, which are the leader's promises that a database will not
+//!   change for a short time. Otherwise the next writer would have to wait until the leases expire.
 
 use std::mem::MaybeUninit;
 use std::os::fd::BorrowedFd;
@@ -6,7 +19,8 @@ use std::sync::Once;
 
 use dqlite_client::pages;
 
-/// Prepares the process, once for all copies of SQLite.
+/// Installs the hooks. Only the first call has an effect, even if several copies of SQLite load the
+/// extension.
 pub fn prepare() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -15,21 +29,22 @@ pub fn prepare() {
         unsafe {
             libc::pthread_atfork(Some(before_fork), Some(after_fork_in_parent), Some(after_fork_in_child))
         };
-        // SAFETY: this handler stays valid too.
+        // SAFETY: the library is never unloaded, so the handler stays valid.
         unsafe { libc::atexit(before_exit) };
     });
 }
 
-/// Calls a function with all signals blocked, so that a thread that it starts gets none of the program's.
+/// Calls `start` with all signals blocked. A thread that `start` spawns inherits that signal mask, and so
+/// never receives the application's signals.
 fn without_signals(start: &mut dyn FnMut()) {
     let mut all = MaybeUninit::uninit();
     let mut before = MaybeUninit::uninit();
-    // SAFETY: this fills the set.
+    // SAFETY: `sigfillset` initializes `all`.
     unsafe { libc::sigfillset(all.as_mut_ptr()) };
-    // SAFETY: the first set is filled, and the call fills the second.
+    // SAFETY: `all` is initialized, and the call initializes `before`.
     unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, all.as_ptr(), before.as_mut_ptr()) };
     start();
-    // SAFETY: the set was filled above.
+    // SAFETY: `before` was initialized above.
     unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, before.as_ptr(), std::ptr::null_mut()) };
 }
 
@@ -47,10 +62,11 @@ extern "C" fn after_fork_in_parent() {
 
 extern "C" fn after_fork_in_child() {
     let close = |socket, inode| {
-        // SAFETY: the descriptor is only examined. If the program has closed it, that fails.
+        // The application may have closed the descriptor and reused its number, so compare the inode first.
+        // SAFETY: the descriptor is only inspected, which fails harmlessly if it is closed.
         let descriptor = unsafe { BorrowedFd::borrow_raw(socket) };
         if pages::Inode::of(descriptor).is_ok_and(|found| found == inode) {
-            // SAFETY: the client has given up this descriptor.
+            // SAFETY: the descriptor is the client's socket, and the client will not use it again.
             unsafe { libc::close(socket) };
         }
     };

@@ -1,7 +1,29 @@
-//! The SQLite extension `vfs.so`: a VFS through which a program's own SQLite uses a database of a cluster.
+//! Implements `vfs.so`, a loadable SQLite extension that lets an application's own SQLite use a database
+//! stored in a dqlite cluster.
 //!
-//! It links no SQLite, and calls the copy that has loaded it through the table of routines. It is not part of
-//! libdqlite.
+//! The application keeps running its SQL locally. The extension is a VFS that fetches database pages from the
+//! cluster and, at each commit, sends the changed pages back. It does so through the page client
+//! (`dqlite_client::pages`), the library that exchanges pages rather than SQL with the cluster. A database is
+//! in a cluster if its URI lists servers, or if its path holds a link file: a small text file that stands in
+//! place of an SQLite file and names a database in a cluster. All other files stay local.
+//!
+//! The extension must work with whichever SQLite the application has. So it links no SQLite, and calls the
+//! copy that loaded it through the `sqlite3_api_routines` table. It is not part of `libdqlite.so`.
+//!
+//! # Modules
+//!
+//! | module | job |
+//! |---|---|
+//! | `vfs`, `overlay` | implement the `sqlite3_vfs` methods, and patch them into SQLite's default VFS |
+//! | `opening`, `link`, `file_name` | decide whether a name means a local file or a database in a cluster |
+//! | `file` | implements the `sqlite3_io_methods` of a database in a cluster |
+//! | `connection` | turns SQLite's locks and WAL writes into transactions of the page client |
+//! | `busy` | turns the sleeps of SQLite's busy handler into a fair wait for the write lock |
+//! | `pragma` | classifies the pragmas that cannot work as they do on a local file |
+//! | `trial` | checks at load time that this SQLite commits in a way that the extension recognizes |
+//! | `host`, `memory` | handle signals, `fork`, `exit` and allocation failures in the application's process |
+//! | `reasons`, `standard_error` | report errors and warnings |
+//! | `routines`, `c_types` | declare SQLite's functions, structures and constants |
 
 mod busy;
 mod c_types;
@@ -30,14 +52,16 @@ use dqlite_client::link_file;
 use c_types::{ERROR, OK};
 use routines::Table;
 
-/// Entry point that SQLite looks for. Installs the VFS for the whole life of the process.
+/// The entry point that SQLite looks for when it loads the extension. Installs the VFS for the rest of the
+/// process's life.
 ///
-/// The linker keeps the library loaded. `SQLITE_OK_LOAD_PERMANENTLY` would do that too, but counts as an
-/// error with `sqlite3_auto_extension`.
+/// The library stays loaded because it is linked with `-z nodelete` (see `build.rs`). Returning
+/// `SQLITE_OK_LOAD_PERMANENTLY` would have the same effect, but `sqlite3_auto_extension` treats that code as
+/// an error.
 ///
 /// # Safety
 ///
-/// The arguments are those that SQLite passes to an extension. The connection and `message` may be null.
+/// The arguments must be those that SQLite passes to an extension. The connection and `message` may be null.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn sqlite3_extension_init(
     _: *mut c_void,
@@ -48,7 +72,7 @@ pub unsafe extern "C" fn sqlite3_extension_init(
     unsafe { initialize(message, table) }
 }
 
-/// Second name of the entry point, for drivers that demand one.
+/// An alias of [`sqlite3_extension_init`], for database drivers that require the name of an entry point.
 ///
 /// # Safety
 ///
@@ -63,7 +87,8 @@ pub unsafe extern "C" fn sqlite3_vfs_init(
     unsafe { initialize(message, table) }
 }
 
-/// The body of both entry points. A call of the first one by its name could reach another extension.
+/// The body of both entry points. `sqlite3_vfs_init` cannot simply call `sqlite3_extension_init`, because the
+/// dynamic linker could resolve that common name to another extension.
 unsafe fn initialize(message: *mut *mut c_char, table: *const c_void) -> c_int {
     // SAFETY: promised by the caller.
     let Some(table) = (unsafe { Table::new(table) }) else { return ERROR };
@@ -77,10 +102,14 @@ unsafe fn initialize(message: *mut *mut c_char, table: *const c_void) -> c_int {
     ERROR
 }
 
+/// Runs the self-test and installs the VFS in the SQLite that owns `table`, unless that SQLite already has
+/// the VFS.
 fn load(table: Table) -> Result<(), String> {
     static LOADING: Mutex<()> = Mutex::new(());
     thread_local! {
-        /// Whether this thread runs the trial, whose connections also load automatic extensions.
+        /// Whether this thread is running the self-test. If the extension is registered as an automatic
+        /// extension, the connections of the self-test call `load` recursively, which would deadlock on
+        /// `LOADING`.
         static IS_IN_TRIAL: Cell<bool> = const { Cell::new(false) };
     }
     let routines = table.routines()?;

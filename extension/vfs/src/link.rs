@@ -1,5 +1,23 @@
-//! Links as programs treat them: removed, emptied, replaced or copied like any database file.
-//! `link_file.rs` has the formats.
+//! Follows link files, and copes with applications that delete, empty, replace or copy them.
+//!
+//! A link file is a small text file that stands in place of an SQLite file and contains the URI of a database
+//! in a dqlite cluster. An application takes it for the database itself. If the application deleted the file
+//! and opened the path again, SQLite would create a local database, and later writes would silently not be
+//! replicated. If it copied the file as a backup, writes to the "copy" would change the original database.
+//!
+//! To detect this, the command `dqlite link` stores the link's own path in the link file. It also writes the
+//! URI into a second, hidden file next to the link, called the *record* (`.app.db.dqlite` for `app.db`). When
+//! a path is opened:
+//!
+//! * If the link is missing or empty but its record exists, the path still leads to the cluster. The
+//!   extension prints a warning, and writes the link file again if the application opens it for writing.
+//! * If a local database has replaced the link, the extension uses the local database and warns that it is
+//!   not replicated.
+//! * If the link is not at the path that it names, it is a copy. The first write prints a warning, or with
+//!   `copies=refuse` the open fails. A link that was moved together with its directory is not a copy. The
+//!   record tells the two cases apart, because it contains the inode number of the directory.
+//!
+//! `client/src/link_file.rs` defines the file formats.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
@@ -12,21 +30,23 @@ use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use crate::link_file::{COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Typo, Uri, has_stray_edge, record_path};
 
-/// Way to a database of a cluster.
+/// The location of a database in a cluster, taken from a link file or from a URI.
 pub struct Link {
-    /// The URI, whose paths do not depend on the place of a link file.
+    /// The URI of the database. Relative file paths in a link file have been resolved against the link's
+    /// directory.
     pub uri: Uri,
-    /// Warning for the first write, because this is a copy of a link.
+    /// A warning to print at the first write. Set if the link file is a copy of another link file.
     pub write_warning: Option<String>,
-    /// Path of the link file, unless the program has named a URI.
+    /// Path of the link file. `None` if the application passed a URI.
     pub path: Option<PathBuf>,
-    /// Likely typing error, of which opening warns.
+    /// A likely typing error in the URI, which causes a warning when the database is opened.
     pub typo: Option<Typo>,
 }
 
 impl From<Uri> for Link {
     fn from(uri: Uri) -> Link {
-        // SQLite has decoded the escapes, so a blank that is meant looks the same.
+        // Only warn. SQLite has already decoded the percent escapes, so an intended blank cannot be told from
+        // a mistyped one.
         let typo = has_stray_edge(&uri.name).then(|| Typo {
             text: format!("the name {:?} begins or ends with a blank or a quote", uri.name),
             forbids_creation: false,
@@ -36,7 +56,8 @@ impl From<Uri> for Link {
 }
 
 impl Link {
-    /// Reads the content of a link file. Fails for a copy of a link that refuses copies.
+    /// Parses `content`, the content of the link file at `path`. Also fails if the file is a copy of a link
+    /// that has `copies=refuse`.
     pub fn read(content: &[u8], path: &Path, record: Option<Record>) -> Result<Link, String> {
         let link = Link::at(Uri::from_link(content)?, path, record.as_ref())?;
         Ok(Link { typo: Typo::find(content), ..link })
@@ -66,18 +87,21 @@ impl Link {
     }
 }
 
-/// Hidden file that says which link a path has had.
+/// The content of a link's record: the hidden file next to a link file that remembers where the link leads,
+/// even after the link file is deleted.
 pub struct Record {
     /// The URI of the link.
     uri: Uri,
+    /// Inode number of the directory in which the link was created.
     directory_inode: Option<u64>,
 }
 
 impl Record {
-    /// Reads the record of a path, if it has one.
+    /// Reads the record that belongs to the path `link`. Returns `None` if the path has no record.
     pub fn beside(link: &Path) -> Result<Option<Record>, String> {
         let path = record_path(link);
-        // Most paths have none, and must not take a descriptor for it.
+        // Most paths are local databases without a record. Opening those must not need an extra file
+        // descriptor.
         if !path.is_file() {
             return Ok(None);
         }
@@ -94,13 +118,14 @@ impl Record {
         Ok(Some(Record { uri, directory_inode }))
     }
 
-    /// Whether the link from `original` has come to this path with its directory, and is no copy.
+    /// Whether the link that was created at `original` is at `link` because its directory was moved or
+    /// mounted elsewhere, rather than because the link was copied.
     fn has_moved_with(&self, original: &str, link: &Path) -> bool {
         let inode = link.parent().and_then(|directory| directory.metadata().ok()).map(|found| found.ino());
         self.uri.parameter(ORIGINAL) == Some(original) && inode.is_some() && inode == self.directory_inode
     }
 
-    /// Returns the warning for a path whose link is missing or empty.
+    /// Returns the warning for a path whose link file is missing or empty.
     pub fn explain(&self, link: &Path) -> String {
         format!(
             "the link {} was removed or emptied. The path still leads to the database {:?} of the cluster, \
@@ -111,12 +136,14 @@ impl Record {
         )
     }
 
-    /// Writes the link again if the program wants to write, so that no SQLite without the extension makes a
-    /// local database there. Returns whether the program has the right to write.
+    /// Recreates the missing or empty link file if the application opens it for writing. Returns whether the
+    /// file permissions allow the application to write.
+    ///
+    /// Without the link file, an SQLite that lacks the extension would create a local database at this path.
     pub fn restore(&self, link: &Path, wants_to_write: bool) -> bool {
         let may_write = |path: &Path| accessat(CWD, path, Access::WRITE_OK, AtFlags::EACCESS).is_ok();
         if wants_to_write {
-            // The record alone leads to the cluster too.
+            // A failure is harmless here, because the record is enough to reach the cluster.
             let _ = self.write(link);
         }
         if link.exists() { may_write(link) } else { may_write(&record_path(link)) }
@@ -130,25 +157,27 @@ impl Record {
                 OpenOptions::new().write(true).open(link)?
             }
             created => created.inspect(|file| {
-                // Only root may give a file away, and only then would the owner lose the right to write.
+                // Copy the record's owner and permissions. Only root can change the owner, but only a file
+                // created by root would take the right to write away from the original owner.
                 let _ = fchown(file, Some(record.uid()), Some(record.gid()));
                 let _ = file.set_permissions(record.permissions());
             })?,
         };
-        // Another process may have been faster. Two that write at once write the same bytes.
+        // Another process may have restored the link already. If two processes write at once, they write the
+        // same bytes.
         if file.metadata()?.len() > 1 {
             return Ok(());
         }
         file.write_all(format!("{}\n", self.uri).as_bytes())
     }
 
-    /// Returns the link that the path has had.
+    /// Returns the link that the record remembers for `path`.
     pub fn into_link(self, path: &Path) -> Result<Link, String> {
         Link::at(self.uri.clone(), path, Some(&self))
     }
 }
 
-/// Returns the warning for a path that has a record and a local database.
+/// Returns the warning for a path that has a record, but where a local database has replaced the link file.
 pub fn replaced(link: &Path) -> String {
     format!(
         "{} has been a link to a cluster, and is a local file now: what is written to it is NOT replicated. \
@@ -158,10 +187,13 @@ pub fn replaced(link: &Path) -> String {
     )
 }
 
-/// Fails if `dqlite link --move-back` has put the database in place of the link. That command holds the write
-/// lock meanwhile, so a writer that asks this under the lock commits nothing that the file would lack.
+/// Fails if `dqlite link --move-back` has replaced the link file with a local copy of the database.
+///
+/// That command holds the database's write lock while it copies. A writer calls this check after it has
+/// acquired the same lock, so it cannot commit anything to the cluster that the local file would lack.
 pub fn check_not_moved_back(link: &Path) -> Result<(), Error> {
-    // The size tells a database. Opening and closing it would release the locks that the program has on it.
+    // Recognize a database by its size alone. Opening and closing the file would release the POSIX locks that
+    // the application holds on it.
     let has_pages = link.metadata().is_ok_and(|found| found.len() > 0 && found.len() % PAGE_SIZE as u64 == 0);
     if has_pages && !record_path(link).exists() {
         let problem =
@@ -171,7 +203,8 @@ pub fn check_not_moved_back(link: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Makes the relative paths in a link file start at its directory.
+/// Resolves the relative file paths in `uri` (certificate, key, and a `file://` list of servers) against the
+/// directory of the link file.
 fn resolve_files(uri: &mut Uri, link: &Path) {
     for (name, value) in &mut uri.parameters {
         let prefix = match name.as_str() {

@@ -1,7 +1,14 @@
-//! Turns a lack of memory into SQLite's code, where Rust would end the program.
+//! Reports an out-of-memory condition to SQLite as an error, where Rust would abort the application.
 //!
-//! The extension keeps a reserve, which it never touches. An allocation that fails frees it and tries again,
-//! so the running call can finish. A call that would take more memory first needs the reserve back.
+//! This SQLite extension runs inside an application that expects an error code when memory runs out. That can
+//! happen here, because a write transaction keeps all its changed pages in memory. But Rust aborts the
+//! process when an ordinary allocation fails.
+//!
+//! The extension's global allocator therefore holds a reserve of 4 MiB, which it never touches. When an
+//! allocation fails, the allocator frees the reserve and tries again, so that the current VFS call can
+//! finish. Every VFS call that may need more memory begins with [`check`], which allocates the reserve again.
+//! If that fails even after the page caches are emptied, the call returns `SQLITE_IOERR_NOMEM` before it has
+//! done anything.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ptr;
@@ -12,7 +19,8 @@ use dqlite_client::pages;
 
 use super::c_types::IOERR_NOMEM;
 
-/// More than a call allocates, apart from what it names in [`check`].
+/// Size of the reserve. It exceeds what one VFS call allocates, apart from the bytes that the call declares
+/// to [`check`].
 const RESERVE_LAYOUT: Layout = Layout::new::<[u8; 4 << 20]>();
 
 static RESERVE: AtomicPtr<u8> = AtomicPtr::new(ptr::null_mut());
@@ -20,22 +28,24 @@ static RESERVE: AtomicPtr<u8> = AtomicPtr::new(ptr::null_mut());
 #[global_allocator]
 static ALLOCATOR: WithReserve = WithReserve;
 
+/// The system allocator, with one retry after freeing the reserve.
 struct WithReserve;
 
-// SAFETY: all memory comes from the allocator of the system.
+// SAFETY: all memory is allocated and freed by the system allocator.
 unsafe impl GlobalAlloc for WithReserve {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the call is passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         retry(|| unsafe { System.alloc(layout) })
     }
 
     unsafe fn realloc(&self, old: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the call is passed on as it came. A failure leaves the old memory valid.
+        // SAFETY: the caller's arguments are forwarded unchanged. A failed attempt leaves `old` valid for the
+        // retry.
         retry(|| unsafe { System.realloc(old, layout, size) })
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        // SAFETY: the call is passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         unsafe { System.dealloc(memory, layout) }
     }
 }
@@ -53,12 +63,13 @@ fn retry(allocate: impl Fn() -> *mut u8) -> *mut u8 {
 fn replace_reserve(new: *mut u8) {
     let old = RESERVE.swap(new, Ordering::AcqRel);
     if !old.is_null() {
-        // SAFETY: it was allocated with this layout, and the swap has made it ours alone.
+        // SAFETY: `old` was allocated with this layout, and after the swap no other thread can reach it.
         unsafe { System.dealloc(old, RESERVE_LAYOUT) };
     }
 }
 
-/// Fails unless there is memory for the reserve and for so many bytes beside it. The caches give way first.
+/// Checks that there is memory for the reserve and for `bytes` more. Empties the page caches if necessary,
+/// and fails with `SQLITE_IOERR_NOMEM` if that does not help.
 #[inline]
 pub fn check(bytes: usize) -> Result<(), Error> {
     if has_room(bytes) {
@@ -73,6 +84,8 @@ pub fn check(bytes: usize) -> Result<(), Error> {
     Err(error(IOERR_NOMEM, problem))
 }
 
+/// Makes sure that the reserve is allocated. If `bytes` is too large to be covered by the reserve, also tests
+/// that so much can be allocated.
 #[inline]
 fn has_room(bytes: usize) -> bool {
     let mut trial = Vec::<u8>::new();
@@ -88,7 +101,7 @@ fn has_room(bytes: usize) -> bool {
         replace_reserve(reserve);
         pages::set_memory_low(false);
     }
-    // The compiler would otherwise leave the trial out.
+    // Without this, the compiler would optimize the unused test allocation away.
     std::hint::black_box(trial);
     true
 }

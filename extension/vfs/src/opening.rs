@@ -1,6 +1,17 @@
-//! Opens a file for SQLite, and decides where a database is.
+//! Implements `xOpen`: decides whether SQLite is opening a local file or a database in a dqlite cluster.
 //!
-//! A database is in a cluster if its URI has servers, or if its path has a link file or the record of one.
+//! The extension patches SQLite's default VFS, so every file that the application's SQLite opens passes
+//! through here. A main database is in a cluster in three cases:
+//!
+//! * Its URI has a `servers` parameter, as in `file:app?vfs=dqlite&servers=10.0.0.1:9001`.
+//! * Its path holds a link file: a small text file that stands in place of an SQLite file and contains such a
+//!   URI.
+//! * Its path held a link file that has been deleted or emptied. The command `dqlite link` keeps the URI in a
+//!   second, hidden file for this case, so that SQLite does not silently create an unreplicated database
+//!   there.
+//!
+//! Such a database and its WAL get the extension's own file methods. All other files, including journals and
+//! temporary files, are opened by SQLite's original method.
 
 use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;
@@ -20,13 +31,16 @@ use super::routines::Routines;
 use super::{file, memory};
 use crate::link_file::{self, LINK_BYTES_MAX, START_BYTES, Uri, VFS_NAME};
 
-/// Parameters with which SQLite takes no locks. It would then never learn of a commit.
+/// URI parameters that make SQLite skip locking. They are switched off for a database in a cluster, because a
+/// connection learns of other clients' commits only when it takes a lock.
 const WITHOUT_LOCKS: [&CStr; 2] = [c"immutable", c"nolock"];
 
-/// Returns the token of this process, if it runs under a lock.
+/// Returns the fencing token of this process, if the process was started by `dqlite run` under a cluster-wide
+/// lock. The leader uses the token to refuse writes from a former holder of that lock.
 fn own_token() -> Option<Token> {
     static TOKEN: OnceLock<Option<Token>> = OnceLock::new();
-    // The search runs outside of the cell, on which a child of `fork` would wait for ever.
+    // Compute the token outside `get_or_init`. If another thread forked during the initialization, the child
+    // would wait for the `OnceLock` forever.
     TOKEN.get().cloned().unwrap_or_else(|| {
         let named = std::env::var("DQLITE_LOCK_TOKEN").ok().and_then(Token::parse);
         let token = named.map_or_else(|| Token::of_process(std::process::id()), |token| Ok(Some(token)));
@@ -34,10 +48,11 @@ fn own_token() -> Option<Token> {
     })
 }
 
-/// Call of `open`.
+/// The arguments of one call of `xOpen`, with what is needed to carry out the call.
 pub struct Opening {
     open_file: Open,
-    /// The VFS that was called, by which SQLite chooses the locks of a local file.
+    /// The VFS on which `xOpen` was called. SQLite's original method chooses the locking style of a local
+    /// file from it.
     vfs: *mut Vfs,
     routines: Routines,
     path: *const c_char,
@@ -46,17 +61,22 @@ pub struct Opening {
     granted: *mut c_int,
 }
 
-/// Content of a path, as far as the local file that is open tells.
+/// The kind of file found at a database path.
 enum Content {
+    /// A link file, with its content.
     Link(Vec<u8>),
+    /// An empty file, or no file.
     Empty,
     Other,
 }
 
 impl Opening {
+    /// Bundles the arguments of a call of `xOpen`.
+    ///
     /// # Safety
     ///
-    /// `open_file` is SQLite's own method, and all but `routines` are the arguments of a running `open`.
+    /// `open_file` must be SQLite's original `xOpen`. All other arguments except `routines` must be those of
+    /// a call of `xOpen` that is in progress.
     pub unsafe fn new(
         open_file: Open,
         vfs: *mut Vfs,
@@ -69,14 +89,15 @@ impl Opening {
         Opening { open_file, vfs, routines, path, file, flags, granted }
     }
 
-    /// Opens the file, with `open_main` if it is a database. Returns SQLite's code.
+    /// Opens the file, and returns SQLite's result code. A main database is delegated to `open_main`. The WAL
+    /// of a database in a cluster is opened in memory, and every other file is opened locally.
     pub fn open(&self, open_main: impl FnOnce(&Opening, &CStr) -> c_int) -> c_int {
         if self.path.is_null() {
             return self.open_local(self.flags).0;
         }
-        // SAFETY: the path is a string.
+        // SAFETY: `path` is a C string.
         let path = unsafe { CStr::from_ptr(self.path) };
-        // SAFETY: this is the argument of `open`.
+        // SAFETY: `self.file` is the argument of `xOpen`.
         if self.flags & OPEN_WAL != 0 && unsafe { file::open_wal(path, self.file) } {
             return self.grant(self.flags);
         }
@@ -86,7 +107,8 @@ impl Opening {
         open_main(self, path)
     }
 
-    /// Opens a database, wherever it is. `name` is what the program has written.
+    /// Opens a main database, locally or in a cluster, and reports the reason if that fails. `name` is the
+    /// file name as the application wrote it, before `xFullPathname` turned it into `path`.
     pub fn open_database(&self, name: Option<&CStr>, path: &CStr) -> c_int {
         self.find(name, path).unwrap_or_else(|Error { code, message }| {
             let name = name.unwrap_or(path).to_string_lossy();
@@ -106,17 +128,18 @@ impl Opening {
             let uri = Uri::parse(&text(Some(uri))?).map_err(|reason| refuse(&reason))?;
             return self.open_cluster(&Link::from(uri), self.flags, path);
         }
-        // SAFETY: this is the path of a database.
+        // SAFETY: `self.path` is the path that SQLite passed to `xOpen` for a main database.
         let parameters = unsafe { self.routines.parameters(self.path) };
         let given = Uri { name: String::new(), parameters };
-        // The singular is a likely slip, and must not create a local database.
+        // Accept `server` too. It is a likely typing error, which must not silently create a local database.
         if given.parameter("servers").or(given.parameter("server")).is_some() {
             return self.open_cluster(&Link::from(Uri { name: text(name)?, ..given }), self.flags, path);
         }
         self.open_path(&given, path)
     }
 
-    /// Opens a local database, or follows the link that the path has or had.
+    /// Opens a database that is named by a path: a local database, a link file, or a missing link file whose
+    /// record still exists. `given` holds the URI parameters that the application passed.
     fn open_path(&self, given: &Uri, c_path: &CStr) -> Result<c_int, Error> {
         let refuse = |reason: String| error(CANTOPEN, reason);
         let path = Path::new(OsStr::from_bytes(c_path.to_bytes()));
@@ -138,7 +161,7 @@ impl Opening {
             }
             return Ok(code);
         }
-        // SAFETY: the file was passed to `open`.
+        // SAFETY: `self.file` has been passed to SQLite's `xOpen`.
         unsafe { File::close(self.file) };
         let (mut link, flags) = match (content, record) {
             (Content::Link(line), record) => (Link::read(&line, path, record.ok().flatten()), flags),
@@ -151,25 +174,29 @@ impl Opening {
             _ => return Err(refuse("this is no link file, and the URI has no servers=HOST:PORT".into())),
         };
         let link = link.as_mut().map_err(|reason| refuse(reason.clone()))?;
-        // A program that expects a file may have parameters of its own with the names of ours.
+        // Let the application's parameters override those of the link only if it asked for `vfs=dqlite`. An
+        // application that expects a local file may use parameters of its own that have the same names as
+        // ours. SQLite's parameters for locking are always taken over.
         for (name, value) in given.pairs() {
             if asks_for_cluster && name != "mode" || matches!(name, "immutable" | "nolock" | "readonly_shm") {
                 link.uri.set(name, value);
             }
         }
-        // The link stands for a file that exists.
+        // The link file exists, so from the application's point of view the database exists. Allow creating
+        // it in the cluster even if the application did not pass `SQLITE_OPEN_CREATE`.
         self.open_cluster(link, flags | OPEN_CREATE, c_path)
     }
 
-    /// Opens the path as a local file. Returns SQLite's code, and the flags that the file allows.
+    /// Opens the path as a local file. Returns SQLite's result code and the output flags, which say whether
+    /// the file could only be opened read-only.
     fn open_local(&self, mut flags: c_int) -> (c_int, c_int) {
-        // SAFETY: the call is passed on as it came, and the memory is large enough for a local file.
+        // SAFETY: these are the arguments of `xOpen`, and `self.file` is large enough for a local file.
         let code = unsafe { (self.open_file)(self.vfs, self.path, self.file, flags, &raw mut flags) };
         self.grant(flags);
         (code, flags)
     }
 
-    /// Examines the local file that is open.
+    /// Classifies the local file that `open_local` has just opened.
     fn content(&self) -> Content {
         // SAFETY: the file is open.
         let read = |buffer: &mut [u8]| unsafe { File::read_start(self.file, buffer) };
@@ -180,11 +207,12 @@ impl Opening {
             line.truncate(line.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1));
             return Content::Link(line);
         }
-        // SQLite also reports 0 for a file of one byte, such as the line end that `echo >` leaves.
+        // SQLite also reports size 0 for a file of one byte, such as the newline that `echo > FILE` leaves.
         // SAFETY: the file is open.
         if unsafe { File::size(self.file) } == Some(0) { Content::Empty } else { Content::Other }
     }
 
+    /// Creates a page client session for the database that `link` names, and makes the file its main file.
     fn open_cluster(&self, link: &Link, flags: c_int, path: &CStr) -> Result<c_int, Error> {
         memory::check(0)?;
         let is_read_only = flags & OPEN_READONLY != 0;
@@ -205,26 +233,28 @@ impl Opening {
         connection.write_warning.clone_from(&link.write_warning);
         connection.link_path.clone_from(&link.path);
         for name in WITHOUT_LOCKS {
-            // SAFETY: this is the path of a database, and SQLite reads these parameters after `open`.
+            // SAFETY: `self.path` is the path of a main database, and SQLite reads these parameters only
+            // after `xOpen` returns.
             unsafe { self.routines.turn_off(self.path, name) };
         }
         let flags = if is_read_only || options.is_read_only() { read_only(self.flags) } else { self.flags };
         Ok(self.open_connection(connection, flags, path))
     }
 
-    /// Makes the file the main file of a connection, with the rights that the program has asked for.
+    /// Makes the file the main file of `connection`, and grants exactly the open flags that SQLite asked for.
     pub fn open_as_asked(&self, connection: Connection, path: &CStr) -> c_int {
         self.open_connection(connection, self.flags, path)
     }
 
     fn open_connection(&self, connection: Connection, flags: c_int, path: &CStr) -> c_int {
-        // SAFETY: this is the argument of `open`.
+        // SAFETY: `self.file` is the argument of `xOpen`.
         unsafe { file::open_main(self.routines, path, self.file, connection) };
         self.grant(flags)
     }
 
+    /// Stores `flags` in the output parameter of `xOpen`, and returns `SQLITE_OK`.
     fn grant(&self, flags: c_int) -> c_int {
-        // SAFETY: SQLite passes a place for the flags, or null.
+        // SAFETY: SQLite passes null or a writable pointer for the output flags.
         if let Some(granted) = unsafe { self.granted.as_mut() } {
             *granted = flags;
         }

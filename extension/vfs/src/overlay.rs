@@ -1,9 +1,16 @@
-//! Puts our methods into the VFS that a copy of SQLite uses for files.
+//! Patches our methods into SQLite's existing default VFS, in place.
 //!
-//! A new default VFS would not do. SQLite tells shared caches and shared databases in memory apart by the
-//! address of their VFS, so connections from before and after the change would not find each other.
+//! The extension must see every file that the application opens, because any path may turn out to name a
+//! database in a dqlite cluster. The usual way is to register a new default VFS. But SQLite matches shared
+//! caches and shared in-memory databases by the address of their VFS. A connection opened before the
+//! extension was loaded and a connection opened afterwards would then no longer share their database.
 //!
-//! The preloaded library compiles this file too, so it uses nothing else of the crate but `c_types`.
+//! So [`replace_methods`] overwrites four function pointers in the existing `sqlite3_vfs`, with atomic stores
+//! because other threads may be calling them. Our methods still need the original ones for local files, and a
+//! process can contain several copies of SQLite. [`Copies`] therefore keeps the original VFS of each copy.
+//!
+//! The crate in `extension/preload` includes this source file too, so the file must not use any module of
+//! this crate except `c_types`.
 
 use std::ffi::c_void;
 use std::ptr;
@@ -11,16 +18,17 @@ use std::sync::atomic::{AtomicPtr, Ordering};
 
 use super::c_types::Vfs;
 
-/// Copy of SQLite whose VFS has our methods. It is never freed.
+/// One copy of SQLite whose VFS has been patched. Never freed.
 pub struct Sqlite<T> {
-    /// The VFS as it was, which gets all local files.
+    /// A copy of the VFS from before the patch, whose methods handle all local files.
     pub local: *mut Vfs,
-    /// Functions of this copy that the methods need.
+    /// Data that our methods need for this copy of SQLite, such as pointers to its functions.
     pub state: T,
     older: *mut Sqlite<T>,
 }
 
-/// All such copies in the process. The list has no lock, which could be held at a `fork`.
+/// All patched copies of SQLite in the process, as a linked list with the newest first. The list uses no
+/// lock, because a lock that is held during a `fork` would stay locked in the child.
 pub struct Copies<T>(AtomicPtr<Sqlite<T>>);
 
 impl<T> Copies<T> {
@@ -29,41 +37,46 @@ impl<T> Copies<T> {
         Copies(AtomicPtr::new(ptr::null_mut()))
     }
 
-    /// Adds a copy. Callers take turns.
+    /// Adds a copy of SQLite, whose unpatched VFS is `local`. Callers must serialize their calls.
     pub fn add(&self, local: Vfs, state: T) {
         let local = Box::into_raw(Box::new(local));
         let older = self.0.load(Ordering::Acquire);
         self.0.store(Box::into_raw(Box::new(Sqlite { local, state, older })), Ordering::Release);
     }
 
-    /// Returns the copy that a VFS belongs to. Programs copy VFSes and stack theirs on ours, so it goes by a
-    /// method that we leave alone, and otherwise takes the newest.
+    /// Returns the copy of SQLite to which `vfs` belongs.
+    ///
+    /// The address of `vfs` cannot identify the copy, because applications copy VFS structures and stack
+    /// their own VFSes on ours. So the copy is identified by the address of `xDelete`, a method that we never
+    /// replace. If no copy matches, or `vfs` is null, returns the newest copy.
     ///
     /// # Safety
     ///
-    /// `vfs` is null or valid, and a copy has been added.
+    /// `vfs` must be null or valid, and `add` must have been called at least once.
     pub unsafe fn of(&self, vfs: *const Vfs) -> &Sqlite<T> {
-        // SAFETY: promised by the caller, and copies are never freed.
+        // SAFETY: the caller promises that the list is not empty, and entries are never freed.
         let newest = unsafe { &*self.0.load(Ordering::Acquire) };
         if vfs.is_null() {
             return newest;
         }
-        // SAFETY: the caller's VFS is valid, and the local ones are never freed.
+        // SAFETY: the caller's VFS is valid, and the saved VFSes are never freed.
         let mark = |vfs: *const Vfs| unsafe { (*vfs).delete };
-        // SAFETY: copies are never freed.
+        // SAFETY: entries are never freed.
         let mut all = std::iter::successors(Some(newest), |sqlite| unsafe { sqlite.older.as_ref() });
         all.find(|sqlite| mark(sqlite.local) == mark(vfs)).unwrap_or(newest)
     }
 }
 
-/// Gives a registered VFS the methods `open`, `access`, `full_path` and `sleep` of another one.
+/// Overwrites the methods `open`, `access`, `full_path` and `sleep` of the registered VFS `vfs` with those of
+/// `ours`.
 ///
 /// # Safety
 ///
-/// `vfs` is valid, and its files have room for those of `ours`.
+/// `vfs` must be valid, and its `szOsFile` must be large enough for the files that `ours` opens.
 pub unsafe fn replace_methods(vfs: *mut Vfs, ours: &Vfs) {
     let store = |place: *mut *mut c_void, method: *mut c_void| {
-        // SAFETY: the place holds a function. Other threads may call it meanwhile, and get either one.
+        // SAFETY: `place` holds a function pointer. Other threads may call the method concurrently, and get
+        // either the old or the new function.
         unsafe { AtomicPtr::from_ptr(place) }.store(method, Ordering::Release);
     };
     // SAFETY: promised by the caller.

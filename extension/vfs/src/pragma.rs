@@ -1,29 +1,43 @@
-//! Decides about the pragmas that cannot act on a database of a cluster as they do on a file.
+//! Decides how to handle the pragmas that cannot work on a database in a dqlite cluster as they do on a local
+//! file.
+//!
+//! SQLite offers each pragma to the VFS before executing it, and `file.rs` then calls [`treatment`]. The
+//! extension infers transactions from the locks and writes of SQLite's WAL mode, so a database must stay in
+//! WAL mode with normal locking. Attempts to change `journal_mode` or `locking_mode` are therefore declined:
+//! the pragma succeeds, but returns the unchanged mode. An error would stop the many applications that set a
+//! mode when they connect.
+//!
+//! The module also recognizes `auto_vacuum`, which must reach a database that does not exist yet, and
+//! `dqlite_last_error`, which returns the message behind the last error code. dqlite's other pragmas work
+//! only in SQL that is sent to a server. They are refused here, because SQLite would silently ignore them.
 
-/// Treatment of a pragma.
+/// The way in which the extension handles a pragma.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Treatment {
-    /// SQLite executes it.
+    /// SQLite executes the pragma normally.
     Pass,
-    /// SQLite executes it without its value, and so answers with the mode that stays. That is how it declines
-    /// a mode for a file too; an error would stop the many programs that set one when they connect.
+    /// SQLite executes the pragma without its value, and so returns the current mode. This is also how SQLite
+    /// declines a mode for a local file.
     Decline,
-    /// SQLite declines it, and the connection keeps its write lock between transactions, or stops doing so.
+    /// Like `Decline`, for `locking_mode`. In addition the connection starts (true) or stops (false) keeping
+    /// the cluster's write lock between transactions.
     KeepLock(bool),
-    /// SQLite executes it, and a new database gets `auto_vacuum` or not.
+    /// SQLite executes the pragma. The value says whether the database gets `auto_vacuum` if this connection
+    /// creates it.
     AutoVacuum(bool),
-    /// The answer is the reason of the last error.
+    /// The extension returns the message of the connection's last error.
     LastError,
-    /// The pragma fails for this reason.
+    /// The pragma fails with this message.
     Refuse(String),
 }
 
-/// Warning for a program that asks for the exclusive mode.
+/// Warning for an application that asks for `locking_mode=EXCLUSIVE`.
 pub const EXCLUSIVE_WARNING: &str = "locking_mode stays normal for a database of a cluster. This connection \
     keeps other writers out from its first write on, but not readers, and not across a change of the leader. \
     For an attached file, name it in the pragma";
 
-/// Returns the treatment of a pragma. `has_attached` says whether it may also be meant for other files.
+/// Returns how to handle `PRAGMA name = value`. `has_attached` says whether the connection has attached
+/// databases, for which the pragma may also be meant.
 pub fn treatment(name: &str, value: Option<&str>, has_attached: bool) -> Treatment {
     let is = |word: &str| value.is_some_and(|value| value.eq_ignore_ascii_case(word));
     match &*name.to_ascii_lowercase() {
@@ -33,7 +47,7 @@ pub fn treatment(name: &str, value: Option<&str>, has_attached: bool) -> Treatme
             Treatment::AutoVacuum(["full", "incremental", "1", "2"].into_iter().any(is))
         }
         "dqlite_last_error" if value.is_none() => Treatment::LastError,
-        // SQLite ignores the pragmas that it does not know.
+        // Refuse explicitly, because SQLite silently ignores pragmas that it does not know.
         own if own == "delete_database" || own.starts_with("dqlite_") => Treatment::Refuse(format!(
             "PRAGMA {own} does nothing in a program's own SQLite, which knows only dqlite_last_error: send \
              it with the shell `dqlite` or with another SQL client"

@@ -1,7 +1,14 @@
-//! Tries a commit in memory before the extension accepts a copy of SQLite.
+//! Runs a self-test when the extension is loaded, to check that it can recognize the commits of this SQLite
+//! version.
 //!
-//! The VFS recognises commits by the order of SQLite's calls, which is no documented interface. A release
-//! that changes it must be refused when the program starts, and not at some write.
+//! The extension is a VFS that sends each committed transaction to a dqlite cluster. It recognizes a commit
+//! from the order in which SQLite writes to the WAL, and that order is not a documented interface. If an
+//! SQLite release changes the order, the extension should fail to load, rather than fail at some later write.
+//!
+//! The self-test runs the extension's real file methods under a temporary VFS, with an in-memory page store
+//! in place of the cluster. One connection commits a transaction that exercises the difficult cases: cache
+//! spills, overwritten frames and a rollback to a savepoint. A second connection then checks that the page
+//! store contains the expected rows.
 
 use std::ffi::{CStr, c_char, c_int};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,15 +29,18 @@ const TRIAL_VFS: &CStr = c"dqlite-trial";
 const UNSUPPORTED: &str = "this SQLite lacks WAL mode, was compiled to need temporary files that it cannot \
     write (set SQLITE_TMPDIR), or needs a newer release of dqlite";
 
-/// The small cache makes SQLite write frames before the commit, overwrite some, and roll others back. The
-/// journal of the savepoint stays in memory, because a hardened service can write no temporary file.
+/// The test transaction. The small cache makes SQLite write frames before the commit, overwrite some of them,
+/// and roll others back. `temp_store` keeps the savepoint's journal in memory, because a sandboxed service
+/// may be unable to write temporary files.
 const WRITE: &CStr = c"PRAGMA temp_store = MEMORY; PRAGMA cache_size = 4; CREATE TABLE trial(x); BEGIN;
     INSERT INTO trial VALUES (zeroblob(40000)), (zeroblob(40000));
     SAVEPOINT s; INSERT INTO trial VALUES (zeroblob(40000)); ROLLBACK TO s;
     UPDATE trial SET x = hex(substr(x, 1, 20000)); COMMIT";
+/// The query that checks the result of `WRITE`. It must count 2 rows.
 const READ: &CStr = c"SELECT count(*) FROM trial WHERE x = hex(zeroblob(20000))";
 
-/// Database in memory, for one connection at a time.
+/// An in-memory database that takes the place of the cluster: its pages, and the number of commits so far.
+/// Supports one connection at a time.
 #[derive(Clone)]
 struct Memory(Arc<Mutex<(Vec<Page>, u64)>>);
 
@@ -72,7 +82,7 @@ impl Source for Memory {
     fn end(&mut self) {}
 }
 
-/// VFS whose databases are all in one [`Memory`].
+/// A VFS that opens every main database on the same [`Memory`].
 #[repr(C)]
 struct TrialVfs {
     vfs: Vfs,
@@ -88,16 +98,17 @@ unsafe extern "C" fn open(
     flags: c_int,
     granted: *mut c_int,
 ) -> c_int {
-    // SAFETY: SQLite passes the VFS that was registered. It changes only `next`, which is not read here.
+    // SAFETY: SQLite passes the `TrialVfs` that was registered. SQLite modifies only the `next` field, which
+    // is not read here.
     let TrialVfs { open_file, routines, memory, .. } = unsafe { &*vfs.cast() };
-    // SAFETY: these are the arguments of `open`.
+    // SAFETY: these are the arguments of `xOpen`.
     let opening = unsafe { Opening::new(*open_file, vfs, *routines, path, file, flags, granted) };
     let connection = || Connection::new(Box::new(memory.clone()));
     let open = || opening.open(|opening, path| opening.open_as_asked(connection(), path));
     catch_unwind(AssertUnwindSafe(open)).unwrap_or(CANTOPEN)
 }
 
-/// Writes with one connection, and reads with another.
+/// Runs the self-test with the SQLite that `routines` belongs to. The error is a message for the user.
 pub fn run(routines: Routines) -> Result<(), String> {
     let memory = Memory(Arc::new(Mutex::new((vec![first_page::empty()], 0))));
     let local = vfs::local(&routines)?;
@@ -107,9 +118,9 @@ pub fn run(routines: Routines) -> Result<(), String> {
     unsafe { routines.register(vfs.cast()) }?;
     let execute = |sql| routines.execute(TRIAL_VFS, c"/dqlite-trial", sql);
     let rows = execute(WRITE).and_then(|_| execute(READ));
-    // SAFETY: it was registered above.
+    // SAFETY: the VFS was registered above.
     unsafe { routines.unregister(vfs.cast()) };
-    // SAFETY: SQLite has forgotten it.
+    // SAFETY: the VFS is unregistered and its connections are closed, so SQLite has no pointer to it.
     drop(unsafe { Box::from_raw(vfs) });
     match rows.as_deref() {
         Ok("2") => Ok(()),
@@ -118,7 +129,7 @@ pub fn run(routines: Routines) -> Result<(), String> {
     }
 }
 
-/// Returns the likely cause of an error of the trial.
+/// Returns the likely cause of an SQLite error code from the self-test.
 fn cause(code: c_int) -> &'static str {
     match code {
         NOMEM => "the program has no memory left, or has reached SQLite's heap limit",

@@ -1,8 +1,18 @@
-//! The VFS of the extension: SQLite's own one for files, with other methods for names, opening and sleeping.
+//! Implements and installs the `sqlite3_vfs` methods that let an application's SQLite open databases in a
+//! dqlite cluster.
 //!
-//! It stays the same object for the life of the process (`overlay.rs`). URIs and programs may also name it
-//! `dqlite` or `dqlite-links`. Files that lead to no cluster are local, so `ATTACH`, `VACUUM INTO` and
-//! temporary files work.
+//! Applications should not have to select a special VFS, and must still be able to use local files for
+//! `ATTACH`, `VACUUM INTO` and temporary tables. So the extension's VFS is SQLite's own `unix` VFS with four
+//! methods replaced. Each of them falls back to the original method for local files:
+//!
+//! * `xFullPathname` gives a URI that lists servers a path that identifies both the cluster and the database.
+//! * `xOpen` decides whether a database is local or in a cluster (`opening.rs`).
+//! * `xAccess` reports that the WAL of a database in a cluster exists, although that WAL is only in memory.
+//! * `xSleep` turns the sleeps of the busy handler into a wait for the cluster's write lock (`busy.rs`).
+//!
+//! The methods are patched into the existing VFS object, which stays the same for the life of the process
+//! (`overlay.rs` explains why). They are also registered under the names `dqlite` and `dqlite-links`, for
+//! URIs and applications that name a VFS.
 
 use std::cell::RefCell;
 use std::ffi::{CStr, CString, c_char, c_int};
@@ -20,25 +30,29 @@ use super::overlay::{Copies, replace_methods};
 use super::routines::Routines;
 use crate::link_file::{Uri, VFS_NAME};
 
-/// Name of another VFS of SQLite with the methods of the local one. Nobody replaces those.
+/// Name of a built-in VFS that has the same methods as `unix`, and that we never patch. SQLite's original
+/// methods can always be found there.
 const UNTOUCHED_VFS: &CStr = c"unix-none";
-/// Longest name that stands for a URI. SQLite adds suffixes, and a file system takes 255 bytes.
+/// Maximum length of the file name that represents a URI. File systems allow 255 bytes, and SQLite appends
+/// suffixes such as `-journal`.
 const IDENTITY_BYTES_MAX: usize = 200;
 
 static COPIES: Copies<Routines> = Copies::new();
 
 thread_local! {
-    /// The last name that this thread has resolved, and its path. SQLite passes only the path to `open`, but
-    /// a name in a cluster has nothing to do with the working directory or with symbolic links in it.
+    /// The last name that this thread passed to `xFullPathname`, and the resulting path. SQLite passes only
+    /// the path to `xOpen`. But `xOpen` needs the original name, because the name of a database in a cluster
+    /// must not depend on the working directory or on symbolic links in it.
     static RESOLVED: RefCell<(CString, CString)> = RefCell::default();
 }
 
-/// Returns SQLite's VFS for files, without the methods of the preloaded library.
+/// Returns a copy of SQLite's original `unix` VFS. If the library that `dqlite run` preloads has put its stub
+/// methods into that VFS, the copy has SQLite's own methods instead.
 pub fn local(routines: &Routines) -> Result<Vfs, String> {
     // SAFETY: SQLite returns a valid VFS.
     let is_usable = |&vfs: &*mut Vfs| unsafe { (*vfs).version >= 3 };
     let copy = |name| {
-        // SAFETY: the version is checked.
+        // SAFETY: `is_usable` has checked the version.
         routines.find(Some(name)).filter(is_usable).map(|vfs| unsafe { Vfs::copy_of(vfs, LOCAL_VFS) })
     };
     let local = copy(LOCAL_VFS).filter(|local| local.file_bytes as usize >= size_of::<OpenFile>());
@@ -53,26 +67,30 @@ pub fn local(routines: &Routines) -> Result<Vfs, String> {
     })
 }
 
-/// Whether this copy of SQLite has the extension. The preloaded library leaves `sleep` alone.
+/// Whether the extension is already installed in this copy of SQLite. A VFS named `dqlite` is no proof,
+/// because the preloaded library registers one too. But only the extension replaces `xSleep`.
 pub fn is_registered(routines: &Routines) -> bool {
     // SAFETY: SQLite returns a valid VFS.
     let sleep_of = |name| routines.find(Some(name)).map(|vfs| unsafe { (*vfs).sleep } as usize);
     sleep_of(NAMED_VFS).is_some_and(|named| Some(named) != sleep_of(UNTOUCHED_VFS))
 }
 
-/// Gives SQLite the methods of the extension, for ever. They replace those of the preloaded library.
+/// Installs the extension's methods in this copy of SQLite, permanently. They overwrite the stub methods of
+/// the preloaded library, if there are any.
 pub fn register(routines: Routines) -> Result<(), String> {
     let local = local(&routines)?;
     let ours = Vfs { open, access, full_path, sleep, ..local };
     COPIES.add(local, routines);
     for vfs in OTHER_LOCAL_VFSES.into_iter().filter_map(|name| routines.find(Some(name))) {
-        // SAFETY: SQLite has just returned it, and its files are those of the local one.
+        // SAFETY: SQLite has just returned `vfs`, and its files have the same size as those of `unix`.
         unsafe { replace_methods(vfs, &ours) };
     }
-    // The last one tells other threads that all is done.
+    // `NAMED_VFS` must come last, because `is_registered` on another thread takes it as the sign that the
+    // installation is complete.
     for name in [LOCAL_VFS, SECOND_NAME, NAMED_VFS] {
         match routines.find(Some(name)) {
-            // SAFETY: SQLite has just returned it, and `local` has checked the size of its files.
+            // SAFETY: SQLite has just returned `vfs`, and the function `local` has checked the size of its
+            // files.
             Some(vfs) => unsafe { replace_methods(vfs, &ours) },
             None => {
                 let vfs = Box::into_raw(Box::new(Vfs { name: name.as_ptr(), ..ours }));
@@ -85,13 +103,14 @@ pub fn register(routines: Routines) -> Result<(), String> {
 }
 
 unsafe extern "C" fn sleep(vfs: *mut Vfs, time_us: c_int) -> c_int {
-    // SAFETY: the method is in a VFS only after its copy was added.
+    // SAFETY: `register` adds the SQLite copy to `COPIES` before it puts this method into a VFS.
     let local = unsafe { COPIES.of(vfs) }.local;
-    // `sqlite3_sleep` goes to the default VFS, so only a busy handler calls the named one.
-    // SAFETY: the name of a VFS is a string.
+    // `sqlite3_sleep` always uses the default VFS, so a call on the VFS named `dqlite` comes from a busy
+    // handler.
+    // SAFETY: the name of a VFS is a C string.
     let is_handler = !vfs.is_null() && unsafe { CStr::from_ptr((*vfs).name) } == NAMED_VFS;
     let really = || {
-        // SAFETY: the call is passed on as it came.
+        // SAFETY: the call is forwarded to the original method.
         unsafe { ((*local).sleep)(local, time_us) };
     };
     busy::sleep(Duration::from_micros(time_us.max(0) as u64), is_handler, really);
@@ -99,38 +118,43 @@ unsafe extern "C" fn sleep(vfs: *mut Vfs, time_us: c_int) -> c_int {
 }
 
 unsafe extern "C" fn access(vfs: *mut Vfs, path: *const c_char, right: c_int, result: *mut c_int) -> c_int {
-    // SAFETY: SQLite passes a string.
+    // SAFETY: SQLite passes a C string.
     if file::is_wal(unsafe { CStr::from_ptr(path) }) {
-        // SAFETY: SQLite passes a place for the result.
+        // SAFETY: SQLite passes a writable pointer for the result.
         unsafe { result.write(1) };
         return OK;
     }
-    // SAFETY: the method is in a VFS only after its copy was added.
+    // SAFETY: `register` adds the SQLite copy to `COPIES` before it puts this method into a VFS.
     let local = unsafe { COPIES.of(vfs) }.local;
-    // SAFETY: the call is passed on as it came.
+    // SAFETY: SQLite's arguments are forwarded to the original method.
     unsafe { ((*local).access)(local, path, right, result) }
 }
 
 unsafe extern "C" fn full_path(vfs: *mut Vfs, name: *const c_char, room: c_int, path: *mut c_char) -> c_int {
-    // SAFETY: the method is in a VFS only after its copy was added.
+    // SAFETY: `register` adds the SQLite copy to `COPIES` before it puts this method into a VFS.
     let local = unsafe { COPIES.of(vfs) }.local;
-    // SAFETY: SQLite passes a string.
+    // SAFETY: SQLite passes a C string.
     let written = unsafe { CStr::from_ptr(name) };
-    // SAFETY: SQLite passes a string.
+    // SAFETY: SQLite passes a C string.
     let identity = unsafe { cluster_parameters(name) }.map(|parameters| identity(written, parameters));
-    // SAFETY: the call is passed on, with a string as its name.
+    // SAFETY: these are SQLite's arguments, except that the name may be another C string.
     let code = unsafe { Vfs::resolve(local, identity.as_deref().unwrap_or(written).as_ptr(), room, path) };
     if code & 0xff == OK {
-        // SAFETY: the path is a string now.
+        // SAFETY: after a successful call, `path` holds a C string.
         let resolved = unsafe { CStr::from_ptr(path) };
-        // While the thread ends, the name is lost and `open` refuses to guess it.
+        // This fails while the thread is exiting. The name is then lost, and `open` fails rather than guess
+        // it.
         let _ = RESOLVED.try_with(|last| last.replace((written.into(), resolved.into())));
     }
     code
 }
 
-/// Returns the file name for a URI with servers. Connections with the same path share their cache, so it
-/// has all that tells databases apart. It is that URI, so that a program can open it again.
+/// Returns the file name that represents the database `name` with the URI `parameters`.
+///
+/// In shared-cache mode, connections with the same path share a cache. So the file name includes every
+/// parameter that can distinguish two databases. The file name is itself a URI, so that an application can
+/// open the path that SQLite reports. A name longer than `IDENTITY_BYTES_MAX` is replaced by a hash, and
+/// cannot be opened again.
 fn identity(name: &CStr, mut parameters: Vec<(String, String)>) -> CString {
     parameters.retain(|(name, _)| !matches!(&**name, "vfs" | "mode" | "cache") && !name.starts_with('_'));
     parameters.insert(0, ("vfs".into(), VFS_NAME.into()));
@@ -151,18 +175,19 @@ unsafe extern "C" fn open(
     flags: c_int,
     granted: *mut c_int,
 ) -> c_int {
-    // SAFETY: the method is in a VFS only after its copy was added.
+    // SAFETY: `register` adds the SQLite copy to `COPIES` before it puts this method into a VFS.
     let sqlite = unsafe { COPIES.of(vfs) };
-    // SAFETY: SQLite passes memory for a file. Without methods it counts as not open.
+    // SAFETY: SQLite passes writable memory for a file. Null methods tell SQLite that the file is not open.
     unsafe { (*file).methods = ptr::null() };
-    // SAFETY: these are the arguments of `open`.
+    // SAFETY: these are the arguments of `xOpen`.
     let opening =
         unsafe { Opening::new((*sqlite.local).open, vfs, sqlite.state, path, file, flags, granted) };
     let open = || opening.open(|opening, path| opening.open_database(name_of(path).as_deref(), path));
     catch_unwind(AssertUnwindSafe(open)).unwrap_or(CANTOPEN)
 }
 
-/// Returns the name that the program has written for a path.
+/// Returns the name, as the application wrote it, that `xFullPathname` has just resolved to `path` on this
+/// thread.
 fn name_of(path: &CStr) -> Option<CString> {
     let (name, resolved) = RESOLVED.try_with(RefCell::take).ok()?;
     (*resolved == *path).then_some(name)
