@@ -1,4 +1,11 @@
-//! `dqlite_client_commit`: a transaction of the C client in one request.
+//! Implements `dqlite_client_commit`, the C API function that sends a whole transaction to the leader in one
+//! request.
+//!
+//! If a client sends one request for each statement, it holds the database's write lock during every network
+//! round trip, and all other writers wait. With `dqlite_client_commit` the application prepares and binds its
+//! statements first, and the leader executes them without waiting for the client in between. The application
+//! cannot inspect results midway, so it can instead state how many rows each statement must change. A
+//! mismatch fails the transaction.
 
 use std::ffi::c_int;
 use std::sync::Arc;
@@ -8,33 +15,40 @@ use super::objects::{self, Prepared, Problem, no_object};
 use super::statement::StatementHandle;
 use crate::client::Error;
 
-/// One statement of dqlite_client_commit.
+/// One statement of a transaction for dqlite_client_commit, with fields for its results.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct BatchItem {
-    /// Statement with its parameters bound. It must be new or reset, and may occur only once.
+    /// The statement, with its parameters bound. It must be newly prepared or reset, and may occur only once
+    /// in the array.
     pub stmt: *mut StatementHandle,
-    /// Unless this is 0, the transaction fails if the statement changes another number of rows.
+    /// The number of rows that the statement must change. If it changes a different number, the transaction
+    /// fails. 0 disables this check, unless `has_expected_changes` is set.
     pub expected_changes: u64,
-    /// Unless this is 0, `expected_changes` is demanded also if it is 0.
+    /// Set this to a nonzero value to check `expected_changes` even if that is 0.
     pub has_expected_changes: c_int,
-    /// Set by the call: the number of rows that the statement has changed.
+    /// Output: the number of rows that the statement changed.
     pub changes: i64,
-    /// Set by the call: the row id of the last INSERT after the statement.
+    /// Output: the rowid of the most recent INSERT, as of the end of this statement.
     pub last_insert_rowid: i64,
 }
 
-/// Executes `count` statements as one transaction, in one round trip, and commits it. Other writers wait only
-/// while the leader executes them. The client must have no open transaction. A leader that runs the C library
-/// or a release up to 0.1.2 gets the statements one by one, with the same result.
+/// Executes the `count` statements in `items` as one transaction and commits it, all in one round trip. Other
+/// writers have to wait only while the leader executes the statements. The client must not have an open
+/// transaction. If the leader runs C dqlite, or a release of this library up to 0.1.2, the client sends the
+/// statements one by one, with the same result.
 ///
-/// After DQLITE_OK, the transaction is committed, and dqlite_client_step returns the rows of each statement.
-/// Reset the statements before their next use. If the answer was lost and the next leader has confirmed the
-/// commit, all `changes` are -1, and dqlite_client_step returns DQLITE_ERROR.
+/// DQLITE_OK means that the transaction is committed. Call dqlite_client_step to read the rows that each
+/// statement returned, and reset the statements before you use them again. If the leader's reply was lost and
+/// the next leader has confirmed the commit, the results are not available: `changes` is -1 in all items, and
+/// dqlite_client_step returns DQLITE_ERROR.
 ///
-/// Other results are described at the top of this file; a wrong number of changes has the SQLite code 19.
-/// The statements then need no reset. Unless `failed` is NULL, `*failed` is set to the position of the
-/// statement that has failed, or to -1.
+/// The error codes are described at the top of this file. If a statement changed an unexpected number of
+/// rows, dqlite_client_errcode returns SQLITE_CONSTRAINT (19). After an error the statements do not need a
+/// reset.
+///
+/// `failed` may be NULL. Otherwise `*failed` is set to the index of the item that failed, or to -1 if there
+/// is none.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_commit(
     client: *mut ClientHandle,
@@ -47,12 +61,14 @@ pub unsafe extern "C" fn dqlite_client_commit(
         let Some(count) = usize::try_from(count).ok().filter(|_| !items.is_null()) else {
             return Err(Problem::misuse("items is NULL, or count is negative"));
         };
-        // SAFETY: according to the contract, the array has this size, and nothing else uses it meanwhile.
+        // SAFETY: by the module's contract the array has `count` elements, and nothing else uses it during
+        // the call.
         let items = unsafe { std::slice::from_raw_parts_mut(items, count) };
         let statements = statements_of(client, items, &mut position)?;
         let mut executions = Vec::new();
         for (number, statement) in statements.iter().enumerate() {
-            // The lock of the session guards all its statements, so only this call can hold this one.
+            // This call holds the session's lock, which guards all statements of the client. So if the
+            // statement is locked, an earlier item of this batch has locked it.
             let execution = statement.execution.try_lock();
             position = Some(number);
             executions.push(
@@ -80,7 +96,8 @@ pub unsafe extern "C" fn dqlite_client_commit(
     code
 }
 
-/// Returns the statements of the items. Sets `position` if one is not a statement of this client.
+/// Looks up the statement of each item. If an item is not an open statement of `client`, fails and stores the
+/// item's index in `position`.
 fn statements_of(
     client: *const ClientHandle,
     items: &[BatchItem],

@@ -1,7 +1,12 @@
-//! `dqlite_client`: C API of the client, a thin layer above [`CSession`]. The functions for statements are in
-//! [`super::statement`].
+//! Implements `dqlite_client`, the C API with which an application sends SQL to a dqlite cluster.
 //!
-//! Handles are numbers, see [`super::objects`], so these functions accept every pointer as a handle.
+//! The API is modelled on SQLite's own. This file has the functions that open, configure and close a client;
+//! prepared statements are in [`super::statement`]. All of them are thin wrappers around [`CSession`], a
+//! blocking interface to the Rust client, which finds the leader and retries after a failover. The calling
+//! thread drives that client, so a `dqlite_client` needs no permanent thread of its own.
+//!
+//! A client handle is not a real pointer, but a key into a table (see [`super::objects`]). A closed or
+//! invalid handle therefore gives `DQLITE_MISUSE` instead of undefined behaviour.
 
 use std::ffi::{c_char, c_int, c_uint};
 use std::time::Duration;
@@ -14,15 +19,16 @@ use crate::client::c_session::{CSession, Interruption};
 use crate::client::{Client, ClientBuilder, Database, Dialer, ReadMode, WaitingStream};
 use crate::config::CALL_TIMEOUT_MS;
 
-/// Value of `DQLITE_CLIENT_ANY_AGE`.
+/// The value of `DQLITE_CLIENT_ANY_AGE` in `dqlite_client.h`.
 const ANY_AGE: i64 = -1;
 
-/// A connection to one database of a cluster.
+/// A client: a connection to one database of a cluster. It follows the leader when the leader changes.
 pub struct ClientHandle {
     _opaque: (),
 }
 
-/// Calls a function with the session of a client, and stores the error if it fails.
+/// Calls `body` with the session of `client`, and returns the result code. An error is stored for
+/// `dqlite_client_errmsg`.
 pub(super) fn call(
     client: *const ClientHandle,
     body: impl FnOnce(&mut CSession, Interruption<'_>) -> Result<(), Problem>,
@@ -31,16 +37,17 @@ pub(super) fn call(
     client.call(body).map_or_else(|code| code, |()| OK)
 }
 
-/// Creates the session of a client, whose threads take no signals.
+/// Creates the session for a new client. Any helper thread that the session starts blocks signals.
 fn new_session(database: Database) -> std::io::Result<CSession> {
     process::prepare();
     CSession::new(database, || _ = process::block_signals())
 }
 
-/// Opens the client and stores its handle.
+/// The common part of the open functions: builds the Rust client with `client`, creates a session for
+/// `database`, and stores the new handle in `*out`.
 ///
 /// # Safety
-/// `database` and `out` must follow the module's contract for texts and output pointers.
+/// `database` and `out` must follow the module's contract for strings and output pointers.
 unsafe fn open_client(
     client: impl FnOnce() -> Result<Client, Failure>,
     database: *const c_char,
@@ -62,31 +69,34 @@ unsafe fn open_client(
     })
 }
 
-/// Opens a database of a cluster. `addresses` has the addresses of one or more of its servers, separated by
-/// commas: "10.0.0.1:9001,10.0.0.2:9001". Host names are allowed, and "@name" is an abstract Unix socket. One
-/// server that can be reached is enough: the client learns the others and finds the leader.
+/// Opens the database named `database` in a cluster, and stores a new client in `*client`. Close the client
+/// with dqlite_client_close.
 ///
-/// The function copies its arguments and does not wait for the network: the first call connects. The first
-/// write creates the database. Close the client with dqlite_client_close.
+/// `addresses` lists one or more servers of the cluster, separated by commas, for example
+/// "10.0.0.1:9001,10.0.0.2:9001". Host names are allowed, and "@name" means an abstract Unix socket. One
+/// reachable server is enough: the client learns the other servers from it and finds the leader.
 ///
-/// Returns DQLITE_OK; DQLITE_MISUSE if an argument is NULL or there is no address; DQLITE_ERROR if the system
-/// has no more file descriptors. `*client` is NULL after a failure.
+/// This function copies its arguments and does not use the network. The client connects during the first call
+/// that needs the cluster. If the database does not exist, the first write creates it.
+///
+/// Returns DQLITE_OK; DQLITE_MISUSE if an argument is NULL or `addresses` contains no address; or
+/// DQLITE_ERROR if the system is out of file descriptors. After a failure `*client` is NULL.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_open(
     addresses: *const c_char,
     database: *const c_char,
     client: *mut *mut ClientHandle,
 ) -> c_int {
-    // SAFETY: the module's contract for texts.
+    // SAFETY: the module's contract for strings.
     let create = || Ok(unsafe { client_of(addresses) }?.dialer(Dialer::waiting()).build());
-    // SAFETY: the module's contract for texts and output pointers.
+    // SAFETY: the module's contract for strings and output pointers.
     unsafe { open_client(create, database, client) }
 }
 
-/// Returns the settings of a client that finds its cluster by these addresses.
+/// Returns a builder for a client that finds its cluster through the comma-separated `addresses`.
 ///
 /// # Safety
-/// `addresses` must follow the module's contract for texts.
+/// `addresses` must follow the module's contract for strings.
 unsafe fn client_of(addresses: *const c_char) -> Result<ClientBuilder, Failure> {
     // SAFETY: guaranteed by the caller.
     let addresses = unsafe { text(addresses, "addresses") }?;
@@ -97,12 +107,14 @@ unsafe fn client_of(addresses: *const c_char) -> Result<ClientBuilder, Failure> 
     Ok(Client::builder(addresses))
 }
 
-/// Opens a database of a cluster whose servers encrypt their connections, as after dqlite_node_set_tls. Is
-/// otherwise like dqlite_client_open. `certificate` and `key` are PEM files: those of the cluster, or a
-/// certificate of this client that the cluster accepts. The client reads them again when they have changed.
+/// Like dqlite_client_open, but for a cluster that uses TLS (see dqlite_node_set_tls).
 ///
-/// Returns the codes of dqlite_client_open, and also DQLITE_ERROR if a file cannot be used or the library was
-/// built without TLS.
+/// `certificate` and `key` are the paths of PEM files. They hold either the cluster's own certificate and
+/// key, or a client certificate that the cluster accepts and its key. The client reloads the files when they
+/// change.
+///
+/// Returns the same codes as dqlite_client_open. Also returns DQLITE_ERROR if a file cannot be used or the
+/// library was built without TLS.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_open_tls(
     addresses: *const c_char,
@@ -112,24 +124,27 @@ pub unsafe extern "C" fn dqlite_client_open_tls(
     client: *mut *mut ClientHandle,
 ) -> c_int {
     let create = || {
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         let builder = unsafe { client_of(addresses) }?;
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         let (certificate, key) = unsafe { files(certificate, key) }?;
         let dialer = Dialer::encrypted(certificate, key, WaitingStream::new).map_err(Failure::error)?;
         Ok(builder.dialer(dialer).build())
     };
-    // SAFETY: the module's contract for texts and output pointers.
+    // SAFETY: the module's contract for strings and output pointers.
     unsafe { open_client(create, database, client) }
 }
 
-/// Opens a database of the cluster to which a node of this process belongs. The client asks the node for the
-/// leader, and connects to the other servers as the node does: encrypted after dqlite_node_set_tls, and with
-/// the connect function of dqlite_node_set_connect_func if there is one. Set these two before this call. The
-/// connect function must stay valid until the client is closed.
+/// Like dqlite_client_open, but finds the cluster through `node`, a node in this process.
 ///
-/// Returns the codes of dqlite_client_open. The client may be opened before the node is started, and may stay
-/// open after the node has stopped.
+/// The client asks that node for the leader, and connects to other servers in the same way as the node does.
+/// It uses TLS if dqlite_node_set_tls was called, and the connect function if dqlite_node_set_connect_func
+/// was called. Call those two functions before this one. The connect function must stay valid until the
+/// client is closed.
+///
+/// The client may be opened before the node is started, and may stay open after the node has stopped.
+///
+/// Returns the same codes as dqlite_client_open.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_open_node(
     node: *mut NodeHandle,
@@ -137,31 +152,39 @@ pub unsafe extern "C" fn dqlite_client_open_node(
     client: *mut *mut ClientHandle,
 ) -> c_int {
     let create = || {
-        // SAFETY: the module's contract for handles of nodes.
+        // SAFETY: the module's contract for handles.
         let node = unsafe { object(node.cast_const()) }?.node()?;
         let connect = node.connect();
         let address = node.address();
         let dialer = Dialer::of_node(connect, address.to_owned(), node.bind_address(), WaitingStream::new);
         Ok(Client::builder([address]).dialer(dialer).build())
     };
-    // SAFETY: the module's contract for texts and output pointers.
+    // SAFETY: the module's contract for strings and output pointers.
     unsafe { open_client(create, database, client) }
 }
 
-/// Opens a second client for the database of `client`, which only reads, and needs no leader to execute its
-/// statements. The first of the addresses answers from its own copy, or the node of dqlite_client_open_node;
-/// if that one cannot, another server does. `max_age_ms` says how old a result may be:
+/// Opens a reader, and stores it in `*reader`. A reader is a second, read-only client for the database of
+/// `client`, whose statements do not have to run on the leader.
 ///
-/// * 0: it has every commit that was acknowledged before the call, as on the leader.
-/// * A positive number: it has every commit that was acknowledged so many milliseconds before.
-/// * DQLITE_CLIENT_ANY_AGE: any committed state, also without a leader or a majority.
+/// The reader's statements run on the local copy of the database at the first server in the address list, or
+/// at the node that was passed to dqlite_client_open_node. If that server cannot answer, another server does.
+/// `max_age_ms` says how stale a result may be:
 ///
-/// The reader never sees an older state than `client` and its other readers have read or written. Statements
-/// that write return DQLITE_ERROR, and so do all if the database does not exist. The reader begins with the
-/// time limit of `client`. Each of the two may be used by another thread, and may be closed first.
+/// * 0: the result includes every commit that was acknowledged before the call, as on the leader.
+/// * A positive number: the result includes every commit that was acknowledged at least that many
+///   milliseconds before the call.
+/// * DQLITE_CLIENT_ANY_AGE: the result may come from any committed state. This works even if the cluster has
+///   no leader or has lost its majority.
 ///
-/// Returns DQLITE_OK; DQLITE_MISUSE if `reader` is NULL or the age is another negative number; DQLITE_ERROR
-/// if the system has no more file descriptors. `*reader` is NULL after a failure.
+/// In all cases, the reader never sees a state older than one that `client` or another of its readers has
+/// read or written. Statements that write return DQLITE_ERROR. If the database does not exist, all statements
+/// return DQLITE_ERROR.
+///
+/// The reader starts with the timeout of `client`. The two may be used by different threads, and may be
+/// closed in any order.
+///
+/// Returns DQLITE_OK; DQLITE_MISUSE if `reader` is NULL or `max_age_ms` is any other negative number; or
+/// DQLITE_ERROR if the system is out of file descriptors. After a failure `*reader` is NULL.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_open_reader(
     client: *mut ClientHandle,
@@ -187,15 +210,17 @@ pub unsafe extern "C" fn dqlite_client_open_reader(
     code
 }
 
-/// Closes a client. An open transaction is rolled back, and a call of another thread is interrupted. The
-/// statements of the client can then only be finalized. NULL is allowed.
+/// Closes a client. An open transaction is rolled back, and a call that another thread is making with the
+/// client is interrupted. Afterwards, the only valid operation on the client's statements is
+/// dqlite_client_finalize. Passing NULL does nothing.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_close(client: *mut ClientHandle) {
     guarded(|| {
         let Some(connected) = objects::client(client) else { return Ok(()) };
         objects::remove(client);
         let mut session = loop {
-            // The call of another thread may be at its beginning, where it misses the first interruption.
+            // Interrupt repeatedly. Another thread may just be entering a call, and would then miss the first
+            // interrupt.
             connected.interrupter.interrupt();
             if let Some(session) = connected.session.try_lock_for(Duration::from_millis(1)) {
                 break session;
@@ -206,9 +231,9 @@ pub unsafe extern "C" fn dqlite_client_close(client: *mut ClientHandle) {
     })
 }
 
-/// Sets the time limit of each call in milliseconds. It includes the search for the leader, waiting for other
-/// writers, and all retries. 0 restores the default of 20 seconds. An open transaction keeps the limit
-/// with which it began.
+/// Sets the timeout for each call on this client, in milliseconds. The timeout covers finding the leader,
+/// waiting for other writers, and all retries. 0 restores the default of 20 seconds. An open transaction
+/// keeps the timeout that was in force when it began.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_set_timeout(client: *mut ClientHandle, milliseconds: c_uint) -> c_int {
     call(client, |session, _| {
@@ -218,35 +243,47 @@ pub unsafe extern "C" fn dqlite_client_set_timeout(client: *mut ClientHandle, mi
     })
 }
 
-/// Executes SQL without parameters, and ignores the rows. If the text has several statements and one of them
-/// fails, none has an effect. In an open transaction, the statements before the one that fails stay.
+/// Executes one or more SQL statements that have no parameters, and discards any rows that they return.
 ///
-/// A text with its own BEGIN or COMMIT among other statements runs as a script of sqlite3 does. Statements
-/// that cannot act in a transaction, such as "PRAGMA foreign_keys" and VACUUM, run outside of one: in the
-/// middle of a text, they commit what is before them. In both cases, what was committed before an error
-/// stays, and the text of the error says so.
+/// Several statements in one string are atomic: if one fails, none has an effect. There are three exceptions:
 ///
-/// As a text of its own, "BEGIN" takes the write lock, unless the client may only read. "BEGIN DEFERRED"
-/// takes it at the first write. "COMMIT" and "ROLLBACK" end a transaction, also if they fail.
+/// - In an open transaction, the statements before the failing one keep their effect.
+/// - A string that has its own BEGIN or COMMIT among other statements runs like a script in the sqlite3
+///   shell.
+/// - Some statements do not work inside a transaction, such as "PRAGMA foreign_keys" and VACUUM, and so run
+///   outside of one. In the middle of a string, such a statement commits the statements before it.
+///
+/// In the last two cases, whatever was committed before an error stays committed, and the error message says
+/// so.
+///
+/// A string that is just "BEGIN" starts a transaction and takes the write lock at once, unless the client is
+/// read-only. "BEGIN DEFERRED" takes the write lock at the first write. "COMMIT" and "ROLLBACK" end the
+/// transaction even if they fail.
+///
+/// Returns DQLITE_OK, or one of the error codes described at the top of this file.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_exec(client: *mut ClientHandle, sql: *const c_char) -> c_int {
     call(client, |session, interruption| {
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         let sql = unsafe { text(sql, "sql") }?;
         Ok(session.execute(sql, interruption)?)
     })
 }
 
-/// Waits until something is committed to the database that no earlier call of this function has reported, at
-/// most for `milliseconds`; with 0 it only looks. Sets `*changed` to 1 if so, and to 0 if the time is over.
-/// The first call reports a change at once. So a loop that waits and then reads misses no commit, also if the
-/// leader changes. One report may stand for several commits, and after a change of the leader for none.
+/// Waits for a commit to the database that no earlier call of this function has reported. Waits at most
+/// `milliseconds`; with 0 the function only checks. Sets `*changed` to 1 if there is such a commit, and to 0
+/// if the time ran out.
 ///
-/// The wait uses a second connection. A leader that runs the C library or early 0.1.0 is asked ten
-/// times a second.
+/// The first call reports a change immediately. So a loop that calls this function and then reads the
+/// database misses no commit, even if the leader changes. One report may stand for several commits. After a
+/// change of the leader, there may be a report without any commit.
 ///
-/// Returns DQLITE_OK; DQLITE_MISUSE in a transaction or if `changed` is NULL; DQLITE_CLIENT_NOT_COMMITTED if
-/// the call is interrupted, or no leader responds within the time limit of dqlite_client_set_timeout.
+/// The function uses a second connection to the leader. If the leader runs C dqlite or an early build of
+/// release 0.1.0 of this library, the function polls ten times a second.
+///
+/// Returns DQLITE_OK; DQLITE_MISUSE if a transaction is open or `changed` is NULL; or
+/// DQLITE_CLIENT_NOT_COMMITTED if the call is interrupted or no leader responds within the timeout of
+/// dqlite_client_set_timeout.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_wait(
     client: *mut ClientHandle,
@@ -268,7 +305,7 @@ pub unsafe extern "C" fn dqlite_client_wait(
     code
 }
 
-/// Returns the row id of the last INSERT of this client, or 0.
+/// Returns the rowid of the most recent INSERT on this client, or 0 if there has been none.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_last_insert_rowid(client: *mut ClientHandle) -> i64 {
     let mut id = 0;
@@ -279,8 +316,8 @@ pub unsafe extern "C" fn dqlite_client_last_insert_rowid(client: *mut ClientHand
     id
 }
 
-/// Returns the number of rows that the last INSERT, UPDATE or DELETE of this client has changed. The result
-/// is 0 after a text with several statements.
+/// Returns the number of rows that the most recent INSERT, UPDATE or DELETE on this client changed. Returns 0
+/// after a string with several statements was executed.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_changes(client: *mut ClientHandle) -> i64 {
     let mut changes = 0;
@@ -291,9 +328,11 @@ pub unsafe extern "C" fn dqlite_client_changes(client: *mut ClientHandle) -> i64
     changes
 }
 
-/// Interrupts the call that another thread makes with this client at this moment, if any. That call returns
-/// DQLITE_CLIENT_NOT_COMMITTED or DQLITE_CLIENT_UNKNOWN, and an open transaction is lost. Allowed from every
-/// thread at every time, also after the client was closed.
+/// Interrupts the call that another thread is currently making with this client, if there is one. The
+/// interrupted call returns DQLITE_CLIENT_NOT_COMMITTED or DQLITE_CLIENT_UNKNOWN, and an open transaction is
+/// lost.
+///
+/// Any thread may call this function at any time, even after the client was closed.
 ///
 /// Returns DQLITE_OK, or DQLITE_MISUSE if the client is not open.
 #[unsafe(no_mangle)]
@@ -305,9 +344,10 @@ pub unsafe extern "C" fn dqlite_client_interrupt(client: *mut ClientHandle) -> c
     })
 }
 
-/// Returns a text in English that describes the last failure of a call for this client or one of its
-/// statements. The text is "" if no call has failed. It is valid until the next call of this function or
-/// until the client is closed.
+/// Returns an English message that describes the most recent failed call on this client or on one of its
+/// statements. Returns "" if no call has failed.
+///
+/// The string is valid until this function is called again on the client, or until the client is closed.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_errmsg(client: *mut ClientHandle) -> *const c_char {
     let Some(client) = objects::client(client) else {
@@ -316,8 +356,8 @@ pub unsafe extern "C" fn dqlite_client_errmsg(client: *mut ClientHandle) -> *con
     guarded(|| Ok(client.shown_failure.show(&client.failure.lock().text)))
 }
 
-/// Returns the extended result code of SQLite for the last call that failed, for instance 2067 for a violated
-/// UNIQUE constraint. The result is 0 if SQLite was not the reason.
+/// Returns SQLite's extended result code for the most recent failed call, for example
+/// SQLITE_CONSTRAINT_UNIQUE (2067). Returns 0 if the failure did not come from SQLite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_errcode(client: *mut ClientHandle) -> c_int {
     guarded(|| Ok(objects::client(client).map_or(0, |client| client.failure.lock().sql_code)))

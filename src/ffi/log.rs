@@ -1,5 +1,9 @@
-//! Function of the host program that gets the log lines. The thread `dqlite/log` calls it, because the
-//! function may block and the Raft thread must not.
+//! Delivers the library's log lines to a callback that the application registers with `dqlite_set_log_func`.
+//!
+//! The callback may block, for example on a slow disk or pipe. If the thread that runs Raft called it
+//! directly, heartbeats would be delayed and the node could lose its leadership. So the threads that log only
+//! put their lines into a bounded queue, and a dedicated thread, `dqlite/log`, calls the callback. When the
+//! queue is full, new lines are dropped, and the callback later gets a warning with their number.
 
 use std::cell::Cell;
 use std::ffi::{CString, c_char, c_int, c_void};
@@ -14,15 +18,18 @@ use tracing::Level;
 use super::{Failure, OK, guarded};
 use crate::trace::{self, LogLine};
 
-/// Largest number of log lines that wait for the log function of the application. Further ones are dropped.
+/// Capacity of the queue of lines for the application's log function. Further lines are dropped.
 const LOG_LINES_QUEUED_MAX: usize = 4096;
 
-/// A function of the host program that gets a log line.
+/// A callback that receives one log line. See dqlite_set_log_func.
 ///
-/// `arg` is the pointer that was given together with the function. `level` is one of DQLITE_LOG_DEBUG to
-/// DQLITE_LOG_ERROR. `target` names the part of the library, as in "dqlite::store::writer". `message` says
-/// what has happened. `fields` has the details: a name, its value, the next name, and so on, and then NULL.
-/// All texts are UTF-8 without control characters, and are valid during the call.
+/// - `arg` is the pointer that was registered together with the callback.
+/// - `level` is DQLITE_LOG_DEBUG, DQLITE_LOG_INFO, DQLITE_LOG_WARNING or DQLITE_LOG_ERROR.
+/// - `target` names the part of the library that wrote the line, for example "dqlite::store::writer".
+/// - `message` says what happened.
+/// - `fields` is a NULL-terminated array of details, in which names and values alternate.
+///
+/// All strings are UTF-8 without control characters, and are valid only during the call.
 pub type LogFunction = Option<
     unsafe extern "C" fn(
         arg: *mut c_void,
@@ -33,39 +40,44 @@ pub type LogFunction = Option<
     ),
 >;
 
-/// Levels with their numbers in the header.
+/// The values of the `DQLITE_LOG_*` constants in `dqlite.h`, with the corresponding `tracing` levels.
 const LEVELS: [(c_int, Level); 4] =
     [(1, Level::DEBUG), (2, Level::INFO), (3, Level::WARN), (4, Level::ERROR)];
 
-/// Thread that calls the current function, and the id of its process: a forked child has no such thread.
+/// The thread that calls the current log function, and the id of the process that started the thread. In a
+/// forked child the thread does not exist, and must not be joined.
 static THREAD: Mutex<Option<(JoinHandle<()>, u32)>> = Mutex::new(None);
 
 thread_local! {
-    /// Whether this is the thread that calls the function.
+    /// Whether this is the thread that calls the log function. That thread must not replace the function,
+    /// because it would wait for itself.
     static IS_LOG_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Log function of the application with its argument.
+/// The application's log function, with the argument to pass to it.
 struct LogCallback {
     function: LogFunction,
     arg: *mut c_void,
 }
 
-// SAFETY: the header says that another thread calls the function with this argument.
+// SAFETY: `dqlite.h` tells the application that another thread calls the function with `arg`.
 unsafe impl Send for LogCallback {}
 
-/// Passes the log lines of all nodes of this process to `f`, if their level is `level` or higher. NULL for
-/// `f` ends this. The lines on standard error (LIBDQLITE_TRACE) do not depend on this setting.
+/// Registers `f` to receive the log lines of all nodes in this process whose level is `level` or higher.
+/// `arg` is passed to `f`. Pass NULL for `f` to unregister the callback. This setting is independent of the
+/// log lines that LIBDQLITE_TRACE sends to standard error.
 ///
-/// A thread of the library calls `f` for one line after the other. `f` may block: nodes never wait for it.
-/// While 4096 lines wait, further ones are dropped, and a warning then says how many.
+/// One thread of the library calls `f`, for one line at a time. `f` may block, because nodes never wait for
+/// it. Up to 4096 lines are queued. Further lines are dropped, and a later warning says how many.
 ///
-/// Allowed at any time and from every thread, except in `f` itself. Waits until the previous function has got
-/// all its lines; that function is not called afterwards. So pass NULL before the program ends. Returns
-/// DQLITE_OK, DQLITE_MISUSE for an unknown level or a call in `f`, or DQLITE_ERROR if no thread can be
-/// started.
+/// This function may be called at any time and from any thread, but not from `f` itself. It waits until the
+/// previous callback has received all its queued lines, and that callback is never called afterwards. So
+/// unregister the callback before the application exits.
 ///
-/// Not in C.
+/// Returns DQLITE_OK; DQLITE_MISUSE if `level` is unknown or the call comes from `f`; or DQLITE_ERROR if the
+/// thread cannot be started.
+///
+/// Not in C dqlite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_set_log_func(level: c_int, f: LogFunction, arg: *mut c_void) -> c_int {
     guarded(|| {
@@ -86,7 +98,8 @@ pub unsafe extern "C" fn dqlite_set_log_func(level: c_int, f: LogFunction, arg: 
 }
 
 impl LogCallback {
-    /// Starts the thread, which ends when its receiver is replaced.
+    /// Starts the log thread and routes log lines to it. The thread ends after the next
+    /// `trace::set_receiver`, which drops the sending end of the queue.
     fn start(self, level: Level) -> Result<JoinHandle<()>, Failure> {
         let (queue, lines) = sync_channel(LOG_LINES_QUEUED_MAX);
         let lost = Arc::<AtomicU64>::default();
@@ -124,8 +137,8 @@ impl LogCallback {
         let message = text(&line.message);
         let texts: Vec<_> = line.fields.iter().flat_map(|(name, value)| [text(name), text(value)]).collect();
         let fields: Vec<_> = texts.iter().map(|text| text.as_ptr()).chain([std::ptr::null()]).collect();
-        // SAFETY: the host keeps function and argument valid until it replaces them.
-        // The texts outlive the call.
+        // SAFETY: the application keeps the function and its argument valid until it replaces them. The
+        // strings outlive the call.
         unsafe { function(self.arg, level, target.as_ptr(), message.as_ptr(), fields.as_ptr()) };
     }
 }

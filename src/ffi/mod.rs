@@ -1,18 +1,44 @@
-//! C API: the exported symbols of the library, with one file per object.
+//! Implements the C API: all symbols that `libdqlite.so` exports.
 //!
-//! An exported function checks its arguments and then calls one method of the object. The comments of these
-//! functions are the documentation in `include/dqlite.h`, which `tests/tidy/header.rs` generates. So they
-//! have no `# Safety` sections. Instead, this contract applies to all of them:
+//! The library is a drop-in replacement for C dqlite (Canonical's original C implementation), so it exports
+//! the same functions with the same ABI, and adds some of its own. This layer holds no Raft or database
+//! logic. An exported function checks and converts its arguments, calls one method of a Rust object, and
+//! converts the result to a return code. It also catches panics, which would otherwise abort the application
+//! ([`guarded`]). Any thread may call any function.
 //!
-//! * A handle is NULL, or `create` returned it and it was not destroyed. NULL returns `DQLITE_MISUSE`. A
-//!   destroyed handle often does, too, as long as its memory still contains the mark of `destroy`.
-//! * `create` returns a handle even if it fails, as in C, and `destroy` must be called for it.
-//! * A text is NULL or ends with a NUL. The function copies it.
-//! * An output pointer is NULL, which is an error, or points to writable memory of its type.
-//! * An array has as many elements as its count says.
+//! # Safety contract
 //!
-//! Panics do not leave this module: [`guarded`] converts them to the error value of the function. All
-//! functions may be called in any thread.
+//! The doc comments of the exported functions are written for C programmers, and have no `# Safety` sections.
+//! Instead, this contract applies to all of them. The `SAFETY` comments in the submodules refer to it.
+//!
+//! * **Handles.** A node or server handle is NULL, or was returned by its `create` function and has not been
+//!   destroyed. NULL gives `DQLITE_MISUSE`. A destroyed handle often does too, as long as its freed memory
+//!   has not been reused. `dqlite_node_create` returns a handle even if it fails, as in C dqlite, and that
+//!   handle must be destroyed. Client and statement handles are never dereferenced, so any value is safe (see
+//!   `objects`).
+//! * **Strings.** A string argument is NULL or NUL-terminated. The function copies it.
+//! * **Output pointers.** An output pointer is NULL, which is an error, or points to writable memory of its
+//!   type.
+//! * **Arrays.** An array has as many elements as its count says.
+//!
+//! # The C headers
+//!
+//! `tests/tidy/header.rs` generates `include/dqlite.h` and `include/dqlite_client.h` from this directory with
+//! cbindgen; run `make fix` after a change. The doc comments of exported items are copied into the headers,
+//! so they must not contain C comment delimiters. `c-tests/abi.c` declares each function of C dqlite a second
+//! time, as C dqlite does, so that a different signature fails to compile.
+//!
+//! # Modules
+//!
+//! | module | job |
+//! |---|---|
+//! | `node`, `node_info`, `tls` | `dqlite_node`: a server whose id and membership the application manages |
+//! | `server` | `dqlite_server`: a node that bootstraps or joins its cluster by itself |
+//! | `client`, `statement`, `batch` | `dqlite_client`: an SQL client, which C dqlite does not have |
+//! | `objects` | maps client and statement handles to their objects |
+//! | `connect`, `log` | call the application's connect function and log function |
+//! | `process` | keeps the library's threads from interfering with signals and `fork` |
+//! | `version`, `tracing`, `vfs_compat` | version, debugging and obsolete symbols of C dqlite |
 
 #![allow(clippy::missing_safety_doc)]
 
@@ -20,7 +46,7 @@ mod batch;
 mod client;
 mod connect;
 mod log;
-// The IPv6 address in the documentation for C is no link.
+// rustdoc would mistake the bracketed IPv6 address in a doc comment for a link.
 #[allow(rustdoc::broken_intra_doc_links)]
 mod node;
 mod node_info;
@@ -43,13 +69,13 @@ use parking_lot::Mutex;
 
 use crate::node::{Error, ErrorKind, panic_text};
 
-/// Values of DQLITE_OK and the error codes in the header.
+/// The values of `DQLITE_OK` and the error codes in `dqlite.h`.
 const OK: c_int = 0;
 const ERROR: c_int = 1;
 const MISUSE: c_int = 2;
 const NOMEM: c_int = 3;
 
-/// Error of a call: the code that it returns, and the text for `errmsg`.
+/// The error of a C API call: the code to return, and the message for the `errmsg` function.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Failure {
     code: c_int,
@@ -76,7 +102,7 @@ impl From<Error> for Failure {
     }
 }
 
-/// Conversion of an error to the return value of an exported function.
+/// A return type of exported functions, with the value that a function returns when it fails.
 trait Fallback {
     fn fallback(failure: &Failure) -> Self;
 }
@@ -103,109 +129,119 @@ impl Fallback for *const c_char {
     }
 }
 
-/// Calls `body` and converts a panic to an error.
+/// Calls `body`, and converts a panic to a `DQLITE_ERROR` failure.
 fn catch<T>(body: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
-    // Unwind safety: locks protect the state that a panic leaves, and the node stops after it.
+    // Unwind safety: any state that a panic leaves behind is protected by locks, and a node halts after a
+    // panic.
     catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|panic| {
         Err(Failure::error(format!("internal error: {}", panic_text(panic.as_ref()).unwrap_or("panic"))))
     })
 }
 
-/// Calls the body of an exported function that has no handle in which the text of an error could be stored.
+/// Runs the body of an exported function, and converts an error or a panic to the function's error value. The
+/// error message is discarded, so this is for functions that have no handle in which to store it.
 fn guarded<T: Fallback>(body: impl FnOnce() -> Result<T, Failure>) -> T {
     catch(body).unwrap_or_else(|failure| T::fallback(&failure))
 }
 
-/// Object to which C has a pointer.
+/// An object that the application refers to through an opaque pointer.
 trait Handle: Sized {
-    /// Mark of the objects of this type.
+    /// The magic number that identifies live objects of this type in memory.
     const MAGIC: u64;
-    /// Name of the type in error messages.
+    /// The name of the handle in error messages.
     const NAME: &'static str;
 }
 
-/// Mark of a destroyed object.
+/// The value that replaces the magic number when an object is destroyed.
 const DESTROYED: u64 = u64::from_be_bytes(*b"dqGONE!!");
 
-/// Memory behind a handle. The mark is at the beginning for every type, so that it can be checked before the
-/// type is known.
+/// The allocation to which a handle points. The magic number comes first for every `T`, so that it can be
+/// checked before the type is known.
 #[repr(C)]
 struct Marked<T> {
     magic: AtomicU64,
     object: T,
 }
 
-/// Gives ownership of an object to C, until [`take`].
+/// Moves `object` to the heap and returns its handle. The application owns the object until [`take`] is
+/// called.
 fn give<T: Handle>(object: T) -> *mut T {
     Box::into_raw(Box::new(Marked { magic: AtomicU64::new(T::MAGIC), object })).cast()
 }
 
-/// Returns the object of a handle.
+/// Returns the object of a handle. Fails with `DQLITE_MISUSE` if the handle is NULL or has the wrong magic
+/// number.
 ///
 /// # Safety
-/// `pointer` must follow the module's contract for handles, and the object must exist while the result is
-/// used.
+/// `pointer` must follow the module's contract for handles, and the object must not be destroyed while the
+/// result is in use.
 unsafe fn object<'a, T: Handle>(pointer: *const T) -> Result<&'a T, Failure> {
-    // SAFETY: NULL returns `None`, and `give` has made every other handle.
+    // SAFETY: NULL gives `None`. Every other handle was created by `give`, and so starts with the magic
+    // number.
     let magic = unsafe { pointer.cast::<AtomicU64>().as_ref() };
     let magic = magic.ok_or_else(|| Failure::misuse(format!("{} is NULL", T::NAME)))?;
     if magic.load(Ordering::Relaxed) != T::MAGIC {
         return Err(Failure::misuse(format!("this is not a {}, or a destroyed one", T::NAME)));
     }
-    // SAFETY: the mark shows that `give` got a `T`, and the caller guarantees that it still exists.
+    // SAFETY: the magic number shows that `give` was called with a `T`, and the caller guarantees that the
+    // object still exists.
     Ok(unsafe { &(*pointer.cast::<Marked<T>>()).object })
 }
 
-/// Takes ownership of an object from C and marks its memory as destroyed. Returns `None` if the handle is
-/// NULL or invalid.
+/// Takes an object back from the application, and marks its memory as destroyed. Returns `None` if the handle
+/// is NULL or invalid.
 ///
 /// # Safety
 /// See [`object`]. No other call may use the handle at the same time or later.
 unsafe fn take<T: Handle>(pointer: *mut T) -> Option<T> {
     // SAFETY: guaranteed by the caller.
     unsafe { object(pointer.cast_const()) }.ok()?;
-    // SAFETY: `give` made the pointer, and the mark shows that the object was not destroyed.
+    // SAFETY: `give` created the pointer, and the magic number shows that the object has not been destroyed.
     let marked = unsafe { Box::from_raw(pointer.cast::<Marked<T>>()) };
     marked.magic.store(DESTROYED, Ordering::Relaxed);
     Some(marked.object)
 }
 
-/// Converts a text argument, which must not be NULL and must be valid UTF-8.
+/// Converts a C string argument to `&str`. Fails if the argument is NULL or not valid UTF-8. `name` is the
+/// argument's name for the error message.
 ///
 /// # Safety
-/// `pointer` must follow the module's contract for texts.
+/// `pointer` must follow the module's contract for strings.
 unsafe fn text<'a>(pointer: *const c_char, name: &str) -> Result<&'a str, Failure> {
     // SAFETY: guaranteed by the caller.
     let bytes = unsafe { bytes(pointer, name) }?;
     std::str::from_utf8(bytes).map_err(|_| Failure::misuse(format!("{name} is not valid UTF-8")))
 }
 
-/// Converts a text argument that is a path. It must not be NULL.
+/// Converts a C string argument to a path, which need not be UTF-8. Fails if the argument is NULL.
 ///
 /// # Safety
-/// `pointer` must follow the module's contract for texts.
+/// `pointer` must follow the module's contract for strings.
 unsafe fn path<'a>(pointer: *const c_char, name: &str) -> Result<&'a Path, Failure> {
     // SAFETY: guaranteed by the caller.
     Ok(Path::new(OsStr::from_bytes(unsafe { bytes(pointer, name) }?)))
 }
 
-/// Converts a text argument that may contain any bytes. It must not be NULL.
+/// Returns the bytes of a C string argument, without the NUL. Fails if the argument is NULL.
 ///
 /// # Safety
-/// `pointer` must follow the module's contract for texts.
+/// `pointer` must follow the module's contract for strings.
 unsafe fn bytes<'a>(pointer: *const c_char, name: &str) -> Result<&'a [u8], Failure> {
     if pointer.is_null() {
         return Err(Failure::misuse(format!("{name} is NULL")));
     }
-    // SAFETY: the text is not NULL, so it ends with a NUL according to the contract.
+    // SAFETY: the pointer is not NULL, so by the contract it points to a NUL-terminated string.
     Ok(unsafe { CStr::from_ptr(pointer) }.to_bytes())
 }
 
-/// Text that was returned to C. The pointer is valid until the next text replaces it.
+/// Owns a string that has been returned to the application, so that the returned pointer stays valid until a
+/// different string replaces it.
 #[derive(Default)]
 struct ShownText(Mutex<CString>);
 
 impl ShownText {
+    /// Stores `text` without any NUL bytes, and returns it as a C string. If the text is unchanged, the
+    /// previous pointer stays valid.
     fn show(&self, text: &str) -> *const c_char {
         let mut shown = self.0.lock();
         let text: Vec<u8> = text.bytes().filter(|byte| *byte != 0).collect();

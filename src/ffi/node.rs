@@ -1,8 +1,13 @@
-//! `dqlite_node`: C API of [`RawNode`].
+//! Implements the `dqlite_node_*` functions of the C API, with which an application runs one server of a
+//! cluster in its own process.
 //!
-//! The handle stores the text of the last error. `dqlite_node_create` returns a handle even if it fails, so
-//! that the caller can get this text. Such a handle contains no node, and only `errmsg` and `destroy` accept
-//! it.
+//! Each function converts its arguments and calls a method of [`RawNode`], the Rust type that represents such
+//! a server. A C function can return only an integer code, so the handle also stores the message of the last
+//! error for `dqlite_node_errmsg`.
+//!
+//! For the same reason `dqlite_node_create` returns a handle even if it fails: the caller needs the handle to
+//! get the message. Such a handle contains no node, and only `dqlite_node_errmsg` and `dqlite_node_destroy`
+//! accept it.
 
 use std::ffi::{c_char, c_int, c_uint, c_ulonglong, c_void};
 
@@ -16,10 +21,10 @@ use super::{Failure, Handle, OK, ShownText, catch, give, guarded, object, path, 
 use crate::node::{self, RawNode, TrailingStrategy, Warning};
 use crate::trace::tell;
 
-/// A node: one server of a dqlite cluster, which runs inside this process. A process may have several nodes.
-/// Each of them needs a data directory and an address of its own.
+/// A node: one server of a dqlite cluster, running inside this process. A process may have several nodes,
+/// each with its own data directory and address.
 pub struct NodeHandle {
-    /// Node, or the reason why it could not be created.
+    /// The node, or the reason why it could not be created.
     node: Result<RawNode, String>,
     last_failure: Mutex<String>,
     shown_failure: ShownText,
@@ -42,8 +47,8 @@ impl NodeHandle {
         }
     }
 
-    /// Stores warnings as the text for `errmsg`. Also writes urgent ones to standard error, because the
-    /// application may never read this text.
+    /// Makes the last of `warnings` the result of `dqlite_node_errmsg`. Also writes urgent warnings to
+    /// standard error, because the application may never ask for the message after a successful call.
     fn show(&self, warnings: &[Warning]) {
         for Warning { text, is_urgent } in warnings {
             if *is_urgent {
@@ -53,6 +58,8 @@ impl NodeHandle {
         }
     }
 
+    /// Returns the node. Fails with `DQLITE_MISUSE` if its creation failed, or if this process is a fork of
+    /// the one that runs the node.
     pub(super) fn node(&self) -> Result<&RawNode, Failure> {
         let node = self.node.as_ref();
         let node = node.map_err(|reason| Failure::misuse(format!("this node was not created: {reason}")))?;
@@ -61,7 +68,8 @@ impl NodeHandle {
     }
 }
 
-/// Calls the body of an exported function with the object, and stores the text of an error in it.
+/// Runs the body of an exported function on a node handle, and returns the result code. The message of an
+/// error or a panic is stored in the handle.
 ///
 /// # Safety
 /// `handle` must follow the module's contract for handles.
@@ -83,7 +91,7 @@ pub(super) unsafe fn call(
     }
 }
 
-/// Calls one method of the node.
+/// Like [`call`], for a function that only calls one method of the node.
 ///
 /// # Safety
 /// See [`call`].
@@ -92,24 +100,27 @@ unsafe fn set(handle: *const NodeHandle, setter: impl FnOnce(&RawNode) -> Result
     unsafe { call(handle, |handle| Ok(setter(handle.node()?)?)) }
 }
 
-/// Creates a node. The function checks the data directory, removes unfinished files from it unless another
-/// node uses it, and reads its metadata. It starts no thread and opens no socket.
+/// Creates a node and stores its handle in `*n`. The function checks the data directory, removes unfinished
+/// files from it unless another node is using it, and reads its metadata. It does not start threads or open
+/// sockets.
 ///
-/// `id` identifies the server in its cluster. `address` is where clients and the other servers reach it. Both
-/// belong to the data directory and must be the same at every start. `data_dir` is an existing directory that
-/// the process may write to. No other node may use it, and its path has at most 894 bytes. The function
-/// copies all three arguments.
+/// - `id` identifies the server within its cluster.
+/// - `address` is where clients and the other servers reach this server. The id and the address belong to the
+///   data directory, and must be the same at every start.
+/// - `data_dir` is an existing directory that the process can write to and that no other node uses. Its path
+///   may have at most 894 bytes.
 ///
-/// If `id` is 1 or 3297041220608546238 (the id that a dqlite_server gives to the founder) and the directory
-/// is empty, the first start creates a new cluster with this server as its only voter. With every other id
-/// the node waits until a client asks the leader of a cluster to add it.
+/// The function copies its arguments.
 ///
-/// The function stores a handle in `*n`, also if it fails. The caller must pass the handle to
-/// dqlite_node_destroy. After a failure dqlite_node_errmsg returns the reason, and every other call on the
-/// handle returns DQLITE_MISUSE.
+/// If the directory is empty and `id` is 1 or 3297041220608546238 (the id that a dqlite_server uses to
+/// bootstrap a cluster), the first start creates a new cluster with this server as its only voter. With any
+/// other id, the node waits until a client asks the leader of an existing cluster to add it.
 ///
-/// Returns DQLITE_OK; DQLITE_ERROR if the directory is missing, cannot be used or has damaged metadata, or if
-/// SQLite cannot be used; DQLITE_MISUSE if an argument is NULL. No handle is stored if `n` is NULL.
+/// A handle is stored even if the function fails, and must be passed to dqlite_node_destroy. After a failure,
+/// dqlite_node_errmsg returns the reason, and all other functions return DQLITE_MISUSE for the handle.
+///
+/// Returns DQLITE_OK; DQLITE_ERROR if the directory is missing, unusable or has damaged metadata, or if
+/// SQLite cannot be used; or DQLITE_MISUSE if an argument is NULL. If `n` is NULL, no handle is stored.
 ///
 /// Since 1.0.0.
 #[unsafe(no_mangle)]
@@ -124,9 +135,9 @@ pub unsafe extern "C" fn dqlite_node_create(
             return Err(Failure::misuse("n is NULL"));
         }
         let created = catch(|| {
-            // SAFETY: the module's contract for texts.
+            // SAFETY: the module's contract for strings.
             let address = unsafe { text(address, "address") }?;
-            // SAFETY: the module's contract for texts.
+            // SAFETY: the module's contract for strings.
             let data_dir = unsafe { path(data_dir, "data_dir") }?;
             Ok(RawNode::create(id, address, data_dir)?)
         });
@@ -138,19 +149,19 @@ pub unsafe extern "C" fn dqlite_node_create(
     })
 }
 
-/// Destroys a node and frees everything that belongs to it. If the node still runs, the function first stops
-/// it like dqlite_node_stop and ignores the result. It leaves two things alone: threads that did not end in
-/// time, and a node that belongs to the parent of a forked process.
+/// Destroys a node and frees its resources. If the node is still running, the function first stops it as
+/// dqlite_node_stop does, and ignores the result. Threads that did not end in time are left running. In a
+/// forked child process, a node of the parent is left untouched.
 ///
-/// Every handle from dqlite_node_create must be destroyed, also if dqlite_node_create failed. The function
-/// may be called in every state, but not while another thread uses the handle. Afterwards the handle and all
-/// strings that came from it are invalid. NULL is allowed.
+/// Every handle from dqlite_node_create must be destroyed, even if dqlite_node_create failed. This function
+/// may be called in any state, but not while another thread is using the handle. Afterwards the handle, and
+/// all strings that were obtained from it, are invalid. Passing NULL does nothing.
 ///
 /// Since 1.0.0.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_destroy(n: *mut NodeHandle) {
     guarded(|| {
-        // SAFETY: the module's contract for handles. After this call, the handle is not used.
+        // SAFETY: the module's contract for handles. The application does not use the handle after this call.
         let handle = unsafe { take(n) };
         if let Some(Ok(node)) = handle.as_ref().map(|handle| &handle.node) {
             // This fails if the node is not running, which is the normal case.
@@ -160,16 +171,16 @@ pub unsafe extern "C" fn dqlite_node_destroy(n: *mut NodeHandle) {
     })
 }
 
-/// Returns the reason of the last call on this node that failed, in English. The result is "" if no call has
-/// failed, and "node is NULL" if `n` is NULL.
+/// Returns an English message that describes the most recent failed call on this node. Returns "" if no call
+/// has failed, and "node is NULL" if `n` is NULL.
 ///
-/// A call that succeeds does not clear the text, so ask for it only after a failure. There is one exception:
-/// dqlite_node_start can succeed and leave a warning here. It does so if the data directory belongs to
-/// another id or address, and if the start has set damaged files aside.
+/// A successful call does not clear the message, so read it only after a failure. The one exception is
+/// dqlite_node_start, which can succeed and leave a warning here. It does so if the data directory belongs to
+/// another id or address, or if the start has moved damaged files aside.
 ///
-/// Allowed in every state and from every thread. If calls fail on several threads, the last failure replaces
-/// the others. The string belongs to the node. It is valid until the next call of this function on the node,
-/// or until the node is destroyed.
+/// May be called in any state and from any thread. If calls fail on several threads, the message of the last
+/// one replaces the others. The string belongs to the node. It is valid until this function is called again
+/// on the node, or until the node is destroyed.
 ///
 /// Since 1.2.0.
 #[unsafe(no_mangle)]
@@ -185,24 +196,25 @@ pub unsafe extern "C" fn dqlite_node_errmsg(n: *mut NodeHandle) -> *const c_char
     })
 }
 
-/// Binds the node to the address on which it will listen. Required before dqlite_node_start. If it is called
-/// several times, the last call counts. Clients can connect only after dqlite_node_start.
+/// Binds the node to the address on which it will listen. This call is required before dqlite_node_start, and
+/// clients can connect only after dqlite_node_start. If the function is called several times, the last
+/// address is used.
 ///
 /// `address` has one of these forms:
 ///
-/// - "10.0.0.1:9001" or "[2001:db8::1]:9001". Host names are not allowed. The default port is 8080; with port
-///   0 the kernel chooses a port.
-/// - "@name" for an abstract Unix socket that only this process can reach. The name has at most 107 bytes.
-///   With "@" alone the kernel chooses a name.
+/// - A numeric IP address with a port, such as "10.0.0.1:9001" or "[2001:db8::1]:9001". Host names are not
+///   allowed. The default port is 8080. With port 0 the kernel chooses a port.
+/// - "@name", for an abstract Unix socket that accepts connections only from this process. The name may have
+///   at most 107 bytes. With "@" alone, the kernel chooses a name.
 ///
-/// Returns DQLITE_OK; DQLITE_ERROR if the text is not an address or the address cannot be bound;
-/// DQLITE_MISUSE if `address` is NULL or the node was started before.
+/// Returns DQLITE_OK; DQLITE_ERROR if `address` is malformed or cannot be bound; or DQLITE_MISUSE if
+/// `address` is NULL or the node has already been started.
 ///
-/// Since 1.0.0. IPv6 does not work in C 1.11.1.
+/// Since 1.0.0. IPv6 does not work in C dqlite 1.11.1.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_set_bind_address(n: *mut NodeHandle, address: *const c_char) -> c_int {
     let body = |handle: &NodeHandle| {
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         let address = unsafe { text(address, "address") }?;
         Ok(handle.node()?.set_bind_address(address)?)
     };
@@ -210,11 +222,12 @@ pub unsafe extern "C" fn dqlite_node_set_bind_address(n: *mut NodeHandle, addres
     unsafe { call(n, body) }
 }
 
-/// Returns the address that was given to dqlite_node_set_bind_address, or NULL if there is none. If it was
-/// "@", the result has the name that the kernel chose. A port that the kernel chose is not returned.
+/// Returns the address that was passed to dqlite_node_set_bind_address, or NULL if none was set. If that
+/// address was "@", the result contains the name that the kernel chose. If it had port 0, the result does not
+/// contain the port that the kernel chose.
 ///
-/// Allowed in every state and from every thread. The string belongs to the node. It is valid until the next
-/// call of this function on the node, or until the node is destroyed.
+/// May be called in any state and from any thread. The string belongs to the node. It is valid until this
+/// function is called again on the node, or until the node is destroyed.
 ///
 /// Since 1.0.0.
 #[unsafe(no_mangle)]
@@ -226,30 +239,32 @@ pub unsafe extern "C" fn dqlite_node_get_bind_address(n: *mut NodeHandle) -> *co
     })
 }
 
-/// A function of the host program that connects to another server.
+/// A callback with which the application opens a connection to another server on behalf of the library.
 ///
-/// `arg` is the pointer that was given together with the function. `address` is the address of a server as
-/// the cluster knows it; the string is valid during the call. To report success, the function stores a
-/// connected stream socket in `*fd` and returns 0. The socket may be TCP or Unix, blocking or not. From then
-/// on the library owns the descriptor and closes it. Every other return value is a failure: the descriptor
-/// stays with the host program, and the library tries again later.
+/// `arg` is the pointer that was registered together with the callback. `address` is the server's address as
+/// it appears in the cluster's configuration; the string is valid only during the call.
 ///
-/// The library calls the function on its own threads, possibly on several threads at once and for the same
-/// address. The function may block. dqlite_node_stop waits for calls that have not returned. The function
-/// must not stop or destroy the node that calls it.
+/// On success, the callback stores a connected stream socket in `*fd` and returns 0. The socket may be a TCP
+/// or Unix socket, blocking or non-blocking. From then on the library owns the descriptor and will close it.
+/// Any other return value means failure: the library does not take over `*fd`, and tries again later.
 ///
-/// Where a function of this type is expected, NULL selects the connect function of the library: TCP to a
-/// numeric IPv4 or IPv6 address, with a timeout of 2 seconds.
+/// The library calls the callback on its own threads, possibly on several threads at once, even for the same
+/// address. The callback may block, but dqlite_node_stop waits for calls that are in progress. The callback
+/// must not stop or destroy the node that is calling it.
+///
+/// Wherever a callback of this type is expected, NULL selects the built-in connect function, which uses TCP
+/// with a timeout of 2 seconds. For a dqlite_node it accepts only numeric IPv4 and IPv6 addresses. For a
+/// dqlite_server it also looks up host names.
 pub type ConnectFunction =
     Option<unsafe extern "C" fn(arg: *mut c_void, address: *const c_char, fd: *mut c_int) -> c_int>;
 
-/// Makes the node connect to other servers through `f`, for instance with TLS. NULL restores plain TCP. See
-/// dqlite_connect_func.
+/// Makes the node open its connections to other servers by calling `f`, for example to go through a TLS
+/// proxy. Passing NULL for `f` restores plain TCP. See dqlite_connect_func.
 ///
-/// The library passes `arg` to `f` and does not use it otherwise; it may be NULL. `f` and the data behind
-/// `arg` must stay valid until dqlite_node_stop or dqlite_node_destroy has returned.
+/// The library passes `arg` to `f` and does not use it otherwise, so it may be NULL. `f`, and the data to
+/// which `arg` points, must stay valid until dqlite_node_stop or dqlite_node_destroy has returned.
 ///
-/// Returns DQLITE_OK, or DQLITE_MISUSE while the node runs.
+/// Returns DQLITE_OK, or DQLITE_MISUSE if the node is running.
 ///
 /// Since 1.0.0.
 #[unsafe(no_mangle)]
@@ -262,8 +277,8 @@ pub unsafe extern "C" fn dqlite_node_set_connect_func(
     unsafe { set(n, |node| node.set_connect_func(connect_func(f, arg))) }
 }
 
-/// Does the same as dqlite_node_set_network_latency_ms with a value in nanoseconds, from
-/// one millisecond to one hour. The value is rounded down to milliseconds.
+/// Like dqlite_node_set_network_latency_ms, but takes nanoseconds. The value must be between one millisecond
+/// and one hour, and is rounded down to whole milliseconds.
 ///
 /// Deprecated. Since 1.0.0.
 #[unsafe(no_mangle)]
@@ -277,17 +292,17 @@ pub unsafe extern "C" fn dqlite_node_set_network_latency(
     unsafe { set(n, |node| node.set_network_latency_ms(milliseconds)) }
 }
 
-/// Sets the time that a message takes from one server to another, from one millisecond to one
-/// hour. The node derives two intervals from it:
+/// Sets the expected one-way network latency between servers, from one millisecond to one hour. The node
+/// derives two Raft timers from this value:
 ///
-/// - A leader sends a heartbeat every 1.5 times this value, rounded down to milliseconds. The default is 500
-///   ms.
-/// - A server that hears from no leader starts an election after 15 to 30 times this value. The default is
-///   3000 to 6000 ms.
+/// - The leader sends a heartbeat at intervals of 1.5 times the latency, rounded down to whole milliseconds.
+///   Without this call, the interval is 500 ms.
+/// - A server that does not hear from a leader starts an election after 15 to 30 times the latency. Without
+///   this call, it waits 3000 to 6000 ms.
 ///
-/// All servers of a cluster must have the same value.
+/// All servers of a cluster must use the same value.
 ///
-/// Returns DQLITE_OK, or DQLITE_MISUSE if the value is not allowed or the node runs.
+/// Returns DQLITE_OK, or DQLITE_MISUSE if the value is out of range or the node is running.
 ///
 /// Since 1.9.0.
 #[unsafe(no_mangle)]
@@ -299,24 +314,29 @@ pub unsafe extern "C" fn dqlite_node_set_network_latency_ms(
     unsafe { set(n, |node| node.set_network_latency_ms(u64::from(milliseconds))) }
 }
 
-/// Sets whether a leader that has vanished without closing its connections is replaced after a silence of 300
-/// ms, instead of 3000 to 6000 ms. The default is false. The time grows by itself where servers or the
-/// network are slow. It applies only if all voters have this setting, and none has a network latency.
+/// Enables or disables quick failover. It is disabled by default.
 ///
-/// Returns DQLITE_OK, or DQLITE_MISUSE while the node runs.
+/// If the leader disappears without closing its connections, for example after a power failure, the other
+/// voters normally wait for the election timeout of 3000 to 6000 ms. With quick failover they replace the
+/// leader after 300 ms of silence. That time grows automatically if the servers or the network are slow.
 ///
-/// Not in C.
+/// Quick failover works only if it is enabled on all voters, and no voter has set a latency with
+/// dqlite_node_set_network_latency_ms.
+///
+/// Returns DQLITE_OK, or DQLITE_MISUSE if the node is running.
+///
+/// Not in C dqlite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_set_quick_failover(n: *mut NodeHandle, enabled: bool) -> c_int {
     // SAFETY: the module's contract for handles.
     unsafe { set(n, |node| node.set_quick_failover(enabled)) }
 }
 
-/// Sets the failure domain of the server: a number that stands for its rack or availability zone. The default
-/// is 0. Role management, and clients that assign roles, use it to place the voters in different domains. The
-/// value is not stored in the data directory, so set it after every dqlite_node_create.
+/// Sets the failure domain of the server: a number that identifies its rack or availability zone. The default
+/// is 0. Role management, and clients that assign roles, use the number to spread the voters over different
+/// domains. The value is not stored in the data directory, so set it after every dqlite_node_create.
 ///
-/// Allowed in every state and from every thread. Returns DQLITE_OK.
+/// May be called in any state and from any thread. Returns DQLITE_OK.
 ///
 /// Since 1.5.0.
 #[unsafe(no_mangle)]
@@ -325,7 +345,7 @@ pub unsafe extern "C" fn dqlite_node_set_failure_domain(n: *mut NodeHandle, code
     unsafe { set(n, |node| node.set_failure_domain(code)) }
 }
 
-/// Does the same as dqlite_node_set_snapshot_params_v2 with DQLITE_SNAPSHOT_TRAILING_STATIC.
+/// Equivalent to dqlite_node_set_snapshot_params_v2 with DQLITE_SNAPSHOT_TRAILING_STATIC.
 ///
 /// Deprecated. Since 1.8.0.
 #[unsafe(no_mangle)]
@@ -340,19 +360,23 @@ pub unsafe extern "C" fn dqlite_node_set_snapshot_params(
 }
 
 /// Sets how often the node takes a snapshot of all databases, and how much of the log it keeps afterwards.
-/// One transaction is one log entry. Without this call, the node departs from the defaults below to keep
-/// snapshots and log in proportion to the data, in bytes.
+/// Both are counted in log entries; one transaction is one entry. If this function is never called, the node
+/// does not strictly follow the defaults below, but keeps the size of snapshots and log in proportion to the
+/// size of the data.
 ///
-/// - `snapshot_threshold`: the smallest number of entries between two snapshots. The default is 1024. The
-///   node then waits until the log since the last snapshot is as large as that snapshot, so that snapshots
-///   never write more than the log. It waits for at most 4 times `snapshot_trailing` entries.
-/// - `snapshot_trailing`: the node keeps this many entries that the snapshot already contains, for followers
-///   that are behind. The default is 8192. It must be at least 4 and not less than `snapshot_threshold`.
-/// - `trailing_strategy`: DQLITE_SNAPSHOT_TRAILING_STATIC, which is the default, or
-///   DQLITE_SNAPSHOT_TRAILING_DYNAMIC. It affects only the entries that the node holds ready for followers.
-///   Files of the log are always removed according to `snapshot_trailing`.
+/// - `snapshot_threshold` is the minimum number of entries between two snapshots. The default is 1024. After
+///   that many entries, the node also waits until the log written since the last snapshot is as large as that
+///   snapshot, so that snapshots do not cause more disk writes than the log. It waits for at most 4 times
+///   `snapshot_trailing` entries.
+/// - `snapshot_trailing` is the number of entries that the node keeps although the snapshot already contains
+///   them, so that a follower that has fallen behind can catch up without the snapshot. The default is 8192.
+///   The value must be at least 4, and at least `snapshot_threshold`.
+/// - `trailing_strategy` is DQLITE_SNAPSHOT_TRAILING_STATIC (the default) or
+///   DQLITE_SNAPSHOT_TRAILING_DYNAMIC. The strategy affects only which entries the node keeps available for
+///   followers. Log files are always deleted according to `snapshot_trailing`.
 ///
-/// Returns DQLITE_OK. Returns DQLITE_MISUSE and changes nothing if a value is not allowed or the node runs.
+/// Returns DQLITE_OK. Returns DQLITE_MISUSE, and changes nothing, if a value is invalid or the node is
+/// running.
 ///
 /// Since 1.18.2.
 #[unsafe(no_mangle)]
@@ -374,11 +398,11 @@ pub unsafe extern "C" fn dqlite_node_set_snapshot_params_v2(
     unsafe { call(n, body) }
 }
 
-/// Checks `size` and has no other effect. Programs call it to tune the direct I/O of the C library; this
-/// library chooses the block size itself.
+/// Validates `size` and has no other effect. In C dqlite this function sets the block size for direct I/O.
+/// This library chooses the block size itself.
 ///
-/// Returns DQLITE_OK; DQLITE_ERROR if `size` is not a power of two from 512 to 262144; DQLITE_MISUSE while
-/// the node runs.
+/// Returns DQLITE_OK; DQLITE_ERROR if `size` is not a power of two from 512 to 262144; or DQLITE_MISUSE if
+/// the node is running.
 ///
 /// Since 1.15.0.
 #[unsafe(no_mangle)]
@@ -387,11 +411,11 @@ pub unsafe extern "C" fn dqlite_node_set_block_size(n: *mut NodeHandle, size: us
     unsafe { set(n, |node| node.set_block_size(size)) }
 }
 
-/// Sets how many voters role management tries to have. The default is 3, and an odd number is best. Values
-/// below 1 count as 1, because the leader is always a voter. Without dqlite_node_enable_role_management the
-/// value has no effect.
+/// Sets the number of voters that role management aims for. The default is 3, and an odd number is best.
+/// Values below 1 are treated as 1, because the leader is always a voter. The value has no effect without
+/// dqlite_node_enable_role_management.
 ///
-/// Allowed in every state and from every thread; takes effect within a second. Returns DQLITE_OK.
+/// May be called in any state and from any thread, and takes effect within a second. Returns DQLITE_OK.
 ///
 /// Since 1.15.0.
 #[unsafe(no_mangle)]
@@ -400,10 +424,10 @@ pub unsafe extern "C" fn dqlite_node_set_target_voters(n: *mut NodeHandle, voter
     unsafe { set(n, |node| node.set_target_voters(voters)) }
 }
 
-/// Sets how many stand-bys role management tries to have. The default is 0, and values below 0 count as 0.
-/// Without dqlite_node_enable_role_management the value has no effect.
+/// Sets the number of stand-bys that role management aims for. The default is 0, and negative values are
+/// treated as 0. The value has no effect without dqlite_node_enable_role_management.
 ///
-/// Allowed in every state and from every thread; takes effect within a second. Returns DQLITE_OK.
+/// May be called in any state and from any thread, and takes effect within a second. Returns DQLITE_OK.
 ///
 /// Since 1.15.0.
 #[unsafe(no_mangle)]
@@ -412,19 +436,20 @@ pub unsafe extern "C" fn dqlite_node_set_target_standbys(n: *mut NodeHandle, sta
     unsafe { set(n, |node| node.set_target_standbys(standbys)) }
 }
 
-/// Makes the node assign the roles of all servers while it is the leader. Role management is off by default.
-/// dqlite_node_handover ends it; then it may be enabled again.
+/// Enables role management: while this node is the leader, it assigns the roles of all servers automatically.
+/// Role management is off by default. dqlite_node_handover turns it off, and it may be enabled again
+/// afterwards.
 ///
-/// Every second the leader asks all servers whether they are alive. A server that does not answer within 5
-/// seconds becomes a spare. Then the leader promotes and demotes servers, one after the other, until the
-/// numbers of voters and stand-bys are as configured. It prefers servers in other failure domains, then
-/// servers with a lower weight (clients set weights), then stand-bys over spares. It changes nothing while
-/// less than a majority of the voters answers.
+/// Every second, the leader checks which servers are alive. A server that does not answer within 5 seconds
+/// becomes a spare. The leader then promotes and demotes servers, one at a time, until the cluster has the
+/// target numbers of voters and stand-bys. It prefers servers in other failure domains, then servers with a
+/// lower weight (a number that clients can set for each server), and then stand-bys over spares. It changes
+/// nothing unless a majority of the voters answers.
 ///
 /// Enable role management on all nodes of a cluster, with the same targets. Do not enable it if a client
 /// assigns the roles, as the `app` package of go-dqlite does.
 ///
-/// Allowed in every state and from every thread. Returns DQLITE_OK.
+/// May be called in any state and from any thread. Returns DQLITE_OK.
 ///
 /// Since 1.15.0.
 #[unsafe(no_mangle)]
@@ -433,11 +458,11 @@ pub unsafe extern "C" fn dqlite_node_enable_role_management(n: *mut NodeHandle) 
     unsafe { set(n, RawNode::enable_role_management) }
 }
 
-/// Sets how many threads serve clients and execute their SQL, from 1 to 512. 0 counts as 1, and larger
-/// numbers as 512. The default is the number of processors, but at most 4. Long statements get additional
-/// threads.
+/// Sets the number of threads that serve clients and execute their SQL, from 1 to 512. 0 is treated as 1, and
+/// larger numbers as 512. The default is the number of processors, but at most 4. The node starts additional
+/// threads for long-running statements.
 ///
-/// Allowed in every state; takes effect at dqlite_node_start. Returns DQLITE_OK.
+/// May be called in any state, and takes effect at dqlite_node_start. Returns DQLITE_OK.
 ///
 /// Since 1.16.5.
 #[unsafe(no_mangle)]
@@ -449,18 +474,18 @@ pub unsafe extern "C" fn dqlite_node_set_pool_thread_count(
     unsafe { set(n, |node| node.set_pool_thread_count(thread_count)) }
 }
 
-/// Decides what dqlite_node_start does with a damaged directory. With false it returns DQLITE_ERROR. With
-/// true, which is the default:
+/// Sets whether dqlite_node_start may repair a damaged data directory. If `enabled` is false, the start fails
+/// with DQLITE_ERROR instead. If it is true, which is the default, the start proceeds as follows:
 ///
-/// - If the end of the log is damaged, it renames these files to corrupt-... and continues with the entries
-///   before them.
-/// - With damage in any other place, it looks for a leader among the other servers, for up to 15 seconds. If
-///   there is one, it moves the damaged files into a folder removed-N, and the node catches up. Otherwise it
-///   returns DQLITE_ERROR.
+/// - If the end of the log is damaged, the node renames the affected files to "corrupt-..." and continues
+///   with the entries before them.
+/// - If the damage is anywhere else, the node looks for a leader among the other servers for up to 15
+///   seconds. If it finds one, it moves the damaged files into a subdirectory "removed-N" and catches up from
+///   the leader. Otherwise the start fails with DQLITE_ERROR.
 ///
-/// An incomplete last write, as a power failure leaves it, is always dropped.
+/// An incomplete last write, such as a power failure leaves behind, is discarded regardless of this setting.
 ///
-/// Allowed in every state; takes effect at dqlite_node_start, dqlite_node_recover_ext and
+/// May be called in any state, and takes effect at dqlite_node_start, dqlite_node_recover_ext and
 /// dqlite_node_describe_last_entry. Returns DQLITE_OK.
 ///
 /// Since 1.16.0.
@@ -470,11 +495,11 @@ pub unsafe extern "C" fn dqlite_node_set_auto_recovery(n: *mut NodeHandle, enabl
     unsafe { set(n, |node| node.set_auto_recovery(enabled)) }
 }
 
-/// Decides whether the node writes its snapshots as LZ4 frames. The default is true. The node can read
-/// snapshots of both kinds. C releases from 1.18.3 on read only the kind that they write themselves, so keep
-/// the default if you may go back to the C library.
+/// Sets whether the node compresses its snapshots with LZ4. The default is true. The node can read both
+/// compressed and uncompressed snapshots. C dqlite 1.18.3 and later can read only the kind that it writes
+/// itself, so keep the default if you may want to downgrade to C dqlite.
 ///
-/// Allowed in every state and from every thread; takes effect at the next snapshot. Returns DQLITE_OK.
+/// May be called in any state and from any thread, and takes effect at the next snapshot. Returns DQLITE_OK.
 ///
 /// Since 1.16.2.
 #[unsafe(no_mangle)]
@@ -483,17 +508,17 @@ pub unsafe extern "C" fn dqlite_node_set_snapshot_compression(n: *mut NodeHandle
     unsafe { set(n, |node| node.set_snapshot_compression(enabled)) }
 }
 
-/// Sets how long a statement that writes waits for other writers of the same database, in milliseconds. After
-/// that its client gets SQLITE_BUSY. The default is 0.
+/// Sets how long a write statement waits for other writers of the same database before it fails with
+/// SQLITE_BUSY, in milliseconds. The default is 0.
 ///
-/// Some waiting takes place even with 0:
+/// Even with a timeout of 0, a write waits in these cases:
 ///
-/// - An open transaction is waited for up to 15 s while its client stays active. After
-///   a pause of 5 ms, a statement with a timeout of 0 gets SQLITE_BUSY.
-/// - Each statement that is executing, or whose rows are being read, is waited for up to 15 s.
-/// - A backlog of commits is waited for until none has been committed for 15 s.
+/// - It waits up to 15 s for another client's open transaction, as long as that client stays active. If that
+///   client pauses for 5 ms, the write fails with SQLITE_BUSY.
+/// - It waits up to 15 s for each statement ahead of it that is executing or whose rows are being read.
+/// - It waits for a backlog of uncommitted transactions, unless none of them has been committed for 15 s.
 ///
-/// Allowed in every state and from every thread; takes effect at the next statement. Returns DQLITE_OK.
+/// May be called in any state and from any thread, and takes effect at the next statement. Returns DQLITE_OK.
 ///
 /// Since 1.18.2.
 #[unsafe(no_mangle)]
@@ -502,94 +527,102 @@ pub unsafe extern "C" fn dqlite_node_set_busy_timeout(n: *mut NodeHandle, msecs:
     unsafe { set(n, |node| node.set_busy_timeout(msecs)) }
 }
 
-/// Sets how long a client may send nothing while it has a transaction open, in milliseconds. The default is
-/// 0: there is no limit, as in C.
+/// Sets how long a client may stay idle while it has an open transaction, in milliseconds. The default is 0,
+/// which means no limit, as in C dqlite.
 ///
-/// After that time the node rolls the transaction back, so that others can write. The next request of the
-/// client fails with SQLITE_ABORT_ROLLBACK (516), and the node closes the connection. Later requests of the
-/// same transaction therefore have no effect. Independent of this setting, the node notices within 20 seconds
-/// if the host of a client has disappeared.
+/// After that time the node rolls the transaction back, so that other clients can write. The idle client's
+/// next request fails with SQLITE_ABORT_ROLLBACK (516), and the node then closes the connection, so later
+/// requests of the same transaction have no effect. Regardless of this setting, the node notices within 20
+/// seconds if a client's machine has disappeared.
 ///
-/// Allowed in every state and from every thread; takes effect at the next request of each client. Returns
+/// May be called in any state and from any thread, and takes effect at each client's next request. Returns
 /// DQLITE_OK.
 ///
-/// Not in C.
+/// Not in C dqlite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_set_transaction_timeout(n: *mut NodeHandle, msecs: c_uint) -> c_int {
     // SAFETY: the module's contract for handles.
     unsafe { set(n, |node| node.set_transaction_timeout(msecs)) }
 }
 
-/// Limits the memory that the work of all clients may take, in bytes. The default is 0: there is no budget. A
-/// request that would exceed the budget fails with SQLITE_NOMEM.
+/// Limits the total memory that the node uses to serve clients, in bytes. The default is 0, which means no
+/// limit. A request that would exceed the budget fails with SQLITE_NOMEM. The databases themselves do not
+/// count toward the budget.
 ///
-/// One half is for large requests, rows and transactions. The other half is for statements, sorting and
-/// temporary tables. The start makes that half the limit of sqlite3_hard_heap_limit64, which applies to the
-/// whole process, also after the stop. The databases themselves are no part of the budget.
+/// Half of the budget is for large requests, rows and transactions. The other half is for SQLite's
+/// statements, sorting and temporary tables. dqlite_node_start passes this second half to
+/// sqlite3_hard_heap_limit64. That limit applies to the whole process, and stays in force after the node has
+/// stopped.
 ///
-/// Returns DQLITE_OK, or DQLITE_MISUSE for less than 32 MiB or while the node runs.
+/// Returns DQLITE_OK, or DQLITE_MISUSE if `bytes` is neither 0 nor at least 32 MiB, or if the node is
+/// running.
 ///
-/// Not in C.
+/// Not in C dqlite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_set_memory_budget(n: *mut NodeHandle, bytes: u64) -> c_int {
     // SAFETY: the module's contract for handles.
     unsafe { set(n, |node| node.set_memory_budget(bytes)) }
 }
 
-/// Sets whether the node, while it leads, grants read leases to programs that run their own SQLite on the
-/// pages of a database. The default is true.
+/// Sets whether the node grants read leases while it is the leader. The default is true.
 ///
-/// With a lease, a program reads without a message, and a write waits for it for up to 150 ms if it is
-/// stopped or cut off. Without leases, each read transaction begins with a round trip, and nothing depends on
-/// the clocks of clients.
+/// Read leases concern only applications that run their own SQLite and fetch database pages from the cluster,
+/// through dqlite's SQLite extension or `dqlite mount`. A lease is the leader's promise that a database will
+/// not change for a short time, during which the application reads its cached pages without contacting the
+/// leader. In return, a write waits up to 150 ms if an application that holds a lease is suspended or
+/// unreachable. Without leases, each read transaction starts with a round trip to the leader, and nothing
+/// depends on the clocks of clients.
 ///
-/// Returns DQLITE_OK, or DQLITE_MISUSE while the node runs.
+/// Returns DQLITE_OK, or DQLITE_MISUSE if the node is running.
 ///
-/// Not in C.
+/// Not in C dqlite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_set_read_leases(n: *mut NodeHandle, enabled: bool) -> c_int {
     // SAFETY: the module's contract for handles.
     unsafe { set(n, |node| node.set_read_leases(enabled)) }
 }
 
-/// Sets whether transactions above 8 MiB are written to the log in pieces, so that other databases do not
-/// wait for them, and they need less memory. It takes effect if all servers that get the log have it.
+/// Enables or disables staging, which replicates a transaction of more than 8 MiB as several smaller log
+/// entries. A staged transaction needs less memory, and does not hold up the transactions of other databases.
+/// Staging takes effect only if it is enabled on all voters and stand-bys.
 ///
-/// C dqlite cannot read such a log. So the default is false, unless there is a memory budget. With false,
-/// only a transaction that C could not commit is staged, and a snapshot then replaces it in the log.
+/// C dqlite cannot read a log that contains a staged transaction. Staging is therefore disabled by default,
+/// unless a memory budget is set. While staging is disabled, a transaction is staged only if it is too large
+/// for C dqlite to commit, and a snapshot then replaces it in the log.
 ///
-/// Returns DQLITE_OK, or DQLITE_MISUSE while the node runs.
+/// Returns DQLITE_OK, or DQLITE_MISUSE if the node is running.
 ///
-/// Not in C.
+/// Not in C dqlite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_set_staging(n: *mut NodeHandle, enabled: bool) -> c_int {
     // SAFETY: the module's contract for handles.
     unsafe { set(n, |node| node.set_staging(enabled)) }
 }
 
-/// Sets within how many milliseconds the node reads its log and snapshots again, and replaces damaged ones
-/// from its memory; 0 disables this. The default is a day.
+/// Sets the period of the scrub, in milliseconds. Within each period, the node rereads its log and snapshot
+/// files, and replaces damaged files from the data in its memory. The default is one day, and 0 disables the
+/// scrub.
 ///
-/// Returns DQLITE_OK, or DQLITE_MISUSE while the node runs.
+/// Returns DQLITE_OK, or DQLITE_MISUSE if the node is running.
 ///
-/// Not in C.
+/// Not in C dqlite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_set_scrub_period(n: *mut NodeHandle, milliseconds: u64) -> c_int {
     // SAFETY: the module's contract for handles.
     unsafe { set(n, |node| node.set_scrub_period(std::time::Duration::from_millis(milliseconds))) }
 }
 
-/// Sets after how many milliseconds a request of a client is reported as slow; 0 disables these reports. The
-/// default is 1000.
+/// Sets the duration, in milliseconds, from which a client's request is reported as slow. The default is
+/// 1000, and 0 disables the reports.
 ///
-/// A report says how long the request has waited for other writers, for SQLite and for the commit. It is a
-/// line in the log and in the table `dqlite_events`, at most every 10 seconds. With `show_sql`, the default,
-/// the report and the table `dqlite_statements` contain the first 200 bytes of the SQL text.
+/// A report says how long the request waited for other writers, for SQLite and for the commit. It appears as
+/// a log line and in the table `dqlite_events`, at most once every 10 seconds. If `show_sql` is true, which
+/// is the default, the report and the table `dqlite_statements` contain the first 200 bytes of the SQL text.
 ///
-/// Allowed in every state and from every thread; takes effect at the next request of each client. Returns
+/// May be called in any state and from any thread, and takes effect at each client's next request. Returns
 /// DQLITE_OK.
 ///
-/// Not in C.
+/// Not in C dqlite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_set_slow_requests(
     n: *mut NodeHandle,
@@ -600,23 +633,27 @@ pub unsafe extern "C" fn dqlite_node_set_slow_requests(
     unsafe { set(n, |node| node.set_slow_requests(msecs, show_sql)) }
 }
 
-/// Makes the running node answer HTTP requests at `address`, a numeric `ip:port`: `/metrics` has its metrics
-/// in the format of Prometheus, `/healthz` says whether it works, and `/readyz` whether it is up to date.
+/// Makes the node serve HTTP on `address` while it runs. `address` is a numeric IP address with a port. The
+/// node answers these paths:
 ///
-/// Everybody who reaches the address can read the names of databases and servers. Strangers cannot delay the
-/// node there, but each other.
+/// - `/metrics` returns its metrics in the Prometheus format.
+/// - `/healthz` says whether the node is working.
+/// - `/readyz` says whether the node is up to date.
 ///
-/// Returns DQLITE_OK, DQLITE_MISUSE for NULL or while the node runs, or DQLITE_ERROR if the address is
-/// invalid or in use.
+/// There is no authentication: anyone who can reach the address can read the names of databases and servers.
+/// HTTP clients can delay each other, but cannot delay the node.
 ///
-/// Not in C.
+/// Returns DQLITE_OK; DQLITE_MISUSE if `address` is NULL or the node is running; or DQLITE_ERROR if the
+/// address is invalid or in use.
+///
+/// Not in C dqlite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_set_metrics_address(
     n: *mut NodeHandle,
     address: *const c_char,
 ) -> c_int {
     let body = |handle: &NodeHandle| {
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         let address = unsafe { text(address, "address") }?;
         Ok(handle.node()?.set_metrics_address(address)?)
     };
@@ -624,36 +661,42 @@ pub unsafe extern "C" fn dqlite_node_set_metrics_address(
     unsafe { call(n, body) }
 }
 
-/// Lets databases be larger than memory. Only their newest pages and those of transactions in flight stay in
-/// memory. The others are in a file without a name in the data directory, and the system caches them as
-/// memory allows. Without this setting, which is the default, databases are in memory.
+/// Enables disk mode, in which databases may be larger than memory. By default, databases are kept entirely
+/// in memory.
 ///
-/// The log and the snapshots make databases durable in both modes. The file takes as much space as the
-/// databases, and each change is written to it as well. If the disk is full, writes fail with SQLITE_FULL.
+/// In disk mode, only recently written pages and the pages of transactions in progress stay in memory. All
+/// other pages are in an unnamed temporary file in the data directory, which the kernel caches as memory
+/// allows. That file is as large as the databases, and every change is written to it as well as to the log.
+/// If the disk is full, writes fail with SQLITE_FULL. Durability comes from the log and the snapshots in both
+/// modes.
 ///
-/// Returns DQLITE_OK, or DQLITE_MISUSE while the node runs.
+/// Returns DQLITE_OK, or DQLITE_MISUSE if the node is running.
 ///
-/// Since 1.13.0; removed from C in 1.18.3.
+/// Since 1.13.0. C dqlite removed the function in 1.18.3.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_enable_disk_mode(n: *mut NodeHandle) -> c_int {
     // SAFETY: the module's contract for handles.
     unsafe { set(n, RawNode::enable_disk_mode) }
 }
 
-/// Starts the node: locks and loads the data directory, starts the threads, and listens for connections.
+/// Starts the node: locks and loads the data directory, starts the node's threads, and listens for
+/// connections.
 ///
-/// The function returns when clients can connect. At that time the cluster may not have a leader yet. The
-/// duration depends on the size of the newest snapshot and of the log. If a start fails, the node is
-/// unchanged and the start may be retried. After a stop, create another node.
+/// The function returns as soon as clients can connect, even if the cluster has no leader yet. How long that
+/// takes depends on the size of the newest snapshot and of the log. If the start fails, the node is unchanged
+/// and the call may be retried. A stopped node cannot be started again; create a new node instead.
 ///
 /// Returns:
 ///
-/// - DQLITE_OK. dqlite_node_errmsg may have a warning: the data directory belongs to another id or address,
-///   or damaged files were set aside. A wrong id and damage are also reported on standard error.
-/// - DQLITE_ERROR if a node uses the directory already, which may be this one ("couldn't lock the raft
-///   directory"); if files are damaged ("raft_start(): io: ..." with the name of the file; the program
-///   `dqlite check` says what to do); or if the node cannot listen on its address.
-/// - DQLITE_MISUSE if there is no bind address, or after dqlite_node_stop.
+/// - DQLITE_OK on success. dqlite_node_errmsg may then return a warning that the data directory belongs to
+///   another id or address, or that damaged files were moved aside. Warnings about a wrong id and about
+///   damage are also printed to standard error.
+/// - DQLITE_ERROR if a node, possibly this one, is already using the directory. The message contains
+///   "couldn't lock the raft directory".
+/// - DQLITE_ERROR if files are damaged. The message starts with "raft_start(): io:" and names the file. The
+///   command `dqlite check` says what to do.
+/// - DQLITE_ERROR if the node cannot listen on its address.
+/// - DQLITE_MISUSE if no bind address is set, or if the node has been stopped.
 ///
 /// Since 1.0.0.
 #[unsafe(no_mangle)]
@@ -667,30 +710,31 @@ pub unsafe extern "C" fn dqlite_node_start(n: *mut NodeHandle) -> c_int {
     unsafe { call(n, body) }
 }
 
-/// Stops the node: interrupts statements, rolls back open transactions, closes the connections, completes the
-/// files, ends the threads, and unlocks the data directory. A write whose client got no answer may have been
-/// committed or not.
+/// Stops the node: interrupts running statements, rolls back open transactions, closes all connections,
+/// finishes writing its files, ends its threads, and unlocks the data directory. A write whose client
+/// received no reply may or may not have been committed.
 ///
-/// Call dqlite_node_handover first, so that another server becomes the leader without an election timeout.
-/// Any thread may call dqlite_node_stop, also while dqlite_node_handover blocks. If several threads call it
-/// at once, one of them stops the node.
+/// Call dqlite_node_handover first, so that another server becomes the leader without waiting for an election
+/// timeout. Any thread may call dqlite_node_stop, even while dqlite_node_handover is blocking. If several
+/// threads call it at once, one of them stops the node.
 ///
 /// Returns:
 ///
-/// - DQLITE_OK.
-/// - DQLITE_ERROR if the node had stopped working before, because of a failed disk or an internal error.
-///   dqlite_node_errmsg has the reason. The node is stopped now, and acknowledged transactions are safe.
-/// - DQLITE_ERROR if something is still running after 10 seconds, see below.
-/// - DQLITE_MISUSE if the node does not run. In a forked child process, this function and all others return
-///   DQLITE_MISUSE for the nodes of the parent, and change nothing.
+/// - DQLITE_OK on success.
+/// - DQLITE_ERROR if the node had already halted because of a disk failure or an internal error.
+///   dqlite_node_errmsg gives the reason. The node is stopped, and acknowledged transactions are safe.
+/// - DQLITE_ERROR if part of the node is still running after 10 seconds; see below.
+/// - DQLITE_MISUSE if the node is not running. In a forked child process, this function and all others return
+///   DQLITE_MISUSE for the parent's nodes, and change nothing.
 ///
-/// Three things cannot be interrupted: a call of the connect function, a single instruction of SQLite, and a
-/// disk that does not respond. If one of them lasts longer than 10 seconds, the function returns DQLITE_ERROR
-/// and dqlite_node_errmsg names it ("the node takes no part any more, but is not gone: ..."). The threads
-/// concerned end by themselves later, and own all the memory that they use. The program may call
-/// dqlite_node_destroy. It may also start another node on the directory, unless the text says that the
-/// directory stays locked. The connect function with its argument, and SQL functions of the host program,
-/// must then stay valid until the process ends.
+/// Three things cannot be interrupted: a call of the connect function, a single instruction of SQLite's
+/// virtual machine, and I/O on a disk that does not respond. If one of these takes longer than 10 seconds,
+/// the function returns DQLITE_ERROR, and dqlite_node_errmsg names the cause ("the node takes no part any
+/// more, but is not gone: ..."). The affected threads end by themselves later, and own all the memory that
+/// they use, so the application may call dqlite_node_destroy. It may also start another node on the same
+/// directory, unless the message says that the directory stays locked. After this error, the connect
+/// function, its argument, and any SQL functions that the application has registered must stay valid until
+/// the process exits.
 ///
 /// Since 1.0.0.
 #[unsafe(no_mangle)]
@@ -699,19 +743,20 @@ pub unsafe extern "C" fn dqlite_node_stop(n: *mut NodeHandle) -> c_int {
     unsafe { set(n, RawNode::stop) }
 }
 
-/// Gives up the duties of the node before dqlite_node_stop. Another voter becomes the leader. Then a stand-by
-/// or spare takes over the role of this node, which becomes a spare. The function also ends role management
-/// on this node.
+/// Hands the node's responsibilities to other servers, in preparation for dqlite_node_stop. If the node is
+/// the leader, another voter becomes the leader. Then a stand-by or a spare takes over the node's role, and
+/// the node becomes a spare. The function also turns off role management on this node.
 ///
-/// With role management, one of only two voters becomes a stand-by if nobody can take over its role, so that
-/// the other one can go on alone. It gets the vote back after its next start.
+/// If role management is enabled, the node is one of only two voters, and no server can take over its role,
+/// the node becomes a stand-by. The other voter can then continue alone. The node becomes a voter again after
+/// its next start.
 ///
-/// It blocks for at most 16 seconds. Any thread may call it; dqlite_node_stop interrupts it.
+/// The function blocks for at most 16 seconds. Any thread may call it, and dqlite_node_stop interrupts it.
 ///
-/// Returns DQLITE_OK if the node has no duties any more. Returns DQLITE_ERROR if it kept one;
-/// dqlite_node_errmsg says which and why. For instance, if all servers are voters, the leadership moves but
-/// nobody can take over the role. The node may be stopped in both cases. Returns DQLITE_MISUSE if the node
-/// does not run.
+/// Returns DQLITE_OK if everything was handed over. Returns DQLITE_ERROR if the node had to keep the
+/// leadership or its role; dqlite_node_errmsg says which and why. For example, if all servers are voters, the
+/// leadership moves but no server can take over the role. In both cases the node may be stopped afterwards.
+/// Returns DQLITE_MISUSE if the node is not running.
 ///
 /// Since 1.15.0.
 #[unsafe(no_mangle)]
@@ -720,7 +765,7 @@ pub unsafe extern "C" fn dqlite_node_handover(n: *mut NodeHandle) -> c_int {
     unsafe { set(n, RawNode::handover) }
 }
 
-/// Does the same as dqlite_node_recover_ext and makes all servers voters.
+/// Like dqlite_node_recover_ext, but makes every listed server a voter.
 ///
 /// Deprecated. Since 1.1.0.
 #[unsafe(no_mangle)]
@@ -739,26 +784,30 @@ pub unsafe extern "C" fn dqlite_node_recover(
     unsafe { call(n, body) }
 }
 
-/// Replaces the list of servers in a data directory. Use it when a cluster has lost so many servers that the
-/// others cannot elect a leader. The node must not run. The id and the address that it was created with do
-/// not matter.
+/// Forces a new cluster configuration (the list of servers) into the node's data directory. Use this function
+/// when a cluster has lost so many servers that the remaining ones cannot elect a leader. The node must not
+/// be running. The id and the address with which the node was created do not matter.
 ///
-/// 1. Stop all servers. Among the remaining data directories choose the one with the newest last entry, see
-///    dqlite_node_describe_last_entry. Transactions that only other directories have are lost.
-/// 2. Call this function for the chosen directory with the new list of servers. At least one of them must be
-///    a voter.
-/// 3. Start each other server of the list with a copy of this directory. Or leave it out of the list, start
-///    it with an empty directory, and add it to the cluster later. Never start a server with its old
-///    directory: it can bring back what the recovery dropped.
+/// To recover a cluster:
 ///
-/// The function appends the new list to the log, in a new term. Each call appends it again. Afterwards the
-/// same node may be started. The program `dqlite recover` does the same and chooses the directory itself.
+/// 1. Stop all servers. Among the remaining data directories, choose the one with the newest last entry (see
+///    dqlite_node_describe_last_entry). Transactions that exist only in other directories will be lost.
+/// 2. Call this function on the chosen directory, with the new list of servers. At least one server must be a
+///    voter.
+/// 3. Start every other server in the list with a copy of the chosen directory. Alternatively, leave a server
+///    out of the list, start it with an empty directory, and add it to the cluster later. Never start a
+///    server with its old directory, because that can bring back what the recovery has discarded.
 ///
-/// `infos` is an array of `n_info` elements. Each element is as long as its `size` says.
+/// The function appends the new configuration to the log, in a new term. Every call appends another entry.
+/// The same node may be started afterwards. The command `dqlite recover` does the same, and also chooses the
+/// directory for you.
+///
+/// `infos` is an array of `n_info` elements. The `size` field of each element gives the length of that
+/// element.
 ///
 /// Returns DQLITE_OK; DQLITE_ERROR if the directory is in use or cannot be loaded ("raft_recover(): ...");
-/// DQLITE_MISUSE if the list is empty or has an invalid id, address, role or size; DQLITE_NOMEM if `n_info`
-/// is negative.
+/// DQLITE_MISUSE if the list is empty or contains an invalid id, address, role or size; or DQLITE_NOMEM if
+/// `n_info` is negative.
 ///
 /// Since 1.9.0.
 #[unsafe(no_mangle)]
@@ -778,18 +827,20 @@ pub unsafe extern "C" fn dqlite_node_recover_ext(
     unsafe { call(n, body) }
 }
 
-/// Returns index and term of the last entry in the log. The node must not have been started. For an empty log
-/// both are 0. The function changes no file.
+/// Stores the index and the term of the last entry in the node's log in `*last_entry_index` and
+/// `*last_entry_term`. Both are 0 if the log is empty. The node must not have been started. The function
+/// changes no file.
 ///
-/// To recover a cluster, compare the data directories: use the one with the highest term, and among those
-/// with the same term the one with the highest index. There is one exception: if dqlite_node_recover_ext of
-/// the C library was used on a directory, its last entry has term 1 and it is the newest.
+/// Use this function to choose the data directory from which to recover a cluster. Choose the directory with
+/// the highest term and, among those with the same term, the highest index. There is one exception: if C
+/// dqlite's dqlite_node_recover_ext has been run on a directory, its last entry has term 1, and that
+/// directory is nevertheless the newest.
 ///
-/// If the end of the log is damaged, the result is the last entry that a start would keep. With
-/// dqlite_node_set_auto_recovery off, damage is an error.
+/// If the end of the log is damaged, the result is the last entry that a start would keep. If
+/// dqlite_node_set_auto_recovery has disabled repairs, such damage is an error.
 ///
-/// Returns DQLITE_OK; DQLITE_ERROR if the log is damaged or the directory is in use; DQLITE_MISUSE if a
-/// pointer is NULL or the node was started. After a failure nothing is stored.
+/// Returns DQLITE_OK; DQLITE_ERROR if the log is damaged or the directory is in use; or DQLITE_MISUSE if a
+/// pointer is NULL or the node has been started. After a failure nothing is stored.
 ///
 /// Since 1.17.0.
 #[unsafe(no_mangle)]

@@ -1,10 +1,16 @@
-//! Objects of the C client. C gets a number in the form of a pointer, and this table has the object behind
-//! it. A number is never used again, so a closed or invented handle is found out without touching its memory.
+//! Maps the client and statement handles of the C API to their Rust objects, so that a stale handle is an
+//! error rather than a crash.
 //!
-//! An object stays in memory while a call uses it, also if another thread closes it meanwhile.
+//! If a `dqlite_client *` were a real pointer, using it after `dqlite_client_close` would be a use after
+//! free. That can happen even in a careful application, where one thread interrupts a client while another
+//! thread closes it. So a handle is only a number that is cast to a pointer, and a global table maps the
+//! number to the object. Numbers are never reused, so a closed or invented handle is simply not found. The
+//! objects are reference-counted: a call in progress keeps its object alive even if another thread closes the
+//! handle.
 //!
-//! A forked child starts with an empty table. Threads of the parent may have held any lock at that moment,
-//! and the sockets belong to the parent, so the child neither looks at the inherited objects nor drops them.
+//! After `fork`, the child starts with an empty table. Threads of the parent may have held any lock at that
+//! moment, and the sockets still belong to the parent. The child therefore neither uses nor drops the
+//! inherited objects.
 
 use std::cell::UnsafeCell;
 use std::collections::BTreeMap;
@@ -18,35 +24,37 @@ use super::{ERROR, Failure, MISUSE, ShownText, catch};
 use crate::client::c_session::{CSession, Interrupter, Interruption, PreparedStatement};
 use crate::client::{Error, Row};
 
-/// Values of the codes in `dqlite_client.h`.
+/// The values of the `DQLITE_CLIENT_*` result codes in `dqlite_client.h`.
 pub(super) const ROW: c_int = 100;
 pub(super) const DONE: c_int = 101;
 const NOT_COMMITTED: c_int = 102;
 const UNKNOWN: c_int = 103;
 
-/// Object behind a `dqlite_client`.
+/// The object to which a `dqlite_client` handle refers.
 #[derive(Default)]
 pub(super) struct Connected {
-    /// Session, which one thread uses at a time. `None` after the client was closed.
+    /// The session, which one thread uses at a time. `None` after the client was closed.
     pub session: Mutex<Option<CSession>>,
     pub interrupter: Interrupter,
     pub failure: Mutex<Problem>,
     pub shown_failure: ShownText,
 }
 
-/// Object behind a `dqlite_client_stmt`.
+/// The object to which a `dqlite_client_stmt` handle refers.
 pub(super) struct Prepared {
     pub client: Arc<Connected>,
     pub execution: Mutex<Execution>,
 }
 
-/// Statement with its current row.
+/// A prepared statement with its current row, and the strings that have been returned to the application.
 pub(super) struct Execution {
     pub statement: PreparedStatement,
     pub row: Option<Row>,
-    /// All names of each column that C has seen, with a NUL at the end.
+    /// For each column, every NUL-terminated name that has been returned to the application. The names must
+    /// stay valid until the statement is finalized.
     pub names: Vec<Vec<Box<[u8]>>>,
-    /// Texts of the row, with a NUL at the end, in the form in which C has seen them.
+    /// For each column of the current row, the NUL-terminated text that has been returned to the application,
+    /// if any.
     pub texts: Vec<Option<Box<[u8]>>>,
 }
 
@@ -56,40 +64,45 @@ enum Object {
     Statement(Arc<Prepared>),
 }
 
-/// Error of a call.
+/// The error of a client call: the code to return, and the values for `dqlite_client_errcode` and
+/// `dqlite_client_errmsg`.
 #[derive(Debug, Default)]
 pub(super) struct Problem {
     pub code: c_int,
-    /// Extended result code of SQLite, or 0.
+    /// SQLite's extended result code, or 0 if the error did not come from SQLite.
     pub sql_code: c_int,
     pub text: String,
 }
 
-/// Objects by their handles. The lock is that of the standard library, which has no state outside of itself.
+/// The table of all open objects, keyed by handle. It uses the `RwLock` of the standard library, which keeps
+/// no state outside of itself and so can be overwritten after `fork`.
 struct Table(UnsafeCell<RwLock<BTreeMap<usize, Object>>>);
 
-// SAFETY: threads share only the lock. `forget_objects` replaces it while the process has a single thread.
+// SAFETY: threads only share references to the lock. `forget_objects` overwrites the lock, but only while the
+// process has a single thread.
 unsafe impl Sync for Table {}
 
 static OBJECTS: Table = Table(UnsafeCell::new(RwLock::new(BTreeMap::new())));
 static LAST_HANDLE: AtomicUsize = AtomicUsize::new(0);
-/// Value of [`LAST_HANDLE`] when this process was forked.
+/// The value of [`LAST_HANDLE`] when this process was forked. Handles up to this value belong to the parent.
 static LAST_INHERITED: AtomicUsize = AtomicUsize::new(0);
 
-/// Runs in the child after each fork.
+/// Replaces the table with an empty one. Runs in the child after each `fork`.
 extern "C" fn forget_objects() {
     LAST_INHERITED.store(LAST_HANDLE.load(Ordering::Relaxed), Ordering::Relaxed);
-    // SAFETY: the only thread of the child is inside of `fork`, which no holder of the lock calls. So nothing
-    // refers to the old table, which is not dropped.
+    // SAFETY: the child's only thread is inside `fork`, which is never called while the table is in use. So
+    // nothing refers to the old table, which is leaked rather than dropped.
     unsafe { OBJECTS.0.get().write(RwLock::new(BTreeMap::new())) };
 }
 
-/// Returns the table. Must not be kept beyond one look-up or change.
+/// Returns the table. The reference must be used for a single lookup or change and not kept, because `fork`
+/// replaces the table.
 fn objects() -> &'static RwLock<BTreeMap<usize, Object>> {
-    // A `Once` would block a child that is forked while it runs. A second registration does no harm.
+    // Not a `Once`, which would block forever in a child that is forked during the initialization.
+    // Registering the handler twice is harmless.
     static IS_WATCHED: AtomicBool = AtomicBool::new(false);
     if !IS_WATCHED.load(Ordering::Acquire) {
-        // SAFETY: the function stays loaded with the library, and neither locks nor allocates.
+        // SAFETY: the handler stays loaded as long as the library, and neither locks nor allocates.
         let code = unsafe { libc::pthread_atfork(None, None, Some(forget_objects)) };
         IS_WATCHED.store(code == 0, Ordering::Release);
     }
@@ -127,24 +140,24 @@ impl From<Error> for Problem {
 }
 
 fn add<T>(object: Object) -> *mut T {
-    // A multiple of the word size, as for any other pointer.
+    // Make the handle a multiple of the word size, so that it looks like an ordinary aligned pointer.
     let handle = LAST_HANDLE.fetch_add(size_of::<usize>(), Ordering::Relaxed) + size_of::<usize>();
     objects().write().unwrap_or_else(PoisonError::into_inner).insert(handle, object);
     std::ptr::without_provenance_mut(handle)
 }
 
-/// Adds a client with its session and returns its handle.
+/// Registers a new client with `session`, and returns its handle.
 pub(super) fn add_client<T>(session: CSession) -> *mut T {
     add(Object::Client(Arc::new(Connected { session: Mutex::new(Some(session)), ..Connected::default() })))
 }
 
-/// Adds a statement and returns its handle.
+/// Registers a new statement of `client`, and returns its handle.
 pub(super) fn add_statement<T>(client: Arc<Connected>, statement: PreparedStatement) -> *mut T {
     let execution = Execution { statement, row: None, names: Vec::new(), texts: Vec::new() };
     add(Object::Statement(Arc::new(Prepared { client, execution: Mutex::new(execution) })))
 }
 
-/// Returns the client of a handle, or `None` if it is not open.
+/// Returns the client for `handle`, or `None` if the handle is not an open client.
 pub(super) fn client<T>(handle: *const T) -> Option<Arc<Connected>> {
     match find(handle) {
         Some(Object::Client(client)) => Some(client),
@@ -152,7 +165,7 @@ pub(super) fn client<T>(handle: *const T) -> Option<Arc<Connected>> {
     }
 }
 
-/// Returns the statement of a handle, or `None` if it does not exist.
+/// Returns the statement for `handle`, or `None` if the handle is not an open statement.
 pub(super) fn statement<T>(handle: *const T) -> Option<Arc<Prepared>> {
     match find(handle) {
         Some(Object::Statement(statement)) => Some(statement),
@@ -160,15 +173,16 @@ pub(super) fn statement<T>(handle: *const T) -> Option<Arc<Prepared>> {
     }
 }
 
-/// Removes an object, so that its handle is invalid.
+/// Removes an object from the table, which makes its handle invalid.
 pub(super) fn remove<T>(handle: *const T) {
     let removed = objects().write().unwrap_or_else(PoisonError::into_inner).remove(&handle.addr());
-    // Its memory is freed without the lock, because this may take a moment.
+    // Drop the object after the table's lock is released, because dropping may take a moment.
     drop(removed);
 }
 
 impl Connected {
-    /// Calls a function with the session, and stores the error if it fails.
+    /// Locks the session and calls `body` with it. After an error or a panic, stores the details for
+    /// `dqlite_client_errmsg` and returns the error code.
     pub fn call<T>(
         &self,
         body: impl FnOnce(&mut CSession, Interruption<'_>) -> Result<T, Problem>,
@@ -182,7 +196,8 @@ impl Connected {
         result.map_err(|problem| self.note(problem))
     }
 
-    /// Locks the session for a call. Refuses it if another thread is inside of one.
+    /// Locks the session for one call, without waiting. Fails if another thread is using the client, or if
+    /// the caller runs inside a tokio runtime, which must not be blocked.
     pub fn lock(&self) -> Result<MutexGuard<'_, Option<CSession>>, Problem> {
         if tokio::runtime::Handle::try_current().is_ok() {
             return Err(Problem::misuse("a task of an async runtime must not wait for the client"));
@@ -191,7 +206,7 @@ impl Connected {
         session.ok_or_else(|| Problem::misuse("another thread uses the client at this moment"))
     }
 
-    /// Stores the error of a call and returns its code.
+    /// Stores `problem` as the client's last error, and returns its code.
     pub fn note(&self, problem: Problem) -> c_int {
         let code = problem.code;
         *self.failure.lock() = problem;
@@ -204,7 +219,7 @@ fn open(session: &mut Option<CSession>) -> Result<&mut CSession, Problem> {
     session.as_mut().ok_or_else(|| Problem::misuse("the client of the statement was closed"))
 }
 
-/// Returns why a handle has no client.
+/// Returns the error message for a handle that is not an open client.
 pub(super) fn why_no_client<T>(handle: *const T) -> &'static CStr {
     match (1..=LAST_INHERITED.load(Ordering::Relaxed)).contains(&handle.addr()) {
         true => c"the client was opened by another process, of which this is a fork",
@@ -212,7 +227,7 @@ pub(super) fn why_no_client<T>(handle: *const T) -> &'static CStr {
     }
 }
 
-/// Error of a call whose handle is NULL, closed or of another type.
+/// Returns the error for the argument `name`, a handle that is NULL, closed or of the wrong type.
 pub(super) fn no_object(name: &str) -> Problem {
     Problem::misuse(&format!("{name} is NULL, or was closed"))
 }

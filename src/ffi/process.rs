@@ -1,4 +1,13 @@
-//! Keeps the library from disturbing the process of a C program: signals and `fork`.
+//! Keeps the library's threads from interfering with the signals and `fork` calls of the C application that
+//! embeds it.
+//!
+//! The kernel may deliver a process-directed signal to any thread that does not block it. An application that
+//! waits for `SIGTERM` with `sigwait`, for example, would miss the signal if one of our threads received it.
+//! So all our threads block signals, except those that report a fault of the thread itself. A new thread
+//! inherits the signal mask of its creator, so the mask is in place before the thread runs.
+//!
+//! The module also registers `fork` handlers for the host name resolver, so that a child process does not
+//! inherit the resolver's lock in a locked state.
 
 use std::mem::MaybeUninit;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,14 +15,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::host;
 use crate::net::resolver;
 
-/// Signals with which a thread reports its own fault. If they were blocked, the process would die without the
-/// handler of the program.
+/// Signals that report a fault of the current thread. They stay unblocked, because a fault with its signal
+/// blocked kills the process without running the application's handler.
 const FAULTS: [libc::c_int; 6] =
     [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGTRAP, libc::SIGSYS];
 
-/// Prepares the process. Precedes everything that may start a thread.
+/// Installs the signal blocker and the `fork` handlers, once. Must be called before anything that may start a
+/// thread.
 pub(super) fn prepare() {
-    // A `Once` would block a child that is forked while it runs. A second registration does no harm.
+    // Not a `Once`, which would block forever in a child that is forked during the initialization.
+    // Registering the handlers twice is harmless.
     static IS_PREPARED: AtomicBool = AtomicBool::new(false);
     if !IS_PREPARED.load(Ordering::Acquire) {
         host::set_signal_blocker(without_signals);
@@ -23,25 +34,28 @@ pub(super) fn prepare() {
     }
 }
 
-/// Runs a call that starts threads, which inherit the signal mask of their creator. Without a thread for it,
-/// the call itself finds out what the system refuses, and says so.
+/// Runs `call` on a temporary thread that blocks signals, so that every thread that `call` starts inherits
+/// that signal mask.
+///
+/// If the temporary thread cannot be started, runs `call` on the current thread. `call` then meets the same
+/// system limit itself, and reports it.
 pub(super) fn run_starting_threads<T: Send>(call: impl Fn() -> T + Sync) -> T {
     prepare();
     host::occupy_standard_descriptors();
     host::run_on_own_thread("dqlite/start", &call).unwrap_or_else(|_| call())
 }
 
-/// Blocks all signals but [`FAULTS`] in this thread, and returns its previous mask.
+/// Blocks all signals except [`FAULTS`] in this thread, and returns the previous signal mask.
 pub(super) fn block_signals() -> libc::sigset_t {
     let mut blocked = MaybeUninit::zeroed();
     let mut before = MaybeUninit::zeroed();
-    // SAFETY: the set is writable.
+    // SAFETY: `blocked` is writable.
     unsafe { libc::sigfillset(blocked.as_mut_ptr()) };
     for fault in FAULTS {
-        // SAFETY: the set was filled above.
+        // SAFETY: `blocked` was initialized above.
         unsafe { libc::sigdelset(blocked.as_mut_ptr(), fault) };
     }
-    // SAFETY: the first set is filled, and the second is writable.
+    // SAFETY: `blocked` is initialized, and `before` is writable.
     unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, blocked.as_ptr(), before.as_mut_ptr()) };
     // SAFETY: a signal set is plain data, for which zeros are a valid value.
     unsafe { before.assume_init() }
@@ -50,7 +64,7 @@ pub(super) fn block_signals() -> libc::sigset_t {
 fn without_signals(start: &mut dyn FnMut()) {
     let before = block_signals();
     start();
-    // SAFETY: the set is initialised, and the old mask is not asked for.
+    // SAFETY: `before` is initialized, and a null pointer for the old mask is allowed.
     unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &before, std::ptr::null_mut()) };
 }
 

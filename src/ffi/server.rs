@@ -1,5 +1,13 @@
-//! `dqlite_server`: C API of [`Server`]. The text of an error stays in the handle. It is also written to the
-//! log, because programs for the C library cannot ask for it.
+//! Implements the `dqlite_server_*` functions of the C API, which run a node that bootstraps or joins its
+//! cluster by itself.
+//!
+//! With the lower-level `dqlite_node_*` functions, the application has to choose the server's id and have a
+//! client add the server to the cluster. A `dqlite_server` does both automatically. Each function here
+//! converts its arguments and calls a method of [`Server`].
+//!
+//! The message of an error is stored in the handle, for `dqlite_server_errmsg`. The message is also logged,
+//! because Canonical's original C implementation lacks that function, so applications that were written for
+//! it would never see the message.
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
 
@@ -14,12 +22,12 @@ use super::tracing::enable_if_asked;
 use super::{Failure, Handle, OK, ShownText, catch, give, guarded, object, take, text};
 use crate::member::server::{self, Server};
 
-/// A server: a node that creates or joins its cluster by itself. It remembers the other servers in files of
-/// its own. Unlike a node it may be started again after a stop.
+/// A server: a node that bootstraps or joins its cluster by itself, and remembers its own id and the other
+/// servers in files in its directory. Unlike a dqlite_node, a server may be started again after a stop.
 ///
-/// Functions of type int return DQLITE_OK, DQLITE_ERROR, or DQLITE_MISUSE if the handle or a required pointer
-/// is NULL. dqlite_server_errmsg returns the reason of an error. All functions may be called from every
-/// thread.
+/// The dqlite_server functions that return int return DQLITE_OK on success, DQLITE_ERROR on failure, and
+/// DQLITE_MISUSE if the handle or a required pointer is NULL. dqlite_server_errmsg returns the reason for an
+/// error. All functions may be called from any thread.
 ///
 /// Since 1.15.1.
 pub struct ServerHandle {
@@ -39,7 +47,8 @@ impl From<server::Error> for Failure {
     }
 }
 
-/// Calls the body of an exported function with the object, and stores and logs an error.
+/// Runs the body of an exported function on a server handle, and returns the result code. The message of an
+/// error or a panic is logged and stored in the handle.
 ///
 /// # Safety
 /// `handle` must follow the module's contract for handles.
@@ -63,7 +72,7 @@ unsafe fn call(handle: *const ServerHandle, body: impl FnOnce(&Server) -> Result
     }
 }
 
-/// Does the same as [`call`] for a setter that cannot fail.
+/// Like [`call`], for a setter that cannot fail.
 ///
 /// # Safety
 /// `handle` must follow the module's contract for handles.
@@ -76,11 +85,11 @@ unsafe fn set(handle: *const ServerHandle, setter: impl FnOnce(&Server)) -> c_in
     unsafe { call(handle, body) }
 }
 
-/// Creates a server that keeps its files in the existing directory `path`. The function reads and writes no
-/// file yet. It copies `path` and stores a handle in `*server`, which the caller must pass to
-/// dqlite_server_destroy.
+/// Creates a server that will keep its files in the existing directory `path`, and stores its handle in
+/// `*server`. The function copies `path`, and does not read or write any file yet. The caller must pass the
+/// handle to dqlite_server_destroy.
 ///
-/// Returns DQLITE_OK. Returns DQLITE_MISUSE and stores no handle if an argument is NULL.
+/// Returns DQLITE_OK. If an argument is NULL, returns DQLITE_MISUSE and stores no handle.
 ///
 /// Since 1.15.1.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
@@ -90,7 +99,7 @@ pub unsafe extern "C" fn dqlite_server_create(path: *const c_char, server: *mut 
         if server.is_null() {
             return Err(Failure::misuse("server is NULL"));
         }
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         let path = unsafe { super::path(path, "path") }?;
         let handle = ServerHandle {
             server: Server::new(path),
@@ -103,27 +112,27 @@ pub unsafe extern "C" fn dqlite_server_create(path: *const c_char, server: *mut 
     })
 }
 
-/// Destroys a server. If it still runs, the function stops it first. It may be called in every state, but not
-/// while another thread uses the handle. NULL is allowed.
+/// Destroys a server, after stopping it if it is still running. May be called in any state, but not while
+/// another thread is using the handle. Passing NULL does nothing.
 ///
 /// Since 1.15.1.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_destroy(server: *mut ServerHandle) {
     guarded(|| {
-        // SAFETY: the module's contract for handles. After this call, the handle is not used.
+        // SAFETY: the module's contract for handles. The application does not use the handle after this call.
         drop(unsafe { take(server) });
         Ok(())
     })
 }
 
-/// Returns the reason of the last call on this server that failed, in English. The result is "" if no call
-/// has failed, and "server is NULL" if `server` is NULL. A call that succeeds does not clear the text.
+/// Returns an English message that describes the most recent failed call on this server. Returns "" if no
+/// call has failed, and "server is NULL" if `server` is NULL. A successful call does not clear the message.
 ///
-/// The string belongs to the server. It is valid until the next call of this function on the server, or until
+/// The string belongs to the server. It is valid until this function is called again on the server, or until
 /// the server is destroyed.
 ///
-/// Not in C.
+/// Not in C dqlite.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_errmsg(server: *mut ServerHandle) -> *const c_char {
@@ -138,14 +147,22 @@ pub unsafe extern "C" fn dqlite_server_errmsg(server: *mut ServerHandle) -> *con
     })
 }
 
-/// Sets the address at which the other servers reach this one, in the form of dqlite_node_set_bind_address
-/// or as "NAME:PORT". It is required before the first start. Later starts keep the stored address, unless the
-/// server has moved: this machine does not have that address, or the new one is also the bind address, or the
-/// list of dqlite_server_set_cluster has only the new one.
-/// The name of a host is looked up for each connection. Servers of the C library accept numbers only.
+/// Sets the address at which the other servers reach this server. This call is required before the first
+/// start.
 ///
-/// This setting and the others may be changed at any time. They take effect at the next start, which also
-/// checks their values.
+/// `address` has one of the forms that dqlite_node_set_bind_address accepts, or is "HOSTNAME:PORT". A host
+/// name is looked up for each connection. Servers that run C dqlite accept only numeric addresses.
+///
+/// The first start stores the address in the server's directory. If a later start is given a different
+/// address, the server keeps the stored one, unless one of these signs shows that its address has really
+/// changed:
+///
+/// - The new address is also the address of dqlite_server_set_bind_address.
+/// - The list of dqlite_server_set_cluster contains the new address, but not the stored one.
+/// - The stored address does not belong to this machine, and no connect function is set.
+///
+/// This setting, like all other settings of a server, may be changed at any time. Settings take effect at the
+/// next start, which also validates them.
 ///
 /// Since 1.15.1.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
@@ -155,7 +172,7 @@ pub unsafe extern "C" fn dqlite_server_set_address(
     address: *const c_char,
 ) -> c_int {
     let body = |server: &Server| {
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         server.set_address(unsafe { text(address, "address") }?);
         Ok(())
     };
@@ -163,9 +180,9 @@ pub unsafe extern "C" fn dqlite_server_set_address(
     unsafe { call(server, body) }
 }
 
-/// Makes the first start create a new cluster with this server as its only voter. The default is false. Later
-/// starts return to the existing cluster and ignore the setting. It cannot be combined with
-/// dqlite_server_set_auto_join.
+/// If `on` is true, the first start bootstraps a new cluster with this server as its only voter. The default
+/// is false. Later starts ignore the setting and rejoin the existing cluster. The setting cannot be combined
+/// with dqlite_server_set_auto_join.
 ///
 /// Since 1.15.1.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
@@ -175,12 +192,12 @@ pub unsafe extern "C" fn dqlite_server_set_auto_bootstrap(server: *mut ServerHan
     unsafe { set(server, |server| server.set_auto_bootstrap(on)) }
 }
 
-/// Makes the first start join an existing cluster. `addrs` has the addresses of `n` servers of that cluster.
-/// At least one of them should be a voter, because the others do not know the leader. The server joins as a
-/// spare; dqlite_server_enable_role_management or a client can make it a voter.
+/// Makes the first start join an existing cluster. `addrs` is an array with the addresses of `n` servers of
+/// that cluster. At least one of them should be a voter, because other servers may not know the leader. The
+/// server joins as a spare; dqlite_server_enable_role_management or a client can promote it to voter.
 ///
-/// Further calls add addresses to the list. Later starts also use the list to find the cluster. The function
-/// copies the array and its strings. `addrs` may be NULL if `n` is 0.
+/// Each call adds its addresses to those of earlier calls. Later starts also use the addresses to find the
+/// cluster. The function copies the array and its strings. `addrs` may be NULL if `n` is 0.
 ///
 /// Since 1.15.1.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
@@ -191,7 +208,7 @@ pub unsafe extern "C" fn dqlite_server_set_auto_join(
     n: c_uint,
 ) -> c_int {
     let body = |server: &Server| {
-        // SAFETY: the module's contract for arrays and texts.
+        // SAFETY: the module's contract for arrays and strings.
         server.add_auto_join(unsafe { addresses(addrs, n) }?);
         Ok(())
     };
@@ -199,22 +216,28 @@ pub unsafe extern "C" fn dqlite_server_set_auto_join(
     unsafe { call(server, body) }
 }
 
-/// Names all `n` servers of the cluster. Each of them gets the same list at every start, and they may start
-/// in any order. The own address may be left out. This replaces dqlite_server_set_auto_bootstrap and
-/// dqlite_server_set_auto_join, and cannot be combined with them.
+/// Sets the addresses of all `n` servers of the cluster. Pass the same list to every server at every start;
+/// the servers may then start in any order. A server's own address may be left out of its list. This function
+/// is an alternative to dqlite_server_set_auto_bootstrap and dqlite_server_set_auto_join, and cannot be
+/// combined with them.
 ///
-/// The first start asks all listed servers. If they have a cluster, the server joins it: it takes the id and
-/// the role of the server that had its address before, or is added as a spare. If every one answers that it
-/// has none, they found it together, with up to 3 voters, or 5 or 7 if that many are listed; the others stand
-/// by. So a server that has lost its directory never founds a second cluster.
+/// At its first start, the server contacts all listed servers:
 ///
-/// dqlite_server_start waits for the others for at most 30 seconds, and may be retried. A program that
-/// starts several servers of a new cluster needs a thread for each.
+/// - If they already have a cluster, the server joins it. If the cluster had a server at this address before,
+///   the new server takes over that server's id and role. Otherwise it is added as a spare.
+/// - If every listed server replies that it has no cluster, they bootstrap a new cluster together. Up to 3 of
+///   them become voters, or 5 if at least 5 are listed, or 7 if at least 7 are listed. The rest become
+///   stand-bys.
 ///
-/// A further call replaces the list. The function copies the array and its strings. `addrs` may be NULL if
-/// `n` is 0, which turns the setting off.
+/// So a server that has lost its directory never bootstraps a second cluster.
 ///
-/// Not in C.
+/// dqlite_server_start waits at most 30 seconds for the other servers, and may be retried. If one application
+/// starts several servers of a new cluster, it must therefore start each of them on a separate thread.
+///
+/// Each call replaces the list of earlier calls. The function copies the array and its strings. If `n` is 0,
+/// `addrs` may be NULL and the setting is turned off.
+///
+/// Not in C dqlite.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_set_cluster(
@@ -223,7 +246,7 @@ pub unsafe extern "C" fn dqlite_server_set_cluster(
     n: c_uint,
 ) -> c_int {
     let body = |server: &Server| {
-        // SAFETY: the module's contract for arrays and texts.
+        // SAFETY: the module's contract for arrays and strings.
         server.set_cluster(unsafe { addresses(addrs, n) }?);
         Ok(())
     };
@@ -231,10 +254,10 @@ pub unsafe extern "C" fn dqlite_server_set_cluster(
     unsafe { call(server, body) }
 }
 
-/// Copies an array of addresses.
+/// Copies an array of `n` C strings.
 ///
 /// # Safety
-/// `addrs` must be NULL or have `n` elements, which follow the module's contract for texts.
+/// `addrs` must be NULL or have `n` elements, which must follow the module's contract for strings.
 unsafe fn addresses(addrs: *const *const c_char, n: c_uint) -> Result<Vec<String>, Failure> {
     if addrs.is_null() && n > 0 {
         return Err(Failure::misuse("addrs is NULL"));
@@ -249,8 +272,8 @@ unsafe fn addresses(addrs: *const *const c_char, n: c_uint) -> Result<Vec<String
     Ok(addresses)
 }
 
-/// Sets the address on which the server listens, in the form of dqlite_server_set_address. It is needed
-/// only if this is not the address of dqlite_server_set_address.
+/// Sets the address on which the server listens, in one of the forms that dqlite_server_set_address accepts.
+/// This call is needed only if the address differs from that of dqlite_server_set_address.
 ///
 /// Since 1.15.1.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
@@ -260,7 +283,7 @@ pub unsafe extern "C" fn dqlite_server_set_bind_address(
     addr: *const c_char,
 ) -> c_int {
     let body = |server: &Server| {
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         server.set_bind_address(unsafe { text(addr, "addr") }?);
         Ok(())
     };
@@ -268,8 +291,9 @@ pub unsafe extern "C" fn dqlite_server_set_bind_address(
     unsafe { call(server, body) }
 }
 
-/// Makes the server connect to all servers, itself included, through `f`. NULL restores plain TCP. `f` and
-/// the data behind `arg` must stay valid until the server is stopped. See dqlite_connect_func.
+/// Makes the server open all its connections by calling `f`, including connections to itself. Passing NULL
+/// for `f` restores plain TCP. `f`, and the data to which `arg` points, must stay valid until the server is
+/// stopped. See dqlite_connect_func.
 ///
 /// Since 1.15.1.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
@@ -283,14 +307,14 @@ pub unsafe extern "C" fn dqlite_server_set_connect_func(
     unsafe { set(server, |server| server.set_connect_func(connect_func(f, arg))) }
 }
 
-/// Makes the server assign the roles of all servers while it is the leader, as
-/// dqlite_node_enable_role_management does. Three servers then become voters. Without this function every
-/// server that joins stays a spare unless a client assigns roles, and the cluster stops when the first server
-/// is lost.
+/// Enables role management, as dqlite_node_enable_role_management does: while this server is the leader, it
+/// assigns the roles of all servers, so that three of them become voters. Without role management, a server
+/// that joins stays a spare until a client gives it another role. The cluster would then stop working when
+/// its first server is lost.
 ///
-/// Call it on all servers of a cluster. It takes effect at the next start.
+/// Call this function on all servers of a cluster. It takes effect at the next start.
 ///
-/// Not in C.
+/// Not in C dqlite.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_enable_role_management(server: *mut ServerHandle) -> c_int {
@@ -298,9 +322,10 @@ pub unsafe extern "C" fn dqlite_server_enable_role_management(server: *mut Serve
     unsafe { set(server, Server::enable_role_management) }
 }
 
-/// Encrypts all connections of the server, as dqlite_node_set_tls does. The next start reads the files.
+/// Enables TLS for all connections of the server, as dqlite_node_set_tls does. The files are read at the next
+/// start.
 ///
-/// Not in C.
+/// Not in C dqlite.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_set_tls(
@@ -309,7 +334,7 @@ pub unsafe extern "C" fn dqlite_server_set_tls(
     key: *const c_char,
 ) -> c_int {
     let body = |server: &Server| {
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         let (certificate, key) = unsafe { files(certificate, key) }?;
         server.set_tls(certificate, key);
         Ok(())
@@ -318,10 +343,10 @@ pub unsafe extern "C" fn dqlite_server_set_tls(
     unsafe { call(server, body) }
 }
 
-/// Accepts clients with a certificate of their own, as dqlite_node_set_tls_access does. It takes effect at
-/// the next start, and needs dqlite_server_set_tls. Returns DQLITE_MISUSE for an unknown `access`.
+/// Grants access to clients that have their own certificate, as dqlite_node_set_tls_access does. Takes effect
+/// at the next start, and requires dqlite_server_set_tls. Returns DQLITE_MISUSE if `access` is invalid.
 ///
-/// Not in C.
+/// Not in C dqlite.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_set_tls_access(
@@ -330,9 +355,9 @@ pub unsafe extern "C" fn dqlite_server_set_tls_access(
     access: *const c_char,
 ) -> c_int {
     let body = |server: &Server| {
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         let name = unsafe { text(name, "name") }?;
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         server.set_tls_access(name, access_named(unsafe { text(access, "access") }?)?);
         Ok(())
     };
@@ -340,10 +365,10 @@ pub unsafe extern "C" fn dqlite_server_set_tls_access(
     unsafe { call(server, body) }
 }
 
-/// Makes the server answer HTTP requests for metrics and health, as dqlite_node_set_metrics_address does.
-/// `address` may have the name of a host. The next start binds it.
+/// Makes the server serve metrics and health checks over HTTP, as dqlite_node_set_metrics_address does. Here
+/// `address` may also contain a host name. The address is bound at the next start.
 ///
-/// Not in C.
+/// Not in C dqlite.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_set_metrics_address(
@@ -351,7 +376,7 @@ pub unsafe extern "C" fn dqlite_server_set_metrics_address(
     address: *const c_char,
 ) -> c_int {
     let body = |server: &Server| {
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         server.set_metrics_address(unsafe { text(address, "address") }?);
         Ok(())
     };
@@ -359,20 +384,22 @@ pub unsafe extern "C" fn dqlite_server_set_metrics_address(
     unsafe { call(server, body) }
 }
 
-/// Starts the server. It creates a cluster, joins one, or returns to the cluster that it belongs to.
+/// Starts the server. The server bootstraps a new cluster, joins an existing one, or rejoins the cluster to
+/// which it already belongs.
 ///
-/// After loading its data the server tries for at most 10 seconds to reach the leader; a connect function
-/// that does not return can make this longer. While it runs, the server updates the list of servers in `path`
-/// every 30 seconds. After a stop it may be started again.
+/// After loading its data, the server tries to reach the leader for at most 10 seconds, or 20 seconds if its
+/// address has changed. A connect function that does not return can make this take longer. While the server
+/// runs, it updates the list of servers in its directory every 30 seconds. A stopped server may be started
+/// again.
 ///
-/// Returns DQLITE_OK. Returns DQLITE_ERROR in these cases:
+/// Returns DQLITE_OK on success. Returns DQLITE_ERROR in these cases:
 ///
-/// - The leader was not reached. Nothing runs then; the start may be retried, and the server keeps its id.
-/// - The server runs already.
-/// - The settings ask it to create a cluster and also to join one.
-/// - Its files are damaged.
-/// - This is the first start, and the directory has the data of a
-///   dqlite_node that has another id.
+/// - The leader could not be reached. The server is not running then, but keeps its id, and the start may be
+///   retried.
+/// - The server is already running.
+/// - The settings ask the server both to bootstrap a cluster and to join one.
+/// - The server's files are damaged.
+/// - This is the first start, and the directory contains the data of a dqlite_node with a different id.
 ///
 /// Since 1.15.1.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
@@ -383,7 +410,7 @@ pub unsafe extern "C" fn dqlite_server_start(server: *mut ServerHandle) -> c_int
     unsafe { call(server, |server| Ok(run_starting_threads(|| server.start())?)) }
 }
 
-/// Returns the id of the server. It is 0 before the first start, and if `server` is NULL.
+/// Returns the id of the server. Returns 0 before the first start, and if `server` is NULL.
 ///
 /// Since 1.15.1.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
@@ -396,10 +423,10 @@ pub unsafe extern "C" fn dqlite_server_get_id(server: *mut ServerHandle) -> Node
     })
 }
 
-/// Gives up the duties of the server before a stop, like dqlite_node_handover. It blocks for at most 16
-/// seconds.
+/// Hands the server's leadership and role to other servers before a stop, as dqlite_node_handover does.
+/// Blocks for at most 16 seconds.
 ///
-/// Returns DQLITE_OK. Returns DQLITE_ERROR if the server does not run, or if it kept a duty.
+/// Returns DQLITE_OK, or DQLITE_ERROR if the server is not running or had to keep the leadership or its role.
 ///
 /// Since 1.15.1.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
@@ -409,13 +436,13 @@ pub unsafe extern "C" fn dqlite_server_handover(server: *mut ServerHandle) -> c_
     unsafe { call(server, |server| Ok(server.handover()?)) }
 }
 
-/// Stops the server within 20 seconds, like dqlite_node_stop. If several threads call it at once, one of them
-/// stops the server.
+/// Stops the server, as dqlite_node_stop does. Blocks for at most 20 seconds. If several threads call this
+/// function at once, one of them stops the server.
 ///
-/// Returns DQLITE_OK. Returns DQLITE_ERROR if the server does not run, if it had stopped working before
-/// because of a failed disk, or if something is still running that cannot be interrupted; dqlite_node_stop
-/// describes that case. In a forked child process, this function and all others return DQLITE_MISUSE for the
-/// servers of the parent, and change nothing.
+/// Returns DQLITE_OK on success. Returns DQLITE_ERROR if the server is not running, if it had already halted
+/// because of a disk failure, or if something that cannot be interrupted is still running (see
+/// dqlite_node_stop). In a forked child process, this function and all others return DQLITE_MISUSE for the
+/// parent's servers, and change nothing.
 ///
 /// Since 1.15.1.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL

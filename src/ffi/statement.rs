@@ -1,4 +1,10 @@
-//! `dqlite_client_stmt`: statements of the C client, with their parameters and rows.
+//! Implements the prepared statements (`dqlite_client_stmt`) of the C API for SQL clients.
+//!
+//! The functions follow SQLite's pattern: prepare, bind, step, read columns, reset, finalize. The statement
+//! itself runs on a server of the cluster, and rows arrive over the network as Rust values. The column
+//! functions convert these values to the C type that the caller asks for. A C caller needs NUL-terminated
+//! strings that stay valid after the call returns, so the statement object keeps a copy of each string that
+//! it has handed out.
 
 use std::ffi::{c_char, c_int, c_void};
 
@@ -10,20 +16,21 @@ use super::{OK, guarded, text};
 use crate::client::c_session::{CSession, Interruption};
 use crate::client::{Cell, Value};
 
-/// A prepared statement of a client.
+/// A prepared statement. It belongs to the client that prepared it.
 pub struct StatementHandle {
     _opaque: (),
 }
 
-/// Type codes of SQLite.
+/// SQLite's datatype codes, `SQLITE_INTEGER` to `SQLITE_NULL`.
 const INTEGER: c_int = 1;
 const FLOAT: c_int = 2;
 const TEXT: c_int = 3;
 const BLOB: c_int = 4;
 const NULL: c_int = 5;
 
-/// Calls a function with a statement and the session of its client, and stores the error if it fails. The
-/// lock of the session also guards the statement.
+/// Calls `body` with a statement and the session of its client. An error is stored for
+/// `dqlite_client_errmsg`. The session's lock also guards the statement, so locking the statement never
+/// waits.
 fn with<T>(
     statement: *const StatementHandle,
     body: impl FnOnce(&mut CSession, &mut Execution, Interruption<'_>) -> Result<T, Problem>,
@@ -32,11 +39,14 @@ fn with<T>(
     prepared.client.call(|session, interruption| body(session, &mut prepared.execution.lock(), interruption))
 }
 
-/// Prepares one statement. The leader checks its text, so mistakes in it are found here. The statement is
-/// used like one of SQLite: bind its parameters, step through its rows, reset it to execute it again, and
-/// finalize it. It stays valid if the leader changes.
+/// Prepares a single SQL statement and stores it in `*stmt`. The leader compiles the SQL, so errors in the
+/// SQL are reported by this call.
 ///
-/// Returns DQLITE_OK, or an error as described at the top of this file. `*stmt` is NULL after a failure.
+/// Use the statement like one of SQLite: bind its parameters, step through its rows, reset it to execute it
+/// again, and finalize it at the end. The statement stays valid when the leader changes.
+///
+/// Returns DQLITE_OK, or one of the error codes described at the top of this file. After a failure `*stmt` is
+/// NULL.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_prepare(
     client: *mut ClientHandle,
@@ -51,7 +61,7 @@ pub unsafe extern "C" fn dqlite_client_prepare(
         if stmt.is_null() {
             return Err(Problem::misuse("stmt is NULL"));
         }
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         let sql = unsafe { text(sql, "sql") }?;
         let statement = session.prepare(sql, interruption)?;
         let owner = objects::client(client).ok_or_else(|| no_object("client"))?;
@@ -66,11 +76,11 @@ fn bind(stmt: *const StatementHandle, number: c_int, value: Value) -> c_int {
         .map_or_else(|code| code, |()| OK)
 }
 
-/// Sets a parameter to an integer. `number` is the position of the parameter, counted from 1. Parameters are
-/// NULL until they are set, and keep their values when the statement is reset.
+/// Binds an integer to a parameter. `number` is the position of the parameter, starting at 1. A parameter is
+/// NULL until it is bound, and keeps its value when the statement is reset.
 ///
-/// This function and the three that follow return DQLITE_OK, or DQLITE_MISUSE if the statement has no such
-/// parameter or was not reset after its last execution.
+/// All bind functions return DQLITE_OK, or DQLITE_MISUSE if the statement has no such parameter or has not
+/// been reset since it was last executed.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_bind_int64(
     stmt: *mut StatementHandle,
@@ -80,7 +90,7 @@ pub unsafe extern "C" fn dqlite_client_bind_int64(
     bind(stmt, number, Value::Integer(value))
 }
 
-/// Sets a parameter to a floating-point number.
+/// Binds a floating-point number to a parameter. See dqlite_client_bind_int64.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_bind_double(
     stmt: *mut StatementHandle,
@@ -90,7 +100,8 @@ pub unsafe extern "C" fn dqlite_client_bind_double(
     bind(stmt, number, Value::Float(value))
 }
 
-/// Sets a parameter to a copy of a text in UTF-8, or to NULL if `value` is NULL.
+/// Binds a copy of the NUL-terminated UTF-8 string `value` to a parameter. Binds SQL NULL if `value` is NULL.
+/// See dqlite_client_bind_int64.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_bind_text(
     stmt: *mut StatementHandle,
@@ -101,14 +112,15 @@ pub unsafe extern "C" fn dqlite_client_bind_text(
         return bind(stmt, number, Value::Null);
     }
     with(stmt, |_, execution, _| {
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         let value = unsafe { text(value, "value") }?;
         Ok(execution.statement.bind(number, Value::Text(value.to_owned()))?)
     })
     .map_or_else(|code| code, |()| OK)
 }
 
-/// Sets a parameter to a copy of `size` bytes, or to NULL if `value` is NULL.
+/// Binds a copy of the `size` bytes at `value` to a parameter, as a blob. Binds SQL NULL if `value` is NULL.
+/// See dqlite_client_bind_int64.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_bind_blob(
     stmt: *mut StatementHandle,
@@ -123,21 +135,23 @@ pub unsafe extern "C" fn dqlite_client_bind_blob(
         return with::<()>(stmt, |_, _, _| Err(Problem::misuse("size is too large")))
             .map_or_else(|c| c, |()| OK);
     }
-    // SAFETY: according to the contract, the array has this size.
+    // SAFETY: by the module's contract for arrays, `value` points to `size` bytes.
     let bytes = unsafe { std::slice::from_raw_parts(value.cast::<u8>(), size) };
     bind(stmt, number, Value::Blob(Bytes::copy_from_slice(bytes)))
 }
 
-/// Executes a statement, or continues to its next row.
+/// Starts executing a statement, or advances it to its next row.
 ///
-/// Outside of a transaction, the first step of a statement that writes also commits it. The rows of a SELECT
-/// arrive while the program reads them, so a result may have any size. Rows are kept in memory, up to 1 GiB,
-/// if the statement writes, and if another statement runs before their end while the client has a transaction
-/// or temporary tables.
+/// Outside of a transaction, the first step of a write statement also commits it.
 ///
-/// Returns DQLITE_CLIENT_ROW if there is a row, whose values the column functions return; DQLITE_CLIENT_DONE
-/// after the last row; or the code of an error. After DQLITE_CLIENT_DONE and after an error, the statement
-/// must be reset before it can be executed again.
+/// The rows of a SELECT are streamed while the application reads them, so a result may have any size. In two
+/// cases the rows are buffered in memory instead, up to 1 GiB: if the statement writes, and if another
+/// statement is executed before the last row was read while the client has an open transaction or temporary
+/// tables.
+///
+/// Returns DQLITE_CLIENT_ROW if a row is available, which the column functions can then read;
+/// DQLITE_CLIENT_DONE after the last row; or an error code. After DQLITE_CLIENT_DONE or an error, the
+/// statement must be reset before it can be executed again.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_step(stmt: *mut StatementHandle) -> c_int {
     let stepped = with(stmt, |session, execution, interruption| {
@@ -150,9 +164,9 @@ pub unsafe extern "C" fn dqlite_client_step(stmt: *mut StatementHandle) -> c_int
     stepped.unwrap_or_else(|code| code)
 }
 
-/// Ends the execution of a statement, so that it can be executed again. Rows that were not read are dropped.
+/// Resets a statement, so that it can be executed again. Rows that have not been read are discarded.
 ///
-/// Returns DQLITE_OK, or DQLITE_MISUSE.
+/// Returns DQLITE_OK or DQLITE_MISUSE.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_reset(stmt: *mut StatementHandle) -> c_int {
     let reset = with(stmt, |session, execution, interruption| {
@@ -163,15 +177,17 @@ pub unsafe extern "C" fn dqlite_client_reset(stmt: *mut StatementHandle) -> c_in
     reset.map_or_else(|code| code, |()| OK)
 }
 
-/// Frees a statement, in every state and also after its client was closed. NULL is allowed.
+/// Frees a statement. May be called in any state, even after the statement's client was closed. Passing NULL
+/// does nothing.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_finalize(stmt: *mut StatementHandle) {
     guarded(|| {
         if objects::statement(stmt).is_none() {
-            // The handle may be that of a client, which must stay.
+            // The handle may belong to a client, which must not be removed from the table.
             return Ok(());
         }
-        // This fails if the client was closed or is in use. Its next call then stops the statement.
+        // This fails if the client is closed or another thread is using it. In the second case, the client's
+        // next call stops the statement.
         let _ = with(stmt, |session, execution, interruption| {
             session.reset(&mut execution.statement, interruption);
             Ok(())
@@ -181,7 +197,8 @@ pub unsafe extern "C" fn dqlite_client_finalize(stmt: *mut StatementHandle) {
     })
 }
 
-/// Calls a function with a value of the current row. Returns `none` if there is no such value.
+/// Calls `read` with column `index` of the current row, and with the slot that caches the column's text.
+/// Returns `none` if there is no such column.
 fn column<T>(
     stmt: *const StatementHandle,
     index: c_int,
@@ -203,15 +220,15 @@ fn column<T>(
     value.unwrap_or(none)
 }
 
-/// Returns the number of columns of the current row, or 0 if there is none.
+/// Returns the number of columns in the current row, or 0 if there is no current row.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_column_count(stmt: *mut StatementHandle) -> c_int {
     let count = with(stmt, |_, execution, _| Ok(execution.row.as_ref().map_or(0, |row| row.cells().len())));
     count.map_or(0, |count| c_int::try_from(count).unwrap_or(c_int::MAX))
 }
 
-/// Returns the name of a column of the current row, or NULL if there is no such column. In all functions,
-/// `index` counts from 0. The name is valid until the statement is finalized.
+/// Returns the name of a column of the current row, or NULL if there is no such column. In all column
+/// functions, `index` starts at 0. The string is valid until the statement is finalized.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_column_name(
     stmt: *mut StatementHandle,
@@ -227,11 +244,12 @@ pub unsafe extern "C" fn dqlite_client_column_name(
     name.unwrap_or(std::ptr::null())
 }
 
-/// Returns the type of a value: SQLITE_INTEGER, SQLITE_FLOAT, SQLITE_TEXT, SQLITE_BLOB or SQLITE_NULL. The
-/// functions that follow convert values of other types, as far as that is possible.
+/// Returns the type of a column in the current row: SQLITE_INTEGER, SQLITE_FLOAT, SQLITE_TEXT, SQLITE_BLOB or
+/// SQLITE_NULL.
 ///
-/// They return 0 or NULL for the value NULL. They do the same if there is no current row or no such column;
-/// dqlite_client_errmsg then has the reason.
+/// The column functions below convert a value of another type where that is possible. For an SQL NULL they
+/// return 0 or NULL. They also return 0 or NULL, and this function returns SQLITE_NULL, if there is no
+/// current row or no such column; dqlite_client_errmsg then gives the reason.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_column_type(stmt: *mut StatementHandle, index: c_int) -> c_int {
     column(stmt, index, NULL, |cell, _| match cell {
@@ -244,7 +262,7 @@ pub unsafe extern "C" fn dqlite_client_column_type(stmt: *mut StatementHandle, i
     })
 }
 
-/// Returns a value as an integer. A text that is not a number is 0.
+/// Returns a column of the current row as an integer. Text that is not a number gives 0.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_column_int64(stmt: *mut StatementHandle, index: c_int) -> i64 {
     column(stmt, index, 0, |cell, _| match cell {
@@ -254,14 +272,15 @@ pub unsafe extern "C" fn dqlite_client_column_int64(stmt: *mut StatementHandle, 
     })
 }
 
-/// Returns a value as a floating-point number. A text that is not a number is 0.
+/// Returns a column of the current row as a floating-point number. Text that is not a number gives 0.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_column_double(stmt: *mut StatementHandle, index: c_int) -> f64 {
     column(stmt, index, 0.0, |cell, _| number(cell))
 }
 
-/// Returns a value as a text that ends with a NUL. It may contain further NULs: dqlite_client_column_bytes
-/// returns its size. It is valid until the next step, reset or finalize.
+/// Returns a column of the current row as a NUL-terminated string. The string may contain embedded NUL bytes;
+/// use dqlite_client_column_bytes to get its length. It is valid until the statement is stepped, reset or
+/// finalized.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_column_text(
     stmt: *mut StatementHandle,
@@ -272,8 +291,9 @@ pub unsafe extern "C" fn dqlite_client_column_text(
     })
 }
 
-/// Returns the bytes of a blob or text, or NULL if there are none. dqlite_client_column_bytes returns their
-/// number. The bytes are valid until the next step, reset or finalize.
+/// Returns a pointer to the bytes of a blob or text column in the current row, or NULL for an empty blob.
+/// dqlite_client_column_bytes returns the number of bytes. The pointer is valid until the statement is
+/// stepped, reset or finalized.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_column_blob(
     stmt: *mut StatementHandle,
@@ -286,7 +306,7 @@ pub unsafe extern "C" fn dqlite_client_column_blob(
     })
 }
 
-/// Returns the size of a blob or text in bytes, without the NUL at its end.
+/// Returns the size in bytes of a blob or text column in the current row, not counting the terminating NUL.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_column_bytes(stmt: *mut StatementHandle, index: c_int) -> usize {
     column(stmt, index, 0, |cell, shown| match cell {
@@ -295,13 +315,14 @@ pub unsafe extern "C" fn dqlite_client_column_bytes(stmt: *mut StatementHandle, 
     })
 }
 
-/// Returns a copy with a NUL at the end.
+/// Returns a NUL-terminated copy of `bytes`.
 fn terminated(bytes: &[u8]) -> Box<[u8]> {
     [bytes, &[0]].concat().into()
 }
 
-/// Returns the name of a column with a NUL at the end, which stays in `shown` with the earlier names of this
-/// column: it can have a new one each time the statement is executed.
+/// Returns a NUL-terminated copy of `name`, which is stored in `shown`. `shown` also keeps the column's
+/// earlier names, because the name can change each time the statement is executed, and pointers to earlier
+/// names must stay valid.
 fn shown_name<'a>(shown: &'a mut Vec<Box<[u8]>>, name: &[u8]) -> &'a [u8] {
     let known = shown.iter().position(|known| known.strip_suffix(&[0]) == Some(name));
     let position = known.unwrap_or_else(|| {
@@ -311,7 +332,7 @@ fn shown_name<'a>(shown: &'a mut Vec<Box<[u8]>>, name: &[u8]) -> &'a [u8] {
     &shown[position]
 }
 
-/// Returns a value as a text with a NUL at the end, which stays in `shown`. NULL has none.
+/// Returns the value as NUL-terminated text, which is cached in `shown`. Returns `None` for an SQL NULL.
 fn shown_text<'a>(cell: &Cell, shown: &'a mut Option<Box<[u8]>>) -> Option<&'a [u8]> {
     let text = match cell {
         Cell::Null | Cell::NullBoolean => return None,
@@ -326,7 +347,8 @@ fn shown_text<'a>(cell: &Cell, shown: &'a mut Option<Box<[u8]>>) -> Option<&'a [
     Some(shown.insert(text))
 }
 
-/// Returns the number in a text. Rust would also take the words "inf", "infinity" and "NaN" for numbers.
+/// Parses text as a number. Requires at least one digit, because Rust would otherwise accept the words "inf",
+/// "infinity" and "NaN".
 fn parse<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
     if !text.iter().any(u8::is_ascii_digit) {
         return None;

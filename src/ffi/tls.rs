@@ -1,4 +1,10 @@
-//! Encrypted connections of a `dqlite_node`. The files are described in `net::tls`.
+//! Implements the two C API functions that configure TLS and client permissions for a `dqlite_node`.
+//!
+//! Without TLS, anyone who can reach a node's address can read and change its databases.
+//! `dqlite_node_set_tls` makes the node encrypt all connections and require the certificate that the servers
+//! of the cluster share. `dqlite_node_set_tls_access` additionally admits clients that have their own
+//! certificate, with limited rights. This file only converts the arguments; `protocol/src/net/tls` describes
+//! the certificate files.
 
 use std::ffi::{c_char, c_int};
 use std::path::Path;
@@ -7,17 +13,18 @@ use super::node::{NodeHandle, call};
 use super::{Failure, path, text};
 use crate::node::Rights;
 
-/// Encrypts all connections of the node with TLS, those of clients too, and refuses everybody without a
-/// certificate of the cluster.
+/// Enables TLS for all connections of the node, including those of clients. The node then refuses every peer
+/// that does not present a certificate of the cluster.
 ///
-/// `certificate` and `key` are PEM files, as programs with go-dqlite have them: all servers of a cluster
-/// share one certificate with its key. If the first file has several certificates, the first one belongs to
-/// the key, and all are accepted from others. The node reads the files again when they have changed.
+/// `certificate` and `key` are the paths of PEM files. As in applications that use go-dqlite, all servers of
+/// a cluster share one certificate and its key. If the certificate file contains several certificates, the
+/// first must match the key, and the node accepts any of them from its peers. The node reloads the files when
+/// they change.
 ///
-/// Returns DQLITE_OK, DQLITE_MISUSE for NULL or while the node runs, or DQLITE_ERROR if a file cannot be used
-/// or the library was built without TLS.
+/// Returns DQLITE_OK; DQLITE_MISUSE if an argument is NULL or the node is running; or DQLITE_ERROR if a file
+/// cannot be used or the library was built without TLS.
 ///
-/// Not in C.
+/// Not in C dqlite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_set_tls(
     n: *mut NodeHandle,
@@ -25,7 +32,7 @@ pub unsafe extern "C" fn dqlite_node_set_tls(
     key: *const c_char,
 ) -> c_int {
     let body = |handle: &NodeHandle| {
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         let (certificate, key) = unsafe { files(certificate, key) }?;
         Ok(handle.node()?.set_tls(certificate, key)?)
     };
@@ -33,10 +40,10 @@ pub unsafe extern "C" fn dqlite_node_set_tls(
     unsafe { call(n, body) }
 }
 
-/// Returns the paths of a certificate and its key.
+/// Converts the C string arguments `certificate` and `key` to paths.
 ///
 /// # Safety
-/// Both must follow the module's contract for texts.
+/// Both arguments must follow the module's contract for strings.
 pub(super) unsafe fn files<'a>(
     certificate: *const c_char,
     key: *const c_char,
@@ -48,17 +55,27 @@ pub(super) unsafe fn files<'a>(
     Ok((certificate, key))
 }
 
-/// Accepts clients whose certificate contains the DNS name `name` and is signed with the key of the node.
-/// `access` says what they may do: "admin" everything, "read-write" SQL, "read-only" SQL that changes
-/// nothing, "dump" only copy databases, "write-pages" SQL and the writes of SQLite programs. All but "admin"
-/// can be limited to databases, as in "write-pages:shop,shop-* read-only:catalog".
+/// Grants access to clients whose certificate contains the DNS name `name` and is signed with the node's key.
+/// `access` says what these clients may do:
 ///
-/// Allowed in every state after dqlite_node_set_tls, and from every thread; applies to new connections. A
-/// line NAME=ACCESS in the file cluster.rights, beside cluster.crt, takes its place, also for open
-/// connections. Returns DQLITE_OK, or DQLITE_MISUSE for NULL, another `access`, or a node without a
+/// - "admin": everything.
+/// - "read-write": execute SQL.
+/// - "read-only": execute SQL that changes nothing.
+/// - "dump": only copy databases.
+/// - "write-pages": execute SQL, and also write database pages directly, as applications do that run their
+///   own SQLite through dqlite's SQLite extension or `dqlite mount`.
+///
+/// All rights except "admin" can be limited to certain databases, as in "write-pages:shop,shop-*
+/// read-only:catalog".
+///
+/// May be called in any state after dqlite_node_set_tls, and from any thread. The call affects only new
+/// connections. A line NAME=ACCESS in the file cluster.rights, next to cluster.crt, overrides this call, even
+/// for open connections.
+///
+/// Returns DQLITE_OK, or DQLITE_MISUSE if an argument is NULL, `access` is invalid, or the node has no
 /// certificate.
 ///
-/// Not in C.
+/// Not in C dqlite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_set_tls_access(
     n: *mut NodeHandle,
@@ -66,9 +83,9 @@ pub unsafe extern "C" fn dqlite_node_set_tls_access(
     access: *const c_char,
 ) -> c_int {
     let body = |handle: &NodeHandle| {
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         let name = unsafe { text(name, "name") }?;
-        // SAFETY: the module's contract for texts.
+        // SAFETY: the module's contract for strings.
         let access = access_named(unsafe { text(access, "access") }?)?;
         Ok(handle.node()?.set_tls_access(name, access)?)
     };
@@ -76,7 +93,7 @@ pub unsafe extern "C" fn dqlite_node_set_tls_access(
     unsafe { call(n, body) }
 }
 
-/// Returns the rights that this text states.
+/// Parses the `access` argument of the C API. Fails with `DQLITE_MISUSE` if it is invalid.
 pub(super) fn access_named(text: &str) -> Result<Rights, Failure> {
     let wrong =
         |cause| format!("access is not admin, read-write, read-only or dump, nor other rights: {cause}");

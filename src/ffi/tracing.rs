@@ -1,5 +1,10 @@
-//! Functions for tracing that the C library exports. Debuggers and test programs may use them. They are not
-//! in the header.
+//! Exports the debugging symbols of C dqlite (Canonical's original C implementation), which this library
+//! replaces.
+//!
+//! These symbols are not declared in `dqlite.h`, but C dqlite exports them, so debuggers and test programs
+//! may use them. A program that refers to one would fail to link or load if the symbol were missing. Two of
+//! the symbols switch logging to standard error on and off, and the other two print a stack trace or a notice
+//! that no crash trace is kept.
 
 use std::ffi::c_int;
 use std::os::fd::BorrowedFd;
@@ -8,18 +13,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::guarded;
 use crate::trace;
 
-/// Whether log lines are written. A debugger may change it if `LIBDQLITE_TRACE` is set.
+/// Whether log lines are written to standard error. If `LIBDQLITE_TRACE` is set, a debugger can toggle this
+/// variable.
 /// cbindgen:ignore
 #[unsafe(no_mangle)]
 #[allow(non_upper_case_globals)]
 pub static _dqliteTracingEnabled: AtomicBool = AtomicBool::new(false);
 
-/// Enables log lines if the environment variable requires it.
+/// Enables logging to standard error if the environment variable `LIBDQLITE_TRACE` is set.
 pub(super) fn enable_if_asked() {
     trace::install_from_environment(&_dqliteTracingEnabled);
 }
 
-/// Enables or disables log lines. Has no effect unless `LIBDQLITE_TRACE` is set.
+/// Enables or disables logging to standard error. Has no effect unless `LIBDQLITE_TRACE` is set.
 /// cbindgen:ignore
 #[unsafe(no_mangle)]
 #[allow(non_snake_case)]
@@ -31,8 +37,8 @@ pub extern "C" fn dqliteTracingMaybeEnable(enabled: bool) {
     })
 }
 
-/// Writes a message to `fd` that there is no crash trace, because this library does not record any. May be
-/// called in a signal handler.
+/// Writes a notice to `fd` that this library does not record a crash trace. May be called in a signal
+/// handler.
 /// cbindgen:ignore
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_print_crash_trace(fd: c_int) {
@@ -41,7 +47,7 @@ pub unsafe extern "C" fn dqlite_print_crash_trace(fd: c_int) {
     }
     // SAFETY: the caller keeps the descriptor open during the call, and it is not -1.
     let fd = unsafe { BorrowedFd::borrow_raw(fd) };
-    // If the write fails, the error cannot be reported.
+    // The function has no way to report a failed write.
     let _ = rustix::io::write(fd, b"dqlite: no crash trace is kept; set LIBDQLITE_TRACE=1 for log lines\n");
 }
 

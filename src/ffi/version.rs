@@ -1,28 +1,33 @@
-//! Version symbols. Programs use them to determine which functions exist. So they contain the C release whose
-//! API this library implements, followed by `@` and the version of this package.
+//! Exports the library's version to C applications, as a number and as a string.
+//!
+//! Applications check the version to find out which functions exist, and they expect the version numbers of C
+//! dqlite (Canonical's original C implementation), which this library replaces. Our own, much lower version
+//! would make the library look too old. So both symbols report the C dqlite release whose API we implement.
+//! The string also has our own version after an `@`, as in `1.18.7@rust-0.2.0`.
 
 use std::ffi::{c_char, c_int};
 
 use crate::config::COMPATIBLE_VERSION_NUMBER;
 
-/// Returns the version of the C API that the loaded library has, in the form of DQLITE_VERSION_NUMBER: 11807
-/// for 1.18.7. If the result is less than DQLITE_VERSION_NUMBER, the library is older than the header.
+/// Returns the version of the C API that the loaded library implements, in the same form as
+/// DQLITE_VERSION_NUMBER: for example, 11807 for 1.18.7. If the result is less than DQLITE_VERSION_NUMBER,
+/// the library is older than the header.
 ///
-/// Allowed from every thread and without a node. Since 1.8.0.
+/// May be called from any thread, and does not need a node. Since 1.8.0.
 #[unsafe(no_mangle)]
 pub extern "C" fn dqlite_version_number() -> c_int {
     COMPATIBLE_VERSION_NUMBER
 }
 
-/// Pointer to a static text.
+/// A pointer to a constant C string, wrapped so that it can be stored in a `static`.
 #[repr(transparent)]
 pub struct StaticText(*const c_char);
 
-// SAFETY: the text is constant and is never written through this pointer.
+// SAFETY: the string is constant, and is never written through this pointer.
 unsafe impl Sync for StaticText {}
 
-// This is a data symbol of eight bytes and not a function: programs may contain a copy of it (copy
-// relocation).
+// This must remain a pointer-sized data symbol, not a function, because an executable may contain its own
+// copy of the symbol (a copy relocation).
 /// cbindgen:ignore
 #[unsafe(no_mangle)]
 #[allow(non_upper_case_globals)]

@@ -1,8 +1,12 @@
-//! Functions of the C releases 1.6 to 1.18.1 that gave access to the replicating VFS. No program is known to
-//! call them, except the tests of the C library. They exist so that programs that refer to them can be
-//! loaded, and always return an error.
+//! Exports stubs for the obsolete `dqlite_vfs_*` functions, so that old applications still load with this
+//! library.
+//!
+//! Releases 1.6 to 1.18.1 of C dqlite (Canonical's original C implementation) exported these functions, which
+//! gave direct access to its replicating VFS. No known application calls them, apart from C dqlite's own
+//! tests. But the dynamic linker can refuse to load a program that merely refers to a missing symbol. The
+//! stubs do nothing, and return `DQLITE_ERROR` if they return a value.
 
-// The arguments have the names in the C header.
+// The unused parameters keep their names, because cbindgen copies the names into the C header.
 #![allow(unused_variables)]
 
 use std::ffi::{c_char, c_int, c_uint, c_ulong, c_void};
@@ -10,16 +14,17 @@ use std::ffi::{c_char, c_int, c_uint, c_ulong, c_void};
 use super::ERROR;
 use crate::sqlite::ffi::sqlite3_vfs;
 
-/// A page of a transaction, for the withdrawn functions dqlite_vfs_poll and dqlite_vfs_apply.
+/// One page of a transaction. Used only by the obsolete functions dqlite_vfs_poll and dqlite_vfs_apply.
 #[repr(C)]
 pub struct VfsFrame {
-    /// The number of the page in the database, from 1 on.
+    /// The number of the page in the database, starting at 1.
     pub page_number: c_ulong,
     /// The content of the page.
     pub data: *mut c_void,
 }
 
-/// A piece of memory, for the withdrawn functions dqlite_vfs_shallow_snapshot and dqlite_vfs_snapshot_disk.
+/// A block of memory. Used only by the obsolete functions dqlite_vfs_shallow_snapshot and
+/// dqlite_vfs_snapshot_disk.
 #[repr(C)]
 pub struct Buffer {
     /// The address of the first byte.
@@ -31,20 +36,20 @@ pub struct Buffer {
 const _: () = assert!(size_of::<VfsFrame>() == 2 * size_of::<usize>());
 const _: () = assert!(size_of::<Buffer>() == 2 * size_of::<usize>());
 
-/// Returns DQLITE_ERROR and does nothing. The symbol exists so that programs built for 1.6.0 to 1.18.1 can be
-/// loaded; C removed the function in 1.18.2.
+/// Obsolete: does nothing and returns DQLITE_ERROR. C dqlite had this function from 1.6.0 to 1.18.1. The
+/// symbol remains so that applications built for those releases can be loaded.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_vfs_init(vfs: *mut sqlite3_vfs, name: *const c_char) -> c_int {
     ERROR
 }
 
-/// Does nothing. The symbol exists so that programs built for 1.6.0 to 1.18.1 can be loaded; C removed the
-/// function in 1.18.2.
+/// Obsolete: does nothing. C dqlite had this function from 1.6.0 to 1.18.1. The symbol remains so that
+/// applications built for those releases can be loaded.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_vfs_close(vfs: *mut sqlite3_vfs) {}
 
-/// Returns DQLITE_ERROR and does nothing. The symbol exists so that programs built for 1.6.0 to 1.18.1 can be
-/// loaded; C removed the function in 1.18.2.
+/// Obsolete: does nothing and returns DQLITE_ERROR. C dqlite had this function from 1.6.0 to 1.18.1. The
+/// symbol remains so that applications built for those releases can be loaded.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_vfs_poll(
     vfs: *mut sqlite3_vfs,
@@ -55,8 +60,8 @@ pub unsafe extern "C" fn dqlite_vfs_poll(
     ERROR
 }
 
-/// Returns DQLITE_ERROR and does nothing. The symbol exists so that programs built for 1.6.0 to 1.18.1 can be
-/// loaded; C removed the function in 1.18.2.
+/// Obsolete: does nothing and returns DQLITE_ERROR. C dqlite had this function from 1.6.0 to 1.18.1. The
+/// symbol remains so that applications built for those releases can be loaded.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_vfs_apply(
     vfs: *mut sqlite3_vfs,
@@ -68,15 +73,15 @@ pub unsafe extern "C" fn dqlite_vfs_apply(
     ERROR
 }
 
-/// Returns DQLITE_ERROR and does nothing. The symbol exists so that programs built for 1.6.0 to 1.18.1 can be
-/// loaded; C removed the function in 1.18.2.
+/// Obsolete: does nothing and returns DQLITE_ERROR. C dqlite had this function from 1.6.0 to 1.18.1. The
+/// symbol remains so that applications built for those releases can be loaded.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_vfs_abort(vfs: *mut sqlite3_vfs, filename: *const c_char) -> c_int {
     ERROR
 }
 
-/// Returns DQLITE_ERROR and does nothing. The symbol exists so that programs built for 1.6.0 to 1.18.1 can be
-/// loaded; C removed the function in 1.18.2.
+/// Obsolete: does nothing and returns DQLITE_ERROR. C dqlite had this function from 1.6.0 to 1.18.1. The
+/// symbol remains so that applications built for those releases can be loaded.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_vfs_snapshot(
     vfs: *mut sqlite3_vfs,
@@ -87,8 +92,8 @@ pub unsafe extern "C" fn dqlite_vfs_snapshot(
     ERROR
 }
 
-/// Returns DQLITE_ERROR and does nothing. The symbol exists so that programs built for 1.6.0 to 1.18.1 can be
-/// loaded; C removed the function in 1.18.2.
+/// Obsolete: does nothing and returns DQLITE_ERROR. C dqlite had this function from 1.6.0 to 1.18.1. The
+/// symbol remains so that applications built for those releases can be loaded.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_vfs_restore(
     vfs: *mut sqlite3_vfs,
@@ -99,8 +104,8 @@ pub unsafe extern "C" fn dqlite_vfs_restore(
     ERROR
 }
 
-/// Returns DQLITE_ERROR and does nothing. The symbol exists so that programs built for 1.10.0 to 1.18.1 can
-/// be loaded; C removed the function in 1.18.2.
+/// Obsolete: does nothing and returns DQLITE_ERROR. C dqlite had this function from 1.10.0 to 1.18.1. The
+/// symbol remains so that applications built for those releases can be loaded.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_vfs_num_pages(
     vfs: *mut sqlite3_vfs,
@@ -110,8 +115,8 @@ pub unsafe extern "C" fn dqlite_vfs_num_pages(
     ERROR
 }
 
-/// Returns DQLITE_ERROR and does nothing. The symbol exists so that programs built for 1.10.0 to 1.18.1 can
-/// be loaded; C removed the function in 1.18.2.
+/// Obsolete: does nothing and returns DQLITE_ERROR. C dqlite had this function from 1.10.0 to 1.18.1. The
+/// symbol remains so that applications built for those releases can be loaded.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_vfs_shallow_snapshot(
     vfs: *mut sqlite3_vfs,
@@ -122,15 +127,15 @@ pub unsafe extern "C" fn dqlite_vfs_shallow_snapshot(
     ERROR
 }
 
-/// Returns DQLITE_ERROR and does nothing. The symbol exists so that programs built for 1.13.0 to 1.18.1 can
-/// be loaded; C removed the function in 1.18.2.
+/// Obsolete: does nothing and returns DQLITE_ERROR. C dqlite had this function from 1.13.0 to 1.18.1. The
+/// symbol remains so that applications built for those releases can be loaded.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_vfs_enable_disk(vfs: *mut sqlite3_vfs) -> c_int {
     ERROR
 }
 
-/// Returns DQLITE_ERROR and does nothing. The symbol exists so that programs built for 1.13.0 to 1.18.1 can
-/// be loaded; C removed the function in 1.18.2.
+/// Obsolete: does nothing and returns DQLITE_ERROR. C dqlite had this function from 1.13.0 to 1.18.1. The
+/// symbol remains so that applications built for those releases can be loaded.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_vfs_snapshot_disk(
     vfs: *mut sqlite3_vfs,
@@ -141,8 +146,8 @@ pub unsafe extern "C" fn dqlite_vfs_snapshot_disk(
     ERROR
 }
 
-/// Returns DQLITE_ERROR and does nothing. The symbol exists so that programs built for 1.13.0 to 1.18.1 can
-/// be loaded; C removed the function in 1.18.2.
+/// Obsolete: does nothing and returns DQLITE_ERROR. C dqlite had this function from 1.13.0 to 1.18.1. The
+/// symbol remains so that applications built for those releases can be loaded.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_vfs_restore_disk(
     vfs: *mut sqlite3_vfs,
