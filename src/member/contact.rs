@@ -1,6 +1,21 @@
-//! Connection of a server to its cluster. Joins the cluster at the start, and then updates the list of its
-//! servers periodically. Thread `dqlite/server`, with its own async runtime. The node never waits for this
-//! thread. A `dqlite_server` and a node of the Rust API use it. Their files differ.
+//! Runs the background thread that adds a server to its cluster and then keeps the server's list of peers up
+//! to date.
+//!
+//! A server that joins an existing cluster must ask the leader to add it. After a restart it needs current
+//! addresses to find the cluster again, and it cannot rely on its Raft log for those, because a spare (a
+//! server that neither votes nor replicates) receives no log.
+//!
+//! The thread `dqlite/server` therefore acts as an ordinary client of the cluster:
+//!
+//! 1. If required, it asks the leader to add this server. The caller of [`Contact::start`] waits for this
+//!    step.
+//! 2. If required, it asks the leader to make this server a voter, because the cluster has too few.
+//! 3. Every 30 s, and whenever the node learns of a new address, it fetches the list of servers from the
+//!    leader. It stores the list in the data directory and passes it to the node.
+//! 4. It periodically checks the files with this server's id and that list for damage (`scrub.rs`).
+//!
+//! The thread has its own async runtime, and the Raft node never waits for it. Both the Rust API and the C
+//! API's `dqlite_server` use this thread.
 
 use std::io;
 use std::sync::Arc;
@@ -22,65 +37,68 @@ use crate::node::threads::ThreadEnd;
 use crate::node::{self, Hints, Observer, Obstacle};
 use crate::raft;
 
-/// Number of servers from which on more than one of them votes, as in go-dqlite. With two voters, the loss of
-/// either one stops the cluster.
+/// Minimum number of servers before a spare asks to become a voter, as in go-dqlite. With only two voters,
+/// the loss of either would stop the cluster.
 const SERVERS_TO_REPLICATE: usize = 3;
 
-/// Time after its start in which a server asks often for a list that has its address.
+/// Time after the start during which the list of servers is fetched frequently, until the list shows this
+/// server at its current address.
 const FAST_POLL_PERIOD: Duration = Duration::from_secs(30);
 
-/// Function that stores a list of servers in a file.
+/// A function that writes the list of servers to its file.
 pub type StoreServers = Box<dyn FnMut(&[Server]) -> Result<(), FileError> + Send>;
 
-/// Configuration of the thread.
+/// The configuration of the thread. [`Contact::start`] starts the thread.
 pub struct Contact {
-    /// Method of connecting to servers.
+    /// The method of connecting to servers.
     pub connect: Connect,
-    /// Id and address of this server.
+    /// The id and the address of this server.
     pub own: ServerInfo,
-    /// Files that get the list of servers whenever it may have changed.
+    /// The files in which each fetched list of servers is stored.
     pub files: Arc<OwnFiles>,
-    /// Time within which damage to them is found; zero turns that off.
+    /// Time within which damage to those files is detected. Zero disables the check.
     pub scrub_period: Duration,
-    /// Gets the same list, for the node.
+    /// Handle through which each fetched list of servers is passed to the node.
     pub hints: Hints,
-    /// Observer of the node, which shows when a server has joined or moved.
+    /// Observer of the node, which shows when a server has joined or has changed its address.
     pub observer: Observer,
-    /// Longest time in which the start finds the leader and joins the cluster, unless this server is a member
-    /// already. With `None` the start waits for nothing, and the server does not join.
+    /// How long [`Contact::start`] may take to find the leader and, unless this server is already a member,
+    /// to join the cluster. With `None`, the start does not wait and the server does not join.
     pub join_timeout: Option<Duration>,
-    /// Addresses of the servers that were in the cluster last. Some may have left.
+    /// Addresses of the last known servers of the cluster. Some of these servers may have left since.
     pub known: Vec<String>,
-    /// Id of that cluster, if it had one.
+    /// The id of the cluster to which this server belongs, if known.
     pub cluster: Option<ClusterId>,
-    /// Addresses of further servers that may know the leader.
+    /// Addresses of additional servers that may know the leader.
     pub join: Vec<String>,
-    /// Number of voters that the cluster should have, if this server asks for that role after its start. A
-    /// leader of this library assigns roles by itself within a second, an application in Go only from time to
-    /// time. Until then the loss of a single server could stop the cluster.
+    /// The desired number of voters. If this is set and the cluster has fewer, this server asks to become a
+    /// voter after its start.
+    ///
+    /// A leader that runs this library assigns roles within a second, but an application that uses go-dqlite
+    /// does so only occasionally. Until then, the loss of a single server could stop the cluster.
     pub voters: Option<u32>,
-    /// Time between two updates of the list.
+    /// Time between two fetches of the list of servers.
     pub refresh_period: Duration,
 }
 
-/// Running thread.
+/// A handle to the running thread.
 pub struct RunningContact {
     thread: JoinHandle<()>,
-    /// Signal at the end of the thread.
+    /// Signalled when the thread ends.
     ended: Arc<ThreadEnd>,
     stop: oneshot::Sender<()>,
 }
 
-/// The connect function of the application did not return in time. The thread ends when it returns, and does
-/// nothing else before.
+/// The error of [`RunningContact::stop`]: the application's connect function did not return in time. The
+/// thread does nothing more, and ends when that function returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoReturn;
 
 impl RunningContact {
-    /// Stops the thread. If it is in a connect function of the application, waits until this returns, at most
-    /// for `timeout`.
+    /// Stops the thread and waits for it, at most for `timeout`. The wait can be long only if the thread is
+    /// inside the application's connect function.
     pub fn stop(self, timeout: Duration) -> Result<(), NoReturn> {
-        // The receiver does not exist any more if the thread panicked.
+        // Sending fails only if the thread has already ended, for example after a panic.
         let _ = self.stop.send(());
         if !self.ended.wait(timeout) {
             return Err(NoReturn);
@@ -93,12 +111,12 @@ impl RunningContact {
 }
 
 impl Contact {
-    /// Starts the thread and waits until the server has joined its cluster.
+    /// Starts the thread. If `join_timeout` is set, waits until the server is a member of its cluster.
     pub fn start(self) -> Result<RunningContact, node::Error> {
         let (joined, joined_guard) = ThreadEnd::with_guard();
         let (stop, stopped) = oneshot::channel();
-        // The runtime is created in its own thread, because it would leave thread-local data in the thread of
-        // the application.
+        // Create the runtime on the new thread, because creating it here would leave thread-local data in the
+        // application's thread.
         let (ended, guard) = ThreadEnd::with_guard();
         let run = move || {
             let _guard = guard;
@@ -120,7 +138,8 @@ impl Contact {
         {
             Ok(()) => Ok(running),
             Err(why) => {
-                // The thread may still be in a connect function. It does nothing else when that returns.
+                // The thread may still be inside a connect function. It will do nothing else once that
+                // function returns.
                 let _ = running.stop(Duration::from_millis(STOP_TIMEOUT_MS));
                 Err(why)
             }
@@ -155,7 +174,8 @@ impl Contact {
                     tracing::debug!(%error, "cannot update the list of servers");
                     false
                 });
-                // A server that wants another role, or that may have moved, tries again soon.
+                // Retry soon if this server still wants to become a voter, or if the cluster may not have
+                // recorded its new address yet.
                 let polls_fast = self.voters.is_some() || !is_listed && begin.elapsed() < FAST_POLL_PERIOD;
                 let role_period = Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS);
                 let period =
@@ -170,7 +190,7 @@ impl Contact {
         }
     }
 
-    /// Returns a client that asks the node of this server, and all others that may be in the cluster.
+    /// Creates a client that looks for the leader at this server's own node and at all other known addresses.
     fn client(&self) -> Client {
         let connect = self.connect.clone();
         let dialer = Dialer::new(move |address: String| {
@@ -182,8 +202,8 @@ impl Contact {
         Client::builder(addresses).dialer(dialer).timeout(timeout).cluster(self.cluster).build()
     }
 
-    /// Updates the list of servers. Until this has succeeded once, also asks for the role of a voter if there
-    /// are too few. Returns whether the list has the address of this server.
+    /// Fetches and stores the list of servers. Until the first success, also asks to promote this server if
+    /// the cluster has too few voters. Returns whether the list shows this server at its current address.
     async fn refresh(&mut self, client: &Client) -> Result<bool, client::Error> {
         let mut servers = client.servers().await?;
         let voters = servers.iter().filter(|server| server.role == Role::Voter).count();
@@ -192,7 +212,7 @@ impl Contact {
         if wanted.is_some() && servers.len() >= SERVERS_TO_REPLICATE && servers.iter().any(is_spare) {
             client.assign(self.own.id, Role::Voter).await?;
             match servers.iter().find(|other| other.id != self.own.id && other.role != Role::Voter) {
-                // With two voters, the loss of either one would stop the cluster.
+                // Promote a third server too. With two voters, the loss of either would stop the cluster.
                 Some(other) if voters == 1 => client.assign(other.id, Role::Voter).await?,
                 _ => {}
             }
@@ -203,11 +223,11 @@ impl Contact {
         Ok(servers.iter().any(|server| server.id == self.own.id && server.address == self.own.address))
     }
 
-    /// Joins the cluster unless this server is already a member.
+    /// Asks the leader to add this server, unless the server is already a member.
     async fn join(&mut self, client: &Client, deadline: Instant) -> Result<(), node::Error> {
         loop {
-            // The client retries a request until its time limit: the cluster may be electing a leader, or
-            // starting at the same time.
+            // The client retries each request until its timeout, because the cluster may be electing a leader
+            // or may be starting at the same time.
             let client = client.with_timeout(deadline - Instant::now());
             let servers = client.servers().await.map_err(node::Error::failed)?;
             if servers.iter().any(|server| server.id == self.own.id) {
@@ -215,7 +235,8 @@ impl Contact {
                 return Ok(());
             }
             match client.add(self.own.id, &self.own.address).await {
-                // The next list shows whether the server was added.
+                // Even if the outcome is unknown, the next iteration's list shows whether the server was
+                // added.
                 Ok(()) | Err(client::Error::Unknown(_)) => {}
                 Err(client::Error::Sql(mut error)) => {
                     let remedy = self.former_self(&servers);
@@ -228,7 +249,8 @@ impl Contact {
         }
     }
 
-    /// Returns the remedy if the cluster has another server at the address of this one.
+    /// Returns advice for the operator if the cluster already has a server at this server's address. That is
+    /// probably this server itself, from before it lost its data directory.
     fn former_self(&self, servers: &[Server]) -> Option<String> {
         let Server { id, address, .. } = servers.iter().find(|server| server.address == self.own.address)?;
         let all: Vec<&str> = servers.iter().map(|server| server.address.as_str()).collect();
@@ -240,8 +262,8 @@ impl Contact {
         ))
     }
 
-    /// Stores the list of servers. If the file cannot be written, logs a warning: the server works without
-    /// it, and the next update tries again.
+    /// Passes the list of servers to the node and writes it to its file. A failed write is only logged,
+    /// because the server works without the file, and the next update tries again.
     fn store_servers(&mut self, servers: &[Server]) {
         self.hints.set(&servers.iter().map(for_node).collect::<Vec<_>>());
         if let Err(error) = self.files.store_servers(servers) {
@@ -250,12 +272,13 @@ impl Contact {
     }
 }
 
-/// Converts a server of a client.
+/// Converts the client's description of a server to the Raft core's.
 pub(super) fn for_node(server: &Server) -> raft::Server {
     raft::Server { id: raft::ServerId(server.id), address: server.address.clone(), role: server.role.into() }
 }
 
-/// Waits until the configuration of the node has a server or an address that was not there `before`.
+/// Waits until the node's configuration contains a server or an address that is not in `before`. Never
+/// returns after the node has stopped.
 async fn new_address(observer: &mut Observer, before: &[raft::Server]) {
     let is_known =
         |now: &raft::Server| before.iter().any(|old| old.id == now.id && old.address == now.address);
@@ -266,7 +289,7 @@ async fn new_address(observer: &mut Observer, before: &[raft::Server]) {
     }
 }
 
-/// Creates the runtime of the thread `dqlite/server`.
+/// Creates the single-threaded async runtime for the thread `dqlite/server`.
 pub(super) fn runtime() -> io::Result<Runtime> {
     runtime::Builder::new_current_thread().thread_name("dqlite/connect").enable_io().enable_time().build()
 }

@@ -1,14 +1,25 @@
-//! Identity of a server across a recovery. A node of the C API is told its id and address by its program.
-//! Other servers keep them in the data directory, beside a list of the servers of their cluster:
+//! Reads and writes the files that store a server's identity (its id and address), and reassigns that
+//! identity after a forced recovery.
 //!
-//! | form | identity | list | written by |
+//! An application that uses `dqlite_node_create` passes the id and the address at every start. All other
+//! servers keep them in the data directory, next to a list of the cluster's servers. There are two formats,
+//! for compatibility with go-dqlite and C dqlite (Canonical's Go library and original C implementation):
+//!
+//! | format | identity | list of servers | used by |
 //! |---|---|---|---|
 //! | [`Form::Yaml`] | `info.yaml` | `cluster.yaml` | the Rust API, `dqlite serve`, go-dqlite's `app` |
-//! | [`Form::Lines`] | `server-info` | `node-store` | `dqlite_server` |
+//! | [`Form::Lines`] | `server-info` | `node-store` | `dqlite_server` in the C API |
 //!
-//! After a recovery, all servers start with copies of one directory. The recovery leaves its list of servers
-//! there as `recovered.yaml`. A start takes the id that this list has for its address, writes the two files
-//! of its form, and removes the list. Go and C do not know the list, so operators write their identity.
+//! # Identity after a recovery
+//!
+//! When a cluster has lost its quorum, `dqlite recover` forces a new configuration into one data directory,
+//! and the operator copies that directory to every server. All copies then contain the identity of the same
+//! server. So the recovery also leaves the new list of servers in the directory, as `recovered.yaml`. At its
+//! next start, each server takes the id that this list has for its own address, writes the two files of its
+//! format, and removes `recovered.yaml`.
+//!
+//! go-dqlite and C dqlite do not know this file. For servers that run those, the operator has to write the
+//! identity file.
 
 use std::fs;
 use std::io;
@@ -21,29 +32,30 @@ use crate::client::server_list::yaml;
 use crate::client::{Role, Server};
 pub use crate::node::has_log;
 
-/// File with the identity in the form of Go.
+/// Name of the identity file in go-dqlite's format.
 pub const INFO: &str = "info.yaml";
-/// File with the list in the form of Go.
+/// Name of the file with the list of servers in go-dqlite's format.
 pub const CLUSTER: &str = "cluster.yaml";
-/// Empty file that exists until the cluster has accepted the server.
+/// Name of an empty file that exists until the cluster has accepted the server, as in go-dqlite.
 pub const JOIN: &str = "join";
-/// File with the list of a recovery, until a server has started with the directory.
+/// Name of the file in which a recovery leaves the new list of servers. It exists until a server has started
+/// with the directory.
 pub const RECOVERED: &str = "recovered.yaml";
 
-/// Pair of files with the identity of a server and the list of its cluster.
+/// The format of the two files that store a server's identity and its list of servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// `info.yaml` and `cluster.yaml`.
+    /// `info.yaml` and `cluster.yaml`, as go-dqlite writes them.
     Yaml,
-    /// `server-info` and `node-store`.
+    /// `server-info` and `node-store`, as C dqlite writes them.
     Lines,
 }
 
 impl Form {
-    /// All forms.
+    /// Both formats, for code that has to find out which one a directory uses.
     pub const ALL: [Form; 2] = [Form::Yaml, Form::Lines];
 
-    /// Returns the name of the file with the identity.
+    /// Returns the name of the identity file.
     pub fn identity_file(self) -> &'static str {
         match self {
             Form::Yaml => INFO,
@@ -51,7 +63,7 @@ impl Form {
         }
     }
 
-    /// Returns the name of the file with the list.
+    /// Returns the name of the file with the list of servers.
     pub fn list_file(self) -> &'static str {
         match self {
             Form::Yaml => CLUSTER,
@@ -59,7 +71,8 @@ impl Form {
         }
     }
 
-    /// Reads the identity. Its role has no meaning. Returns `None` if the file is missing or empty.
+    /// Reads the identity file. The role in the result is meaningless. Returns `None` if the file is missing
+    /// or empty.
     pub fn read_identity(self, directory: &Path) -> Result<Option<Server>, FileError> {
         let server = |ServerInfo { id, address }| Server { id, address, role: Role::Voter };
         match self {
@@ -68,7 +81,7 @@ impl Form {
         }
     }
 
-    /// Reads the list. Returns `None` if the file is missing or empty.
+    /// Reads the list of servers. Returns `None` if the file is missing or empty.
     pub fn read_list(self, directory: &Path) -> Result<Option<Vec<Server>>, FileError> {
         match self {
             Form::Yaml => yaml::read_servers(&directory.join(CLUSTER)),
@@ -76,7 +89,7 @@ impl Form {
         }
     }
 
-    /// Returns the content of the file with the identity of a server.
+    /// Returns the content that the identity file would have for this id and address.
     pub fn identity_text(self, id: u64, address: &str) -> String {
         let address = address.to_owned();
         match self {
@@ -85,7 +98,7 @@ impl Form {
         }
     }
 
-    /// Returns the content of the file with the list.
+    /// Returns the content that the file with the list of servers would have for `servers`.
     pub fn list_text(self, servers: &[Server]) -> String {
         match self {
             Form::Yaml => yaml::servers_text(servers),
@@ -93,7 +106,7 @@ impl Form {
         }
     }
 
-    /// Replaces the identity.
+    /// Replaces the identity file.
     pub fn write_identity(self, directory: &Path, id: u64, address: &str) -> Result<(), FileError> {
         let address = address.to_owned();
         match self {
@@ -104,7 +117,8 @@ impl Form {
         }
     }
 
-    /// Replaces the list, and the identity if `own` is the id of a server in the list.
+    /// Replaces the list of servers. If `own` is the id of one of the `servers`, also replaces the identity
+    /// file with that server's id and address.
     pub fn write(self, directory: &Path, own: Option<u64>, servers: &[Server]) -> Result<(), FileError> {
         if let Some(own) = servers.iter().find(|server| Some(server.id) == own) {
             self.write_identity(directory, own.id, &own.address)?;
@@ -112,7 +126,8 @@ impl Form {
         match self {
             Form::Yaml => {
                 yaml::write_servers(&directory.join(CLUSTER), servers)?;
-                // The servers of the list are members, and Go refuses a founder with this file.
+                // All listed servers are members already. Besides, go-dqlite refuses to start a bootstrap
+                // node that has a `join` file.
                 remove(&directory.join(JOIN))
             }
             Form::Lines => Files::new(directory).write_node_store(servers),
@@ -120,18 +135,19 @@ impl Form {
     }
 }
 
-/// Leaves the list of a recovery for the next start.
+/// Writes the list of servers from a recovery to `recovered.yaml`, for the next start.
 pub fn mark_recovered(directory: &Path, servers: &[Server]) -> Result<(), FileError> {
     yaml::write_servers(&directory.join(RECOVERED), servers)
 }
 
-/// Returns the list of a recovery; empty if there was none, or a server has started with the directory since.
+/// Returns the list in `recovered.yaml`. The list is empty if there was no recovery, or if a server has
+/// started with the directory since.
 pub fn recovered(directory: &Path) -> Result<Vec<Server>, FileError> {
     Ok(yaml::read_configuration(&directory.join(RECOVERED))?.unwrap_or_default())
 }
 
-/// Returns the content of `server-info` and `node-store`, or what a recovery has decided for the server at
-/// `address`.
+/// Returns the identity and the list of servers for a `dqlite_server`. They come from `recovered.yaml` if
+/// that file has a server at `address`, and otherwise from `server-info` and `node-store`.
 pub fn of_server(
     directory: &Path,
     address: Option<&str>,
@@ -144,8 +160,10 @@ pub fn of_server(
     }
 }
 
-/// Makes a recovered directory that of the server `own`. Its node must have locked the directory. Does
-/// nothing unless the list of a recovery is there and has this server.
+/// Completes a recovery for the server `own`: writes its identity and the list of servers from
+/// `recovered.yaml`, and removes that file. Does nothing unless the file exists and contains `own`.
+///
+/// The server's node must hold the lock of the data directory.
 pub fn settle(directory: &Path, form: Form, own: u64) -> Result<(), FileError> {
     let servers = recovered(directory)?;
     if servers.iter().all(|server| server.id != own) {

@@ -1,6 +1,21 @@
-//! Members: nodes that found or join their cluster by themselves. [`app`] is the Rust API, and [`server`] is
-//! `dqlite_server` of the C API. They share one start, and differ in their files, which are those of
-//! go-dqlite and of C.
+//! Runs *members*: nodes that bootstrap or join their cluster by themselves.
+//!
+//! A bare node (`node::RawNode`) leaves membership to the application, which must choose the node's id,
+//! remember it across restarts, and ask the leader to add the node. A member does all this automatically,
+//! given a data directory and some addresses. Two APIs offer members: [`app`] is the public Rust API
+//! (`Node`), and [`server`] backs `dqlite_server` in the C API.
+//!
+//! Both APIs share one startup procedure. They differ mainly in the files that store the server's id and the
+//! list of its peers. Each API can take over the data directory of an existing implementation: `app` uses the
+//! files of go-dqlite, Canonical's Go library, and `server` uses the files of Canonical's original C library.
+//!
+//! | module | job |
+//! |---|---|
+//! | `start` | runs the startup procedure that both APIs share |
+//! | [`founding`] | at the first start, decides with the other servers whether to bootstrap or to join |
+//! | [`contact`] | runs the thread that joins the cluster and keeps the list of servers current |
+//! | [`identity`] | reads and writes both sets of files, and assigns ids after a forced recovery |
+//! | `scrub` | rewrites those files if they are damaged while the server runs |
 
 pub mod app;
 pub mod contact;

@@ -1,5 +1,10 @@
-//! Scrub of the files with the [identity](super::identity) of a running server and the list of its cluster.
-//! Runs on the thread `dqlite/server`.
+//! Detects and repairs damage to the two files that store a running server's [identity](super::identity) and
+//! its list of peers.
+//!
+//! These files, for example `info.yaml` and `cluster.yaml`, are needed only at startup. If one of them were
+//! deleted or corrupted while the server runs, nobody would notice until the next start fails. A running
+//! server still has their content in memory. So its background thread `dqlite/server` rereads both files
+//! periodically, rewrites a file that is missing or damaged, and reports the damage to the operator.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,18 +18,21 @@ use crate::client::Server;
 use crate::client::server_list::files::FileError;
 use crate::node::{LOCK_NAME, Observer};
 
-/// Files of one server, with the content that they should have.
+/// The identity file and the list of servers of one running server, with the content that they should have.
 pub struct OwnFiles {
     directory: PathBuf,
+    /// The inode of the directory's lock file at the start. It shows whether the path still leads to the same
+    /// data directory.
     lock_inode: Option<u64>,
     form: Form,
     own: Server,
     observer: Observer,
+    /// The last stored list of servers, and the function that writes the list.
     list: Mutex<(Vec<Server>, StoreServers)>,
 }
 
 impl OwnFiles {
-    /// Refers to the files of a node that has started. `store` writes the list.
+    /// Creates the checker for a node that has started. `store` writes the list of servers to its file.
     pub fn new(started: &Started, directory: &Path, form: Form, store: StoreServers) -> OwnFiles {
         OwnFiles {
             directory: directory.to_owned(),
@@ -36,7 +44,7 @@ impl OwnFiles {
         }
     }
 
-    /// Replaces the list. Damage that this hides is reported first.
+    /// Replaces the list of servers. Checks the old file first, so that overwriting it does not hide damage.
     pub fn store_servers(&self, servers: &[Server]) -> Result<(), FileError> {
         self.scrub_list();
         let (last, store) = &mut *self.list.lock();
@@ -44,7 +52,7 @@ impl OwnFiles {
         store(servers)
     }
 
-    /// Writes the files again that are damaged or missing, and reports them.
+    /// Checks both files. Rewrites and reports each file that is missing or damaged.
     pub fn scrub(&self) {
         let OwnFiles { directory, form, own, .. } = self;
         let is_own = |found: Server| found.id == own.id && found.address == own.address;
@@ -65,7 +73,8 @@ impl OwnFiles {
         is_sound: Result<bool, FileError>,
         write: impl FnOnce() -> Result<(), FileError>,
     ) {
-        // A read error is no damage, and a directory with another lock is that of another node.
+        // An I/O error while reading does not prove damage. And if the lock file has another inode, the path
+        // leads to another node's directory, which must not be overwritten.
         let is_damaged = matches!(is_sound, Ok(false) | Err(FileError::Content { .. }));
         if is_damaged && lock_inode(&self.directory) == self.lock_inode {
             self.observer.note_rewritten(format!("{name} is missing or has changed"), write());

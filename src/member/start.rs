@@ -1,14 +1,25 @@
-//! Start of a member, from its identity to a running node that belongs to its cluster. Blocks the thread of
-//! the caller.
+//! Runs the startup procedure of a server that bootstraps or joins its cluster by itself.
 //!
-//! ```text
-//! identity ─▶ node with its socket ─▶ place in the cluster ─▶ node starts ─▶ identity on disk ─▶ join
-//! ```
+//! The Rust API (`Node`) and the C API (`dqlite_server`) both offer such servers. They store the server's
+//! identity (its id and address) in different files, which the [`Home`] trait abstracts. The caller reads the
+//! stored identity or chooses a new one, and then [`Setup::start`] does the following on the calling thread:
 //!
-//! The identity is on disk before the server joins. Otherwise it could be added twice after a crash.
+//! 1. It creates the node and binds its socket.
+//! 2. If the server's address has changed, it checks that the server is not still running at the old address.
+//!    Otherwise a cloned data directory would give two running servers the same id, and that id could vote
+//!    twice.
+//! 3. If the application has listed all servers and this server is not a member yet, it agrees on an id with
+//!    the other servers (`founding`), and stores that id.
+//! 4. It starts the node.
+//! 5. It stores the identity, if that is new or has changed.
 //!
-//! A damaged identity fails the start, because it must not be guessed. A node of the Rust API takes a damaged
-//! list of servers from its log, and waits for a leader only until it has joined once.
+//! Only then does the caller ask the leader to add the server ([`Started::contact`]). The order matters: if
+//! the server joined first and crashed before it had stored its id, the next start would choose a new id and
+//! try to add the same server twice.
+//!
+//! A damaged identity file makes the start fail, because an id must never be guessed. A damaged list of
+//! servers is less serious, and a node of the Rust API rebuilds that list from its Raft log. Such a node also
+//! waits for a leader only until it has joined once, whereas a `dqlite_server` waits at every start.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -33,93 +44,101 @@ use crate::node::membership::{self, moves::check_before_start};
 use crate::node::{self, LiveSettings, Observer, RawNode, Rights, Settings};
 use crate::raft;
 
-/// Settings of a member.
+/// The settings that the Rust API and `dqlite_server` have in common.
 #[derive(Clone)]
 pub struct Setup {
-    /// Settings of its node that are fixed while it runs.
+    /// The node's settings that cannot change while it runs.
     pub settings: Settings,
-    /// Other settings of its node. The start determines the number of voters.
+    /// The node's settings that can change while it runs. The number of voters in here is ignored; the start
+    /// computes it with [`Setup::voters()`].
     pub live: LiveSettings,
-    /// Method of connecting to servers.
+    /// The method of connecting to other servers.
     pub connect: Connect,
-    /// Files with the certificate and its key.
+    /// Paths of the TLS certificate and of its key.
     pub tls: Option<[PathBuf; 2]>,
-    /// Rights of the clients whose certificates have these names.
+    /// Rights for clients, each with the DNS name that a client's certificate must contain.
     pub access: Vec<(String, Rights)>,
-    /// Address for metrics.
+    /// The address on which metrics are served.
     pub metrics_address: Option<String>,
-    /// All servers of the cluster, with or without this one.
+    /// Addresses of all servers of the cluster, with or without this server's own. Empty if the application
+    /// has not listed them.
     pub cluster: Vec<String>,
-    /// Number of voters, if the application has set it.
+    /// The desired number of voters, if the application has set it.
     pub voters: Option<u32>,
-    /// Longest time in which the first start finds its place among the servers of `cluster`.
+    /// How long the first start may take to bootstrap or join a cluster with the servers in `cluster`.
     pub founding_timeout: Duration,
-    /// Time between two updates of the list of servers.
+    /// Time between two fetches of the list of servers from the leader.
     pub refresh_period: Duration,
 }
 
-/// Identity of a server, and its place in a cluster.
+/// A server's identity and what it knows about its cluster, as determined from the data directory and the
+/// settings.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Id and address. The role has no meaning.
+    /// This server's id and address. The role is meaningless.
     pub own: Server,
-    /// Servers that were in the cluster last.
+    /// The last known servers of the cluster.
     pub known: Vec<Server>,
-    /// Whether the directory has no identity yet.
+    /// Whether the identity has not been stored in the directory yet.
     pub is_new: bool,
-    /// Whether the server has yet to join its cluster.
+    /// Whether the server still has to ask the leader to add it.
     pub must_join: bool,
-    /// Address that the directory has for the server, if it is started with another one.
+    /// The address that is stored in the directory, if the server is being started with a different address.
     pub former_address: Option<String>,
-    /// Whether the stored list is damaged, so that `known` is not that list.
+    /// Whether the stored list of servers is damaged. If so, `known` is only a substitute for that list.
     pub has_lost_list: bool,
 }
 
-/// Directory of a member with the files of its form, and the rules in which the forms differ.
+/// The parts of the startup procedure that differ between the Rust API and `dqlite_server`, above all the
+/// files in the data directory.
 pub trait Home {
-    /// Pair of files with the identity and the list of servers.
+    /// The format of the files with the identity and the list of servers.
     const FORM: Form;
 
-    /// Returns the directory.
+    /// Returns the server's data directory.
     fn directory(&self) -> &Path;
 
-    /// Returns the numeric address on which the server with this address listens.
+    /// Returns the numeric address on which to listen, for a server whose own address is `address`.
     fn listen_address(&self, address: &str) -> Result<String, String>;
 
-    /// Returns servers that count as known although the stored list may lack them.
+    /// Returns addresses that count as known servers even if the stored list lacks them.
     fn also_known(&self) -> &[String];
 
-    /// Stores the identity that the other servers have named, before the node starts.
+    /// Stores the identity and the list of servers that were agreed with the other servers. Called before the
+    /// node starts.
     fn write_place(&self, identity: &mut Identity) -> Result<(), FileError>;
 
-    /// Stores the new address of a server, after its node has started.
+    /// Stores the server's changed address. Called after the node has started.
     fn write_address(&self, identity: &Identity) -> Result<(), FileError>;
 
-    /// Returns the addresses of other servers that the application has named.
+    /// Returns the addresses of other servers that the application has listed in its settings.
     fn named(&self) -> Vec<String>;
 
-    /// Stores a new identity, after the node has started.
+    /// Stores a new identity. Called after the node has started.
     fn write_identity(&self, identity: &Identity) -> Result<(), FileError>;
 }
 
-/// Reason why a member does not run. Each API has its own words for it.
+/// The reason why a start has failed. Each API converts this to its own error type and wording.
 #[derive(Debug)]
 pub enum Error {
     /// An address cannot be used.
     Address(String),
     /// The certificate or its key cannot be used.
     Certificate(node::Error),
-    /// Error of the node.
+    /// The node has reported an error.
     Node(node::Error),
-    /// Error of a file in the directory.
+    /// A file in the data directory cannot be read or written.
     File(FileError),
-    /// The server has neither founded nor found its cluster.
+    /// The server could neither bootstrap nor join a cluster with the servers in its list.
     Founding(founding::Error),
-    /// The directory has no identity, but the data of a node. The text says how that differs from this one.
+    /// The directory has no identity file, but contains the data of a node. The text says how that node
+    /// differs from this server.
     ForeignDirectory(String),
-    /// The server has a cluster of its own, and this listed server has another one.
+    /// The server has bootstrapped a cluster of its own earlier, but the listed server at this address
+    /// belongs to another cluster.
     OtherCluster(String),
-    /// The server has another address, and may still run at its former one. The text has the remedy.
+    /// The server was started with a new address, but the directory may be a clone of a server that still
+    /// runs at the old address. The text tells the operator what to do.
     Copy(String),
 }
 
@@ -141,28 +160,29 @@ impl From<founding::Error> for Error {
     }
 }
 
-/// Running node whose identity is on disk. Dropping it stops the node.
+/// A running node whose identity is stored on disk. Dropping this value stops the node.
 pub struct Started {
-    /// The node.
+    /// The running node.
     pub node: RawNode,
-    /// Observer of the node.
+    /// A handle for watching the node's status.
     pub observer: Observer,
-    /// Identity with which it runs.
+    /// The identity with which the node runs.
     pub identity: Identity,
-    /// Address on which it listens, unless that is a Unix socket.
+    /// The address on which the node listens. `None` for a Unix socket.
     pub listening: Option<SocketAddr>,
-    /// Address of its socket for metrics.
+    /// The address on which the node serves metrics, if it does.
     pub metrics: Option<SocketAddr>,
-    /// Addresses of the servers that it knows.
+    /// Addresses of all servers that this server knows of.
     known: Vec<String>,
     refresh_period: Duration,
     scrub_period: Duration,
-    /// Id that the directory had at the start. The clients of this server keep to that cluster.
+    /// The cluster id that the directory had at the start. This server's own clients use only servers of that
+    /// cluster.
     pub cluster: Option<ClusterId>,
 }
 
 impl Setup {
-    /// Returns the defaults of the C API.
+    /// Returns the default settings of the C API.
     pub fn new(connect: Connect) -> Setup {
         Setup {
             settings: Settings::default(),
@@ -178,18 +198,20 @@ impl Setup {
         }
     }
 
-    /// Returns the number of voters that the cluster of the server at `address` should have.
+    /// Returns the desired number of voters: the application's setting, or else a default that depends on the
+    /// number of servers. `address` is this server's own address.
     pub fn voters(&self, address: &str) -> u32 {
         self.voters.unwrap_or_else(|| founding::default_voters(address, &self.cluster))
     }
 
-    /// Returns the listed addresses whose form is known. A connect function may give them any meaning.
+    /// Returns the listed addresses that can be checked for their syntax. With a custom connect function
+    /// there are none, because that function may interpret an address in any way.
     pub fn addresses_to_check(&self) -> &[String] {
         if self.connect.is_built_in() { &self.cluster } else { &[] }
     }
 
-    /// Starts the node. With the list of its cluster, a server that is no member yet first finds its place,
-    /// which `is_cancelled` ends early.
+    /// Runs the startup procedure and returns the running node. Setting `is_cancelled` ends the wait for the
+    /// other servers early.
     pub fn start<H: Home>(
         &self,
         home: &H,
@@ -199,7 +221,8 @@ impl Setup {
         let directory = home.directory();
         let mut node = self.create_node(home, &identity.own)?;
         let [listening, metrics] = node.bound_addresses();
-        // Port 0 becomes the port of the socket. But a connect function may give any meaning to an address.
+        // In a new address, replace port 0 by the port that the kernel has chosen. Leave the address alone if
+        // there is a custom connect function, which may interpret it in any way.
         let is_open = (identity.is_new || identity.former_address.is_some()) && self.connect.is_built_in();
         let host = if is_open { identity.own.address.strip_suffix(":0") } else { None };
         if let Some((host, bound)) = host.zip(listening) {
@@ -228,7 +251,7 @@ impl Setup {
         founding::set_bootstrap(&node, directory, has_others)?;
         node.hints().remember(&identity.last_list());
         node.hints().set_named(Named { cluster: self.cluster.clone(), others: home.named() });
-        // The start reports a directory that cannot be read.
+        // Ignore an error here. If the directory cannot be read, `node.start()` reports that.
         let record = node.id_record().ok().flatten();
         let cluster = IdRecord::settled(record.as_ref()).map(|record| record.lineage.id);
         node.start()?;
@@ -247,7 +270,8 @@ impl Setup {
         }
         self.check_cluster(&node, &observer)?;
         if identity.is_new {
-            // To continue with the data of another node would mix two clusters.
+            // The directory has no identity file, but the node has found data of another node. Continuing
+            // with that data would mix two clusters.
             if let Some(warning) = node.warnings().into_iter().find(|warning| warning.is_urgent) {
                 return Err(Error::ForeignDirectory(warning.text));
             }
@@ -286,8 +310,9 @@ impl Setup {
         Ok(node)
     }
 
-    /// Refuses the directory of a server that has founded a cluster alone at an earlier start, if a listed
-    /// server belongs to another one. Servers without a cluster will join this one.
+    /// Fails if this server has bootstrapped a cluster alone at an earlier start, and a listed server belongs
+    /// to a different cluster. Listed servers that have no cluster are no problem, because they will join
+    /// this server's cluster.
     fn check_cluster(&self, node: &RawNode, observer: &Observer) -> Result<(), Error> {
         let others: Vec<String> =
             self.cluster.iter().filter(|other| *other != node.address()).cloned().collect();
@@ -299,7 +324,8 @@ impl Setup {
 }
 
 impl Identity {
-    /// Returns the stored list of servers. It may lack the id of a server that has founded its cluster.
+    /// Returns the stored list of servers. A server that has bootstrapped its cluster may appear in that list
+    /// with id 0, which is replaced by its real id.
     fn last_list(&self) -> Vec<raft::Server> {
         let address = self.former_address.as_ref().unwrap_or(&self.own.address);
         let id = |server: &Server| {
@@ -309,8 +335,8 @@ impl Identity {
     }
 }
 
-/// Refuses the start of a server at a new address if it is running at its former one, or if its cluster runs
-/// outside of its `list`.
+/// Checks that a server with a changed address is not a clone. Fails if the server is still running at its
+/// old address, or if its cluster is running on servers that are not in `list`.
 fn check_move(node: &RawNode, directory: &Path, identity: &Identity, list: &[String]) -> Result<(), Error> {
     let Some(former) = &identity.former_address else { return Ok(()) };
     let own = raft::Peer { id: raft::ServerId(identity.own.id), address: identity.own.address.clone() };
@@ -318,12 +344,14 @@ fn check_move(node: &RawNode, directory: &Path, identity: &Identity, list: &[Str
     let moved = membership::identity::Identity::at_rest(own, cluster, node.id_record()?);
     let connect = node.connect();
     let check = || async { Ok(check_before_start(&connect, directory, &moved, former, list).await) };
-    // The lock tells a copy from a second start with the directory of the original.
+    // Hold the directory's lock during the check. A second start on the original's own directory then fails
+    // on the lock, and is not mistaken for a clone.
     node.before_start_with_socket(|_, _| founding::block_on(check))??.map_err(Error::Copy)
 }
 
 impl Started {
-    /// Starts the thread that connects the server with its cluster. [`Contact`] describes the arguments.
+    /// Starts the thread that joins the cluster and keeps the list of servers current. The arguments become
+    /// the fields of the same names in [`Contact`].
     pub fn contact(
         &self,
         files: OwnFiles,

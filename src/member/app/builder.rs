@@ -1,4 +1,9 @@
-//! Settings of a node.
+//! Defines [`NodeBuilder`], with which a Rust application configures and starts an embedded dqlite server.
+//!
+//! The builder's methods only record settings. They are validated when the node is started (`start.rs`), so
+//! that the methods can be chained and need not return errors. The defaults differ from those of the C API,
+//! which must behave like Canonical's original C library: for example, the node assigns the roles of the
+//! servers automatically, and replaces a silent leader before the election timeout.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -13,10 +18,11 @@ use crate::member::start::Setup;
 use crate::net::connect::Connect;
 use crate::node::{Access, AutoRecovery, Obstacle, Rights};
 
-/// Time limit that stands for none. A longer one could not be added to the clock.
+/// The cap for timeouts, which in practice means no timeout. Adding a much longer duration to an `Instant`
+/// would overflow.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(u32::MAX as u64);
 
-/// Settings of a node, from [`Node::builder`]. The defaults suit most programs.
+/// Configures and starts a [`Node`]. Created by [`Node::builder`]. The defaults suit most applications.
 #[derive(Clone)]
 #[must_use = "nothing runs before `start`"]
 pub struct NodeBuilder {
@@ -26,11 +32,12 @@ pub struct NodeBuilder {
     pub(super) join: Vec<String>,
     pub(super) network_latency: Option<Duration>,
     pub(super) member: Setup,
-    /// SQL text that each new connection of the node's client executes first.
+    /// SQL that each new connection of the node's own client executes first.
     pub(super) setup: Option<String>,
 }
 
-/// Sets a flag when it is dropped.
+/// Sets a flag when it is dropped. The thread that starts the node uses the flag to notice that the future of
+/// the start was dropped.
 #[derive(Default)]
 struct Canceller(Arc<AtomicBool>);
 
@@ -59,16 +66,22 @@ impl NodeBuilder {
         }
     }
 
-    /// Names all servers of the cluster, as `HOST:PORT`. Each of them gets the same list at every start, and
-    /// they may start in any order. The own address may be left out, and a name may stand for several
-    /// servers.
+    /// Sets the addresses of all servers of the cluster, as `HOST:PORT`.
     ///
-    /// A node with a new directory asks all of them. If they have a cluster, it joins that, and takes the
-    /// place of the server that had its address before. If every one answers that it has none, they found it
-    /// together. Until then the start waits, at most for [`NodeBuilder::join_timeout`]. So a server that has
-    /// lost its disk never founds a second cluster.
+    /// Pass the same list to every server at every start; the servers may then start in any order. A server's
+    /// own address may be left out of its list, and one host name may resolve to several servers.
     ///
-    /// With 5 or 7 servers in the list, that many vote unless [`NodeBuilder::roles`] says otherwise.
+    /// A node with an empty data directory contacts all listed servers:
+    ///
+    /// * If they already have a cluster, the node joins it. If the cluster had a server at this address
+    ///   before, the node replaces that server.
+    /// * If every listed server replies that it has no cluster, they bootstrap a new cluster together.
+    /// * Until one of these happens, the start waits, at most for [`NodeBuilder::join_timeout`].
+    ///
+    /// So a server that has lost its disk never bootstraps a second cluster.
+    ///
+    /// The cluster gets 3 voters, or 5 if at least 5 servers are listed, or 7 if at least 7 are listed.
+    /// [`NodeBuilder::roles`] overrides this.
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), dqlite::NodeError> {
@@ -82,35 +95,40 @@ impl NodeBuilder {
         self
     }
 
-    /// Names servers of the cluster that this one joins, as `HOST:PORT`. One that runs is enough. The own
-    /// address is ignored.
+    /// Sets the addresses of servers through which this node joins an existing cluster, as `HOST:PORT`. One
+    /// running server is enough. This node's own address is ignored.
     ///
-    /// Exactly one server of a cluster must start without this: it creates the cluster. Later starts find the
-    /// cluster by themselves, so it does not matter whether the list is given again. Prefer
-    /// [`NodeBuilder::cluster`]: if that one server loses its disk while the others are down, it creates a
-    /// second cluster.
+    /// With this method, exactly one server of the cluster must start without a list, and that server
+    /// bootstraps the cluster. Later starts find the cluster from the data directory, so the list may be
+    /// given again or left out.
+    ///
+    /// Prefer [`NodeBuilder::cluster`]. If the server without a list loses its disk while the other servers
+    /// are down, it bootstraps a second cluster.
     pub fn join<A: ToString>(mut self, addresses: impl IntoIterator<Item = A>) -> NodeBuilder {
         self.join.extend(addresses.into_iter().map(|address| address.to_string()));
         self
     }
 
-    /// Sets how long the first start tries to found or join the cluster. The default is 30 s.
+    /// Sets how long the first start tries to bootstrap or join the cluster. The default is 30 s.
     pub fn join_timeout(mut self, timeout: Duration) -> NodeBuilder {
         self.member.founding_timeout = timeout.min(LONGEST_TIMEOUT);
         self
     }
 
-    /// Sets the address on which the node listens, if others reach it at another one. With the name of a
-    /// host, here or in its own address, the node listens on one address of that name. 0.0.0.0 means all
-    /// interfaces.
+    /// Sets the address on which the node listens, if that differs from the address at which others reach it.
+    ///
+    /// Use the IP address 0.0.0.0 to listen on all interfaces. If the listening address contains a host name,
+    /// the node listens on one of the addresses to which the name resolves.
     pub fn listen_on(mut self, address: impl ToString) -> NodeBuilder {
         self.bind_address = Some(address.to_string());
         self
     }
 
-    /// Replaces the TCP connections to other servers, for instance by encrypted ones. The function gets the
-    /// address of a server and returns a connected stream socket, TCP or Unix. It is called on threads that
-    /// may block, several at a time.
+    /// Makes the node open its connections to other servers by calling `connect`, for example to go through a
+    /// proxy that encrypts.
+    ///
+    /// The function receives the address of a server and returns a connected stream socket, TCP or Unix. It
+    /// may block, and may be called on several threads at once.
     pub fn connect_with(
         mut self,
         connect: impl Fn(&str) -> io::Result<OwnedFd> + Send + Sync + 'static,
@@ -119,87 +137,102 @@ impl NodeBuilder {
         self
     }
 
-    /// Encrypts all connections with the certificate `cluster.crt` and its key `cluster.key`, which must be
-    /// in the directory. All servers of a cluster have the same two files. Connections without this
-    /// certificate are refused, those of clients too. Needs the feature `tls`.
+    /// Enables TLS for all connections, with the certificate `cluster.crt` and the key `cluster.key` from the
+    /// data directory. Requires the feature `tls`.
     ///
-    /// Programs in Go do the same with `WithTLS` and `SimpleTLSConfig`. The command
-    /// `dqlite certificate cluster` makes both files.
+    /// All servers of a cluster share the same two files, which the command `dqlite certificate cluster`
+    /// creates. The node refuses connections that do not present this certificate, including those of
+    /// clients. This corresponds to `WithTLS` with `SimpleTLSConfig` in go-dqlite.
     pub fn tls(self) -> NodeBuilder {
         let certificate = self.directory.join("cluster.crt");
         let key = self.directory.join("cluster.key");
         self.tls_files(certificate, key)
     }
 
-    /// Does the same as [`NodeBuilder::tls`] with two files of any name.
+    /// Like [`NodeBuilder::tls`], but reads the certificate and the key from the given paths.
     pub fn tls_files(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> NodeBuilder {
         self.member.tls = Some([certificate.into(), key.into()]);
         self
     }
 
-    /// Accepts clients whose certificate contains this DNS name and is signed with the key of the cluster,
-    /// and limits what they may do. Without this, only the certificate of the cluster itself is accepted. Use
-    /// it with [`NodeBuilder::tls`].
+    /// Grants `access` to clients whose certificate contains the DNS name `name` and is signed with the
+    /// cluster's key. Requires [`NodeBuilder::tls`].
+    ///
+    /// Without such a grant, the node accepts only the cluster's own certificate.
     pub fn allow(mut self, name: impl ToString, access: Access) -> NodeBuilder {
         self.member.access.push((name.to_string(), access.into()));
         self
     }
 
-    /// Does the same as [`NodeBuilder::allow`] with rights that may be limited to databases, as in
-    /// `grant("shop", "write-pages:shop".parse()?)`. A line for this name in the file `cluster.rights`,
-    /// beside `cluster.crt`, takes their place.
+    /// Like [`NodeBuilder::allow`], but with rights that can be limited to certain databases, as in
+    /// `grant("shop", "write-pages:shop".parse()?)`.
+    ///
+    /// A line for `name` in the file `cluster.rights`, next to `cluster.crt`, overrides these rights.
     pub fn grant(mut self, name: impl ToString, rights: Rights) -> NodeBuilder {
         self.member.access.push((name.to_string(), rights));
         self
     }
 
-    /// Sets how many servers vote, and how many stand by: they have all data, and replace a voter that fails.
-    /// All others are spares without data. The default is 3 and 3, as in go-dqlite. The number of voters
-    /// should be odd. All servers of a cluster must have the same setting.
+    /// Sets the desired numbers of voters and stand-bys, which the leader then maintains.
+    ///
+    /// A stand-by replicates all data without voting, and replaces a voter that fails. Any further servers
+    /// are spares, which hold no data. The default is 3 voters and 3 stand-bys, as in go-dqlite, with more
+    /// voters if [`NodeBuilder::cluster`] lists 5 or more servers. The number of voters should be odd. All
+    /// servers of a cluster must use the same setting.
     pub fn roles(mut self, voters: u32, standbys: u32) -> NodeBuilder {
         self.member.live.manages_roles = true;
         self.member.voters = Some(voters);
         self.standbys(standbys)
     }
 
-    /// Sets how many servers stand by, as [`NodeBuilder::roles`] does, and leaves the number of voters alone.
+    /// Sets the desired number of stand-bys, as [`NodeBuilder::roles`] does, without changing the number of
+    /// voters.
     pub fn standbys(mut self, standbys: u32) -> NodeBuilder {
         self.member.live.standbys = standbys;
         self
     }
 
-    /// Leaves the roles of all servers to somebody else. A server that joins then remains a spare until a
-    /// client gives it another role.
+    /// Turns off the automatic assignment of roles. A server that joins then remains a spare until a client
+    /// gives it another role.
     pub fn without_role_management(mut self) -> NodeBuilder {
         self.member.live.manages_roles = false;
         self
     }
 
-    /// Sets the failure domain, a number that stands for a rack or an availability zone. Voters are placed in
-    /// different ones if possible. The default is 0.
+    /// Sets the failure domain: a number that identifies the server's rack or availability zone. Voters are
+    /// spread over different failure domains if possible. The default is 0.
     pub fn failure_domain(mut self, number: u64) -> NodeBuilder {
         self.member.live.metadata.failure_domain = number;
         self
     }
 
-    /// Sets the weight. Servers with a lower weight become voters first. The default is 0.
+    /// Sets the server's weight for the assignment of roles. Servers with a lower weight are preferred as
+    /// voters. The default is 0.
     pub fn weight(mut self, weight: u64) -> NodeBuilder {
         self.member.live.metadata.weight = weight;
         self
     }
 
-    /// Sets the time that a message takes from one server to another, from 1 ms to 1 h. An election begins 15
-    /// to 30 times this long after the leader has fallen silent. Without this setting, it begins after 0.3
-    /// s, or later where delays were seen. All servers of a cluster must have the same value.
+    /// Sets the expected one-way network latency between servers, from 1 ms to 1 h. All servers of a cluster
+    /// must use the same value.
+    ///
+    /// With this setting, followers start an election after the leader has been silent for 15 to 30 times the
+    /// latency. Without it, they start an election after 0.3 s of silence, or later if they have observed
+    /// delays.
     pub fn network_latency(mut self, latency: Duration) -> NodeBuilder {
         self.network_latency = Some(latency);
         self
     }
 
-    /// Sets after how many transactions the node writes a snapshot of all databases at the earliest, and how
-    /// many of the last ones it keeps for servers that are behind. `kept` must be at least 4 and at least
-    /// `every`. If the databases are large, up to 4 times `kept` transactions lie between two snapshots.
-    /// Without this call, the node keeps snapshots and log in proportion to the data, in bytes.
+    /// Sets how often the node writes a snapshot of all databases, and how much of the log it keeps
+    /// afterwards.
+    ///
+    /// `every` is the minimum number of transactions between two snapshots. If the databases are large, the
+    /// node waits longer, for up to 4 times `kept` transactions. `kept` is the number of transactions that
+    /// stay in the log after a snapshot, for followers that have fallen behind. It must be at least 4, and at
+    /// least `every`.
+    ///
+    /// Without this call, the node keeps the size of snapshots and log in proportion to the size of the data.
     pub fn snapshots(mut self, every: u32, kept: u32) -> NodeBuilder {
         self.member.settings.snapshot_threshold = every.into();
         self.member.settings.snapshot_trailing = kept.into();
@@ -207,116 +240,134 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets whether snapshots are compressed. The default is true.
+    /// Sets whether the node compresses its snapshots with LZ4. The default is true.
     pub fn snapshot_compression(mut self, enabled: bool) -> NodeBuilder {
         self.member.live.compression = enabled;
         self
     }
 
-    /// Sets whether databases are kept in a file of the data directory instead of in memory, so that they may
-    /// be larger than memory. The default is false. `docs/operating.md` has the costs.
+    /// Enables or disables disk mode, in which databases may be larger than memory. The default is false.
+    ///
+    /// In disk mode, most database pages are kept in a temporary file in the data directory instead of in
+    /// memory. `docs/operating.md` describes the costs.
     pub fn disk_mode(mut self, enabled: bool) -> NodeBuilder {
         self.member.settings.disk_mode = enabled;
         self
     }
 
-    /// Sets whether transactions above 8 MiB are written to the log in pieces, so that other databases do not
-    /// wait for them. The default is true. C dqlite cannot read such a log: turn this off before going back.
+    /// Enables or disables staging, which replicates a transaction of more than 8 MiB as several smaller log
+    /// entries, so that it does not hold up other databases. The default is true.
+    ///
+    /// C dqlite (Canonical's original implementation) cannot read such a log, so disable staging before you
+    /// downgrade to it.
     pub fn staging(mut self, enabled: bool) -> NodeBuilder {
         self.member.settings.staging = Some(enabled);
         self
     }
 
-    /// Sets the time within which the node reads its log and snapshots again, and replaces damaged ones. The
-    /// default is a day, and zero turns this off.
+    /// Sets the period of the scrub. Within each period, the node rereads its log and snapshot files and
+    /// replaces damaged ones. The default is one day, and zero disables the scrub.
     pub fn scrub_period(mut self, period: Duration) -> NodeBuilder {
         self.member.settings.scrub_period = period;
         self
     }
 
-    /// Sets whether programs with their own SQLite get read leases while this node leads. The default is
-    /// true. Without leases, each of their read transactions takes a round trip, and no write waits for them.
+    /// Sets whether this node grants read leases while it is the leader. The default is true.
+    ///
+    /// Read leases concern only applications that run their own SQLite and fetch database pages from the
+    /// cluster. A lease is the leader's promise that a database will not change for a short time, so that the
+    /// application can read its cached pages without asking. Without leases, each read transaction of such an
+    /// application costs a round trip, but no write ever waits for a lease to be returned.
     pub fn read_leases(mut self, enabled: bool) -> NodeBuilder {
         self.member.settings.read_leases = enabled;
         self
     }
 
-    /// Sets whether a start may set damaged files aside, and catch up from a leader or go on without them.
-    /// The default is true. With false, such a start fails.
+    /// Sets whether a start may repair a damaged data directory, by moving the damaged files aside and then
+    /// catching up from a leader or continuing without those files. The default is true. If it is false, such
+    /// a start fails.
     pub fn auto_recovery(mut self, enabled: bool) -> NodeBuilder {
         self.member.settings.auto_recovery = if enabled { AutoRecovery::On } else { AutoRecovery::Off };
         self
     }
 
-    /// Sets the number of threads that execute SQL, from 1 to 512. The default is the number of processors,
-    /// but at most 4.
+    /// Sets the number of threads that execute clients' SQL, from 1 to 512. The default is the number of
+    /// processors, but at most 4.
     pub fn client_threads(mut self, count: u32) -> NodeBuilder {
         self.member.settings.client_threads = count;
         self
     }
 
-    /// Sets how long a write waits for other transactions that write to the same database, before it fails
-    /// with `SQLITE_BUSY`. The default is 5 s. It applies while this server is the leader.
+    /// Sets how long a write waits for other write transactions on the same database before it fails with
+    /// `SQLITE_BUSY`. The default is 5 s. The setting applies while this server is the leader.
     pub fn busy_timeout(mut self, timeout: Duration) -> NodeBuilder {
         self.member.live.busy_timeout_ms = whole_ms(timeout);
         self
     }
 
-    /// Sets after which time without a request the node rolls an open transaction back, so that others can
-    /// write. With zero, the default, there is no limit.
+    /// Sets how long a client may stay idle in an open transaction. After that time the node rolls the
+    /// transaction back, so that other clients can write. The default is zero, which means no limit.
     pub fn transaction_timeout(mut self, timeout: Duration) -> NodeBuilder {
         self.member.live.transaction_timeout_ms = whole_ms(timeout);
         self
     }
 
-    /// Limits the memory that the work of all clients may take, in bytes: at least 32 MiB, or 0, the default,
-    /// for no budget. A request that would exceed it fails with `SQLITE_NOMEM`. One half becomes the limit of
-    /// SQLite's heap, which applies to the whole process. `docs/operating.md` says what counts.
+    /// Limits the total memory that the node uses to serve clients, in bytes. The value must be at least 32
+    /// MiB, or 0 for no limit, which is the default.
+    ///
+    /// A request that would exceed the budget fails with `SQLITE_NOMEM`. Half of the budget becomes SQLite's
+    /// heap limit, which applies to the whole process. `docs/operating.md` lists what counts toward the
+    /// budget.
     pub fn memory_budget(mut self, bytes: u64) -> NodeBuilder {
         self.member.settings.memory_budget = (bytes > 0).then_some(bytes);
         self
     }
 
-    /// Sets after which time a request is reported as slow, in the log and in the table `dqlite_events`. The
-    /// default is 1 s. Zero disables the reports.
+    /// Sets the duration from which a request is reported as slow, in a log line and in the table
+    /// `dqlite_events`. The default is 1 s, and zero disables the reports.
     pub fn slow_requests(mut self, threshold: Duration) -> NodeBuilder {
         self.member.live.slow_request_ms = whole_ms(threshold);
         self
     }
 
-    /// Answers HTTP requests at this address: `/metrics` for Prometheus, `/healthz` and `/readyz`.
-    /// Everybody who reaches it can read the names of databases and servers.
+    /// Serves HTTP on `address`, with Prometheus metrics at `/metrics` and health checks at `/healthz` and
+    /// `/readyz`.
+    ///
+    /// There is no authentication: anyone who can reach the address can read the names of databases and
+    /// servers.
     pub fn metrics_on(mut self, address: impl ToString) -> NodeBuilder {
         self.member.metrics_address = Some(address.to_string());
         self
     }
 
-    /// Keeps the SQL text of requests out of the reports of slow ones and of the table `dqlite_statements`.
+    /// Omits the SQL text from the reports of slow requests and from the table `dqlite_statements`.
     pub fn hide_sql(mut self) -> NodeBuilder {
         self.member.live.hides_sql = true;
         self
     }
 
-    /// Sets SQL text that each new connection of [`Node::database`] executes first, as
-    /// [`ClientBuilder::setup`](crate::ClientBuilder::setup) does. Other clients of the node are not
-    /// affected.
+    /// Sets SQL that each new connection of [`Node::database`] executes first, as
+    /// [`ClientBuilder::setup`](crate::ClientBuilder::setup) does. Other clients that connect to the node are
+    /// not affected.
     pub fn setup(mut self, sql: &str) -> NodeBuilder {
         self.setup = Some(sql.to_owned());
         self
     }
 
-    /// Starts the node. The first start also creates the cluster or joins one. The cluster may have no leader
-    /// yet when this returns; requests wait for it.
+    /// Starts the node. The first start also bootstraps or joins the cluster.
     ///
-    /// If the future is dropped, the node ends as if it were dropped itself.
+    /// The cluster may not have a leader yet when this returns. Requests then wait until a leader is elected.
+    ///
+    /// If the future is dropped, the node stops in the same way as a [`Node`] that is dropped.
     ///
     /// # Errors
-    /// See [`NodeError`]. Nothing runs after an error, and the start may be retried.
+    /// See [`NodeError`]. After an error nothing is running, and the start may be retried.
     pub async fn start(self) -> Result<Node, NodeError> {
         self.start_explained().await.map_err(|(error, _)| error)
     }
 
-    /// Does the same, and also returns a common reason of a failure. For the program.
+    /// Like [`NodeBuilder::start`], but also returns the `Obstacle` if the failure has one of a few common
+    /// causes. The `dqlite` command uses this.
     pub(crate) async fn start_explained(self) -> Result<Node, (NodeError, Option<Obstacle>)> {
         let canceller = Canceller::default();
         let is_cancelled = canceller.0.clone();
@@ -327,13 +378,14 @@ impl NodeBuilder {
         on_thread("dqlite/start", start).await.map_err(|error| (error, None))?
     }
 
-    /// Does the same as [`NodeBuilder::start`] and blocks the calling thread.
+    /// Like [`NodeBuilder::start`], but blocks the calling thread.
     pub fn start_blocking(self) -> Result<Node, NodeError> {
         self.start_unless(&AtomicBool::new(false), &mut None)
     }
 }
 
-/// Returns whole milliseconds, rounded up so that a short time does not become zero, which means no limit.
+/// Converts `duration` to whole milliseconds. Rounds up, so that a short duration does not become zero, which
+/// would mean no limit.
 fn whole_ms(duration: Duration) -> u32 {
     u32::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }

@@ -1,4 +1,10 @@
-//! Events of a node: the differences between the states that an observer sees one after the other.
+//! Turns changes in the status of an embedded dqlite server into a stream of events for the Rust application.
+//!
+//! An application often needs to react when its server gains or loses the leadership, or runs out of disk
+//! space. If the server queued events, a slow application would make the queue overflow or block the server.
+//! So the server only publishes its current status. Each [`Events`] stream remembers the last status that it
+//! has seen, and derives events from the difference to the current status. A slow reader misses intermediate
+//! states, but always reaches the newest one.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -10,43 +16,47 @@ use futures_core::Stream;
 use crate::client::Server;
 use crate::node::{Observer, Status};
 
-/// Change of a node or of its cluster.
+/// A change in the state of a node or of its cluster. See [`Node::events`](super::Node::events).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// This server has become the leader. Work that only one server may do can begin.
+    /// This server has become the leader. The application can begin work that only one server should do.
     LeadershipGained,
-    /// This server is not the leader any more. Another one may be the leader already.
+    /// This server is no longer the leader. Another server may already have been elected.
     LeadershipLost,
-    /// The cluster has another leader, at this address. `None` during an election, or if this server cannot
-    /// reach the others.
+    /// The leader has changed. Contains the new leader's address, or `None` during an election or while this
+    /// server cannot reach the other servers.
     LeaderChanged(Option<String>),
-    /// Servers were added or removed, or have other roles.
+    /// Servers were added or removed, or their roles or addresses changed. Contains the new list of servers.
     ServersChanged(Vec<Server>),
-    /// The disk of this server is full except for a reserve. Writes fail with `SQLITE_FULL` while it leads.
+    /// This server's disk is full, apart from a small reserve. While this server is the leader, writes fail
+    /// with `SQLITE_FULL`.
     DiskSpaceLow,
-    /// The disk of this server has space again, and writes succeed.
+    /// This server's disk has free space again after [`Event::DiskSpaceLow`].
     DiskSpaceBack,
-    /// This node has stopped working, for this reason: its disk failed, or an internal error occurred. Stop
-    /// it and start it again. The other servers continue.
+    /// This node has halted after a disk failure or an internal error, which the string describes. Stop the
+    /// node and start it again. The other servers are not affected.
     Fault(String),
 }
 
-/// Stream of the events of a node, from [`Node::events`](super::Node::events).
+/// A stream of a node's events. Created by [`Node::events`](super::Node::events).
 ///
-/// It has no queue that could overflow: who reads it slowly misses states that have passed, and always gets
-/// to the newest one. [`Events::next`] is enough to read it. The trait [`Stream`] is that of the crates
-/// `futures` and `tokio-stream`, whose functions combine streams.
+/// The stream has no queue that could overflow. A slow reader misses intermediate states, but always arrives
+/// at the newest state.
+///
+/// Call [`Events::next`] to read events. The type also implements [`Stream`], so it works with the
+/// combinators of the `futures` and `tokio-stream` crates.
 pub struct Events {
     id: u64,
     observer: Observer,
     seen: Status,
     next: VecDeque<Event>,
-    /// Wait for the next change, which continues if the future of [`Events::next`] is dropped.
+    /// The pending wait for the next change of status. It is stored here so that it survives when the future
+    /// of [`Events::next`] is dropped.
     change: Option<Change>,
 }
 
-/// Future that returns false if the node has stopped.
+/// A future that completes when the node's status changes. Its output is false if the node has stopped.
 type Change = Pin<Box<dyn Future<Output = bool> + Send + Sync>>;
 
 impl Events {
@@ -54,8 +64,9 @@ impl Events {
         Events { id, observer, seen: Status::default(), next: VecDeque::new(), change: None }
     }
 
-    /// Waits for the next event. Returns `None` after the node has stopped. No event is lost if the future is
-    /// dropped.
+    /// Waits for the next event. Returns `None` after the node has stopped.
+    ///
+    /// This method is cancel safe: no event is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<Event> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
@@ -86,7 +97,7 @@ impl Stream for Events {
     }
 }
 
-/// Returns the events that lead from one state to another.
+/// Returns the events that describe the change from `old` to `new`, for the server `id`.
 fn differences(id: u64, old: &Status, new: &Status) -> Vec<Event> {
     let leads = |status: &Status| {
         status.fault.is_none() && status.leader.as_ref().is_some_and(|leader| leader.id.0 == id)

@@ -1,14 +1,19 @@
-//! Files of go-dqlite's package `app`, in which a server keeps its identity beside the data of its node. A
-//! program in Rust can therefore open the directory of a program in Go, and the other way round.
+//! Reads and writes the files in which a server of the Rust API remembers its own id and address, and the
+//! other servers of its cluster.
+//!
+//! After a restart, a server must use the same id, and must know where to find its cluster. The Raft log is
+//! not enough for that, because a server may not have received any entries yet. The files have the format of
+//! the `app` package of go-dqlite, Canonical's Go library. A Rust application can therefore take over the
+//! data directory of a Go application, and the other way round.
 //!
 //! ```text
-//! info.yaml       id and address of this server
-//! cluster.yaml    servers that were in the cluster last
-//! join            exists, empty, until the cluster has accepted this server
+//! info.yaml       the id and the address of this server
+//! cluster.yaml    the last known servers of the cluster
+//! join            an empty file that exists until the cluster has accepted this server
 //! ```
 //!
-//! They are written in the order join, info, cluster, so that a crash in between leaves something from which
-//! the next start can continue.
+//! The first start writes them in the order `join`, `info.yaml`, `cluster.yaml`. So if it crashes after the
+//! id is stored, the next start still sees that the server has yet to join.
 
 use std::fs;
 use std::io;
@@ -27,22 +32,22 @@ use crate::member::start::Identity;
 use crate::net::advertised::is_wildcard;
 use crate::node::generate_node_id;
 
-/// Files of a server in one directory.
+/// Access to `info.yaml`, `cluster.yaml` and `join` in one data directory.
 #[derive(Debug, Clone)]
 pub struct Files {
     directory: PathBuf,
 }
 
 impl Files {
-    /// Refers to the files in `directory`, and creates the directory if it does not exist.
+    /// Returns the accessor for `directory`, and creates the directory if it does not exist.
     pub fn create(directory: &Path) -> Result<Files, FileError> {
-        // The program may change its working directory later.
+        // Use an absolute path, because the application may change its working directory later.
         let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
         fs::create_dir_all(&directory).map_err(|error| FileError::Io { path: directory.clone(), error })?;
         Ok(Files { directory })
     }
 
-    /// Returns the directory.
+    /// Returns the absolute path of the data directory.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
@@ -51,8 +56,11 @@ impl Files {
         self.directory.join(name)
     }
 
-    /// Returns the identity of this server. At the first start, determines it: a server that joins nobody
-    /// founds a cluster. Writes nothing.
+    /// Determines the identity of the server that is being started at `address`. Writes nothing.
+    ///
+    /// If a forced recovery has left a list of servers that contains `address`, the identity comes from that
+    /// list. Otherwise it comes from `info.yaml`. At the first start a new identity is chosen: if `join` is
+    /// empty the server gets the id that bootstraps a cluster, and otherwise a random id.
     pub fn identity(&self, address: &str, join: &[String]) -> Result<Identity, NodeError> {
         let recovered = identity::recovered(&self.directory)?;
         if let Some(own) = recovered.iter().find(|server| server.address == address).cloned() {
@@ -77,7 +85,8 @@ impl Files {
         }
         let has_log = identity::has_log(&self.directory);
         let known = yaml::read_servers(&self.path(CLUSTER));
-        // The log has the servers, or else the named ones know them.
+        // A damaged `cluster.yaml` is tolerated if the servers can be learned elsewhere: from the log, or
+        // from the servers in `join`.
         let has_lost_list =
             matches!(known, Err(FileError::Content { .. })) && own.is_some() && (has_log || !join.is_empty());
         let known = if has_lost_list { Some(unidentified(join)) } else { known? };
@@ -91,7 +100,8 @@ impl Files {
             }
             return new_identity(address, join);
         };
-        // Port 0 stands for the port that the kernel has chosen at the first start.
+        // An address with port 0 matches the stored address, which has the port that the kernel chose at the
+        // first start.
         let host = own.address.rsplit_once(':').map(|(host, _)| host);
         let mut former_address = None;
         if own.address != address && (host.is_none() || host != address.strip_suffix(":0")) {
@@ -103,13 +113,13 @@ impl Files {
         Ok(Identity { own, known, is_new: false, must_join, former_address, has_lost_list })
     }
 
-    /// Replaces the id and the address.
+    /// Replaces `info.yaml` with the id and the address of `own`.
     pub fn write_info(&self, own: &Server) -> Result<(), FileError> {
         yaml::write_server(&self.path(INFO), own)
     }
 
-    /// Writes a new identity. `join` are the servers through which it joins; without any, it has founded a
-    /// cluster.
+    /// Writes all files for a new identity. `join` lists the servers through which this server joins, and is
+    /// empty if this server has bootstrapped its cluster.
     pub fn write_identity(&self, identity: &Identity, join: &[String]) -> Result<(), FileError> {
         match identity.must_join {
             true => files::replace(&self.path(JOIN), "", 0o600)?,
@@ -120,8 +130,9 @@ impl Files {
         self.write_servers(&unidentified(if identity.must_join { join } else { &own }))
     }
 
-    /// Writes the identity and the list that the other servers have named, before the node starts. The file
-    /// `join` exists until both are written, so that a start after a crash asks the others again.
+    /// Stores the identity and the list of servers that were agreed with the other servers (see
+    /// `member::founding`), before the node starts. The file `join` exists until both are written, so that a
+    /// start after a crash asks the other servers again.
     pub fn write_place(&self, identity: &Identity) -> Result<(), FileError> {
         files::replace(&self.path(JOIN), "", 0o600)?;
         self.write_info(&identity.own)?;
@@ -129,19 +140,19 @@ impl Files {
         if identity.must_join { Ok(()) } else { self.note_joined() }
     }
 
-    /// Notes that the cluster has accepted this server.
+    /// Records that the cluster has accepted this server, by removing the file `join`.
     pub fn note_joined(&self) -> Result<(), FileError> {
         identity::remove(&self.path(JOIN))
     }
 
-    /// Replaces the list of servers if it has changed.
+    /// Replaces `cluster.yaml`, unless its content is unchanged.
     pub fn write_servers(&self, servers: &[Server]) -> Result<(), FileError> {
         yaml::write_servers(&self.path(CLUSTER), servers)
     }
 }
 
-/// List of the servers of the cluster, in memory and in its file. The connection to the cluster and the
-/// client update it.
+/// The cluster's list of servers, held in memory and mirrored in `cluster.yaml`. Both the node's client and
+/// the thread of `member::contact` update the list.
 #[derive(Clone)]
 pub struct ServerList {
     files: Files,
@@ -149,22 +160,23 @@ pub struct ServerList {
 }
 
 impl ServerList {
-    /// Creates a list with the content of the file.
+    /// Creates the list. `servers` is the current content of the file.
     pub fn new(files: Files, servers: Vec<Server>) -> ServerList {
         ServerList { files, servers: Arc::new(Mutex::new(servers)) }
     }
 
-    /// Returns the files of this server.
+    /// Returns the accessor for the data directory.
     pub fn files(&self) -> &Files {
         &self.files
     }
 
-    /// Returns the servers.
+    /// Returns a copy of the list in memory.
     pub fn servers(&self) -> Vec<Server> {
         self.servers.lock().clone()
     }
 
-    /// Replaces the servers. The lock is held while the file is written, so that both stay the same.
+    /// Replaces the list in memory and in the file. The lock is held during the write, so that concurrent
+    /// updates reach both in the same order.
     pub fn replace(&self, servers: &[Server]) -> Result<(), FileError> {
         let mut current = self.servers.lock();
         *current = servers.to_vec();
@@ -182,12 +194,13 @@ impl ServerStore for ServerList {
     }
 }
 
-/// Returns servers whose ids are not known yet, as Go writes them.
+/// Returns a list of servers whose ids are not known yet. They get id 0, as in go-dqlite.
 fn unidentified(addresses: &[String]) -> Vec<Server> {
     addresses.iter().map(|address| Server { id: 0, address: address.clone(), role: Role::Voter }).collect()
 }
 
-/// Refuses an address that a server cannot get.
+/// Fails if `address` cannot be a server's address: if it cannot be written to the YAML file, or means "all
+/// interfaces".
 fn check_address(address: &str) -> Result<(), NodeError> {
     if !yaml::is_printable(address) {
         return Err(NodeError::Setting(format!("{address:?} is no address: use HOST:PORT")));

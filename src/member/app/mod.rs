@@ -1,16 +1,24 @@
-//! Rust API of a node: [`Node`], the service that a program adds to itself. It creates or joins its cluster,
-//! keeps the roles of the servers as they should be, and gives up its duties when it stops.
+//! Provides [`Node`], the public Rust API with which an application runs a dqlite server inside its own
+//! process.
+//!
+//! The underlying `node::RawNode`, which the C API exposes directly, leaves cluster management to the
+//! application. `Node` takes care of it. It bootstraps or joins its cluster, keeps the desired number of
+//! voters, and provides a client for SQL. When it is stopped, it first hands its leadership and its role to
+//! other servers, so that the cluster continues without waiting for an election timeout.
 //!
 //! ```text
-//! builder ─▶ files ─▶ node::RawNode ─▶ join ─▶ running ─▶ handover ─▶ stopped
+//! builder ─▶ read id from files ─▶ start RawNode ─▶ join ─▶ running ─▶ handover ─▶ stopped
 //! ```
 //!
-//! The files in the directory are those of go-dqlite's package `app`, see [`files`]. The machine below is
-//! `node::RawNode`, which C programs use directly; the connection to the cluster is
-//! that of a `dqlite_server` ([`contact`](crate::member::contact)).
+//! Starting and stopping block, so they run on dedicated threads. The async functions only wait for those
+//! threads, and therefore work in any async runtime.
 //!
-//! Starting and stopping block, so they run on threads of their own. The async functions only wait for them
-//! and therefore work in every async runtime.
+//! * `builder` holds the settings, and `start` turns them into a running node.
+//! * [`files`] stores the server's id and the list of servers, in the format of go-dqlite (Canonical's Go
+//!   library).
+//! * `events` reports changes of the leader and of the cluster to the application.
+//! * [`contact`](crate::member::contact), which the C API uses too, joins the cluster and refreshes the list
+//!   of servers.
 
 mod builder;
 mod events;
@@ -35,7 +43,8 @@ pub use builder::NodeBuilder;
 pub use events::{Event, Events};
 use files::ServerList;
 
-/// Server of a cluster that runs inside this program: a replicated SQLite database.
+/// A server of a dqlite cluster that runs inside this process, and gives it access to replicated SQLite
+/// databases.
 ///
 /// ```no_run
 /// use dqlite::{Node, params};
@@ -50,31 +59,36 @@ use files::ServerList;
 /// # }
 /// ```
 ///
-/// All methods may be called from every thread and in every async runtime.
+/// All methods may be called from any thread and in any async runtime.
 ///
-/// **Call [`Node::stop`] before the program ends.** The other servers then continue without a pause. A node
-/// that is dropped stops in the background and hands nothing over; if the program ends earlier, this is the
-/// same as a crash. No acknowledged transaction is lost in either case, but the others must first notice that
-/// the leader is gone, and the directory can only be used again when the node has ended.
+/// # Stopping
+///
+/// **Call [`Node::stop`] before the application exits.** The node then hands over its leadership and its
+/// role, and the other servers continue without a pause.
+///
+/// A `Node` that is merely dropped stops in the background, without a handover. If the process exits before
+/// that has finished, the effect is that of a crash. No acknowledged transaction is lost in either case. But
+/// if this server was the leader, the other servers must first notice that it is gone, and the data directory
+/// cannot be used again until the node has finished stopping.
 pub struct Node {
     running: Option<Arc<Running>>,
 }
 
-/// Reason why a node could not be started or stopped.
+/// An error from starting or stopping a [`Node`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
-    /// A setting is not allowed, or contradicts another one or the directory.
+    /// A setting is invalid, or conflicts with another setting or with the content of the data directory.
     #[error("{0}")]
     Setting(String),
-    /// A file in the directory cannot be used, or the directory belongs to another server.
+    /// A file in the data directory cannot be used, or the directory belongs to another server.
     #[error("{0}")]
     Directory(String),
-    /// The cluster could not be reached or founded in time, or refuses this server. The next start tries
-    /// again.
+    /// The cluster could not be reached or bootstrapped in time, or it refused this server. The next start
+    /// tries again.
     #[error("cannot join the cluster: {0}")]
     Join(String),
-    /// The node could not start, had stopped working before, or did not end in time.
+    /// The node failed to start, had already halted because of a fault, or did not stop in time.
     #[error("{0}")]
     Node(String),
 }
@@ -94,7 +108,7 @@ impl From<FileError> for NodeError {
     }
 }
 
-/// Node with its connection to the cluster.
+/// A started node, with its client and the thread that keeps its list of servers current.
 struct Running {
     id: u64,
     address: String,
@@ -103,18 +117,22 @@ struct Running {
     node: node::RawNode,
     observer: Observer,
     client: Client,
-    /// Connection to the cluster. `None` once the node was stopped.
+    /// The thread that keeps the list of servers current. `None` once the node has been stopped.
     contact: Mutex<Option<RunningContact>>,
 }
 
 impl Node {
-    /// Begins with the two things that every node needs: a directory of its own, and the address at which
-    /// other servers reach it, as in `10.0.0.1:9001` or `db-1.example.org:9001`. If the address changes, the
-    /// node tells its cluster. Names are looked up for each connection; servers of the C library accept
-    /// numbers only. The directory is created if it does not exist.
+    /// Returns a builder for a node that keeps its data in `directory`, and that other servers reach at
+    /// `address`.
+    ///
+    /// Each node needs its own directory, which is created if it does not exist.
+    ///
+    /// The address has the form `10.0.0.1:9001` or `db-1.example.org:9001`. A host name is looked up for each
+    /// connection. Servers that run C dqlite (Canonical's original implementation) accept only numeric
+    /// addresses. If a later start uses a different address, the node informs its cluster.
     ///
     /// With port 0, as in `127.0.0.1:0` for tests, the kernel chooses a free port at the first start.
-    /// [`Node::address`] returns it, and later starts with this directory use it again.
+    /// [`Node::address`] returns that port, and later starts with the same directory use it again.
     pub fn builder(directory: impl AsRef<Path>, address: impl ToString) -> NodeBuilder {
         NodeBuilder::new(directory.as_ref(), address.to_string())
     }
@@ -123,52 +141,57 @@ impl Node {
         self.running.as_ref().expect("only dropping a node takes this")
     }
 
-    /// Returns the id of this server in its cluster.
+    /// Returns the id that identifies this server within its cluster.
     pub fn id(&self) -> u64 {
         self.running().id
     }
 
-    /// Returns the address of this server.
+    /// Returns the address at which other servers and clients reach this server. If the node was built with
+    /// port 0, the address contains the port that the kernel chose.
     pub fn address(&self) -> &str {
         &self.running().address
     }
 
-    /// Returns the address on which the node answers requests for metrics, if it does. With port 0 in
-    /// [`NodeBuilder::metrics_on`], it has the port that the kernel has chosen.
+    /// Returns the address on which the node serves metrics, or `None` if [`NodeBuilder::metrics_on`] was not
+    /// called. If that call had port 0, the address contains the port that the kernel chose.
     pub fn metrics_address(&self) -> Option<SocketAddr> {
         self.running().metrics
     }
 
-    /// Returns the directory of this server.
+    /// Returns the absolute path of this server's data directory.
     pub fn directory(&self) -> &Path {
         self.running().servers.files().directory()
     }
 
-    /// Returns a database of the cluster, which is created when something is written to it. The leader
-    /// executes all SQL, whichever server that is, and calls follow it when it changes. Connections belong to
-    /// the tokio runtime that uses them.
+    /// Returns a handle to the cluster's database `name`. If the database does not exist, the first write
+    /// creates it.
+    ///
+    /// SQL is executed on the leader, whichever server that is, and calls follow the leader when it changes.
+    /// Each connection belongs to the tokio runtime that uses it.
     pub fn database(&self, name: &str) -> Database {
         self.running().client.database(name)
     }
 
-    /// Returns the servers of the cluster with their roles, as far as this server knows them. The leader
-    /// sends no changes to a spare, which therefore asks every 30 s.
+    /// Returns the servers of the cluster and their roles, as far as this server knows them.
+    ///
+    /// A spare does not receive the Raft log, and instead asks the leader for the list every 30 s. So on a
+    /// spare the result can be that old.
     pub fn servers(&self) -> Vec<Server> {
         self.running().servers()
     }
 
-    /// Returns the address of the leader, if this server knows it. During an election there is none.
+    /// Returns the address of the leader, or `None` if this server knows of no leader, as during an election.
     pub fn leader(&self) -> Option<String> {
         self.status().leader.map(|leader| leader.address)
     }
 
-    /// Whether this server is the leader, as far as it knows.
+    /// Returns whether this server believes that it is the leader.
     pub fn is_leader(&self) -> bool {
         self.status().leader.is_some_and(|leader| leader.id.0 == self.id())
     }
 
-    /// Returns the events of this node. The first ones describe the present state. Each call returns another
-    /// stream.
+    /// Returns a new stream of this node's events. The first events of each stream describe the current
+    /// state.
     ///
     /// ```no_run
     /// # async fn example(node: dqlite::Node) {
@@ -186,7 +209,7 @@ impl Node {
         Events::new(self.id(), self.running().observer.clone())
     }
 
-    /// Returns the reason that `/readyz` would give.
+    /// Returns why the HTTP endpoint `/readyz` would report this node as not ready, or `None` if it is ready.
     pub(crate) fn why_not_ready(&self) -> Option<String> {
         self.running().observer.why_not_ready()
     }
@@ -195,23 +218,25 @@ impl Node {
         self.running().observer.clone().status()
     }
 
-    /// Stops the node. Another server takes over the leadership and, if there is one without it, the role of
-    /// this server. Then all connections are closed and the directory is free again.
+    /// Stops the node gracefully.
     ///
-    /// This takes a fraction of a second as a rule, at most 16 s if the other servers do not answer, and 20 s
-    /// more if something cannot be interrupted, for instance a disk that does not respond. If the node was
-    /// stopped already, nothing happens. A future that is dropped does not interrupt the stop.
+    /// First another server takes over the leadership. If there is a stand-by or spare that can be promoted,
+    /// it takes over this server's role. Then all connections are closed and the data directory is unlocked.
+    ///
+    /// This usually takes a fraction of a second. It takes up to 16 s if the other servers do not answer, and
+    /// up to 20 s more if something cannot be interrupted, such as I/O on a disk that does not respond.
+    /// Stopping a node that is already stopped does nothing. Dropping the future does not cancel the stop.
     ///
     /// # Errors
-    /// [`NodeError::Node`] if something could not be interrupted, or if the node had stopped working before,
-    /// for instance because its disk failed. The node is stopped in both cases. That nothing could be handed
-    /// over is no error.
+    /// Returns [`NodeError::Node`] if something could not be interrupted, or if the node had already halted,
+    /// for example because its disk failed. The node is stopped in both cases. A failed handover is not an
+    /// error.
     pub async fn stop(&self) -> Result<(), NodeError> {
         let running = self.running.clone();
         on_thread("dqlite/stop", move || running.map_or(Ok(()), |running| running.stop())).await?
     }
 
-    /// Does the same as [`Node::stop`] and blocks the calling thread.
+    /// Like [`Node::stop`], but blocks the calling thread.
     pub fn stop_blocking(&self) -> Result<(), NodeError> {
         self.running().stop()
     }
@@ -248,9 +273,14 @@ impl Running {
         contact.map_err(|_| NodeError::Node("the connect function has not returned".into()))
     }
 
-    /// Whether another server could take something over: the leadership, or the role of a voter or stand-by.
-    /// One of two voters leaves the voting to the other. Otherwise a handover would only wait for servers
-    /// that may be stopping, too.
+    /// Whether a handover is worth attempting before the stop. That is the case if the cluster has other
+    /// servers and:
+    ///
+    /// * this server is the leader, or
+    /// * this server is one of only two voters, and should leave the voting to the other voter, or
+    /// * some server has a lower role than this server, and so can take over its role.
+    ///
+    /// In all other cases a handover would only wait for servers that may be stopping too.
     fn has_duties(&self, status: &Status) -> bool {
         let own = status.servers.iter().find(|server| server.id.0 == self.id);
         let leads = status.leader.as_ref().is_some_and(|leader| leader.id.0 == self.id);
@@ -267,18 +297,18 @@ impl Drop for Node {
     fn drop(&mut self) {
         let Some(running) = self.running.take() else { return };
         if running.node.check_process().is_err() {
-            // The node belongs to the parent of this process, and its threads do not exist here.
+            // This process is a fork. The node belongs to the parent, and its threads do not exist here.
             std::mem::forget(running);
             return;
         }
-        // Stopping blocks, which the thread of an async runtime must not do. If the system refuses a thread,
-        // the closure is dropped here, and the node with it.
+        // Stopping blocks, and this may be a thread of an async runtime, so stop on a new thread. If the
+        // thread cannot be started, the closure is dropped here, which stops the node after all.
         let _ = std::thread::Builder::new().name("dqlite/stop".into()).spawn(move || drop(running));
     }
 }
 
-/// Runs `work`, which blocks, on a thread of its own, and waits for it in any async runtime. If the future is
-/// dropped, the work continues and its result is dropped.
+/// Runs the blocking function `work` on a new thread, and waits for its result in any async runtime. If the
+/// future is dropped, `work` continues and its result is discarded.
 async fn on_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,

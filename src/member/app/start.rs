@@ -1,4 +1,10 @@
-//! Start of a node of the Rust API: its files and its words for the steps of [`crate::member::start`].
+//! Starts a `Node`, the dqlite server that a Rust application embeds, from the settings in its `NodeBuilder`.
+//!
+//! The startup procedure itself is in [`crate::member::start`], and is shared with the C API. This file
+//! supplies what is specific to the Rust API. It validates the builder's settings, tells the procedure how to
+//! store the server's id in `info.yaml`, and words the errors in terms of the builder's methods. Once the
+//! server runs, this file creates the client through which the application executes SQL, and waits until the
+//! server has joined its cluster.
 
 use std::iter;
 use std::path::Path;
@@ -18,13 +24,13 @@ use crate::member::start::{self, Home, Identity, Started};
 use crate::net::advertised::{canonical, resolve};
 use crate::node::Obstacle;
 
-/// Directory of a node during its start.
+/// Adapts the files and settings of the Rust API to the shared startup procedure.
 struct AppHome<'a> {
     files: &'a Files,
     bind_address: Option<&'a str>,
-    /// Whether the application has given the own address with port 0.
+    /// Whether the application has given this server's address with port 0.
     has_open_port: bool,
-    /// Addresses of the other servers that the application has named.
+    /// Addresses of the other servers that the application has listed.
     others: &'a [String],
 }
 
@@ -38,7 +44,8 @@ impl Home for AppHome<'_> {
     fn listen_address(&self, address: &str) -> Result<String, String> {
         match self.bind_address {
             Some(bind) => match bind.strip_suffix(":0").zip(address.rsplit_once(':')) {
-                // If both addresses have port 0, later starts listen on the port of the first one.
+                // If both addresses have port 0, later starts listen on the port that was chosen at the first
+                // start.
                 Some((host, (_, port))) if self.has_open_port => resolve(&format!("{host}:{port}")),
                 _ => resolve(bind),
             },
@@ -101,7 +108,8 @@ fn has_own_cluster(other: &str, setting: &str) -> NodeError {
 }
 
 impl NodeBuilder {
-    /// Starts the node. If that fails for a common reason, `obstacle` gets it.
+    /// Starts the node, and blocks until it runs. Setting `is_cancelled` ends the wait for the other servers
+    /// early. If the start fails for one of a few common causes, stores the cause in `obstacle`.
     pub(super) fn start_unless(
         mut self,
         is_cancelled: &AtomicBool,
@@ -124,7 +132,9 @@ impl NodeBuilder {
             }
         })?;
         let Identity { known, is_new, must_join, .. } = &started.identity;
-        // A server that the others have left, or that a recovery has made the only one, keeps its settings.
+        // Refuse `join` only if this server bootstrapped a cluster that has never had another server. A
+        // server that is alone because the others were removed, or after a forced recovery, may keep its old
+        // `join` setting.
         let is_founder = !is_new && started.observer.has_started_alone();
         match others.first() {
             Some(other) if is_founder && !self.join.is_empty() => return Err(has_own_cluster(other, "join")),
@@ -151,8 +161,8 @@ impl NodeBuilder {
         Ok(Node { running: Some(Arc::new(running)) })
     }
 
-    /// Returns the named addresses but the own one. Fails if the settings contradict each other, or if the
-    /// list has an address that can never answer, for which the start would wait in vain.
+    /// Returns the addresses from `cluster` or `join`, without this server's own. Fails if both settings are
+    /// used, or if `cluster` has a malformed address, for which the start would wait in vain.
     fn others(&self) -> Result<Vec<String>, NodeError> {
         let cluster = &self.member.cluster;
         if !self.join.is_empty() && !cluster.is_empty() {
@@ -167,7 +177,8 @@ impl NodeBuilder {
         Ok(self.join.iter().chain(cluster).filter(|other| **other != self.address).cloned().collect())
     }
 
-    /// Returns a client that asks this node first, which knows the leader as a rule.
+    /// Creates the client for `Node::database`. The client asks the local node first, which usually knows the
+    /// leader.
     fn client(&self, started: &Started, others: &[String], servers: &ServerList) -> Client {
         let node = &started.node;
         let own = started.node.address();

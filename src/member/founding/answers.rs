@@ -1,13 +1,21 @@
-//! Answers of a server that waits for its cluster, before its node runs. It refuses each request with the
-//! text [`WAITS`], except for CLUSTER in the format [`FOUNDING_FORMAT`]. The answer to that is a list of
-//! servers:
+//! Serves the network socket of a new server while that server waits for its cluster, before its Raft node
+//! runs.
+//!
+//! Servers with empty data directories bootstrap a cluster only after each has confirmed that all others are
+//! waiting too, and that all have stored the same first Raft configuration (the *plan*). A waiting server has
+//! no running node that could answer, so this module provides a minimal server for dqlite's client protocol.
+//!
+//! It refuses every request with the error text [`WAITS`], by which another server recognizes a waiting
+//! server. The one exception is CLUSTER, the request for the list of servers, with the special format
+//! [`FOUNDING_FORMAT`]. The response reuses the list of servers to carry the waiting server's state:
 //!
 //! ```text
-//! first entry      a random number of this start in place of the id, and the address of the server
-//! other entries    its plan, if it is prepared
+//! first entry      this server's address, with a nonce of this start in place of the id
+//! other entries    the plan, if this server has stored one
 //! ```
 //!
-//! Only a server that has refused with that text gets this request, so C servers never see it.
+//! The special request is sent only to a server that has already refused a request with [`WAITS`]. So servers
+//! that run Canonical's original C implementation, which do not know the format, never receive it.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -29,28 +37,31 @@ use crate::wire::handshake::Protocol;
 use crate::wire::request::Request;
 use crate::wire::response::{self, ClusterFormat, ServerEntry};
 
-/// Text of the refusal. Servers of later releases recognise it, so it never changes.
+/// The error text with which a waiting server refuses requests. Servers of other releases compare it
+/// literally, so it must never change.
 pub const WAITS: &str = "this server has no cluster yet and waits for the other servers";
-/// Format of CLUSTER that asks for the state of a waiting server: "founding" in ASCII.
+/// The format value of a CLUSTER request that asks for the state of a waiting server: "founding" in ASCII.
 pub const FOUNDING_FORMAT: u64 = u64::from_be_bytes(*b"founding");
 
-/// Number of connections that are served at a time, their time limit, and the size of their largest request.
+/// Limits for incoming connections: how many are served at once, how long each may last, and the size of a
+/// request in bytes.
 const CONNECTIONS_MAX: usize = 256;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_SIZE_MAX: u64 = 4096;
 
-/// State of a waiting server.
+/// The state that a waiting server reports to other servers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Waiting {
-    /// Number by which a server recognises its own answer, under whatever address it has asked.
+    /// A random number that is chosen at each start. A server recognizes its own reply by this number,
+    /// whichever address it has polled.
     pub nonce: u64,
-    /// Address of the server in its cluster.
+    /// The address that the server will have in the cluster's configuration.
     pub address: String,
-    /// Plan on its disk; empty unless it is prepared.
+    /// The plan that the server has stored on disk. Empty if the server is not prepared yet.
     pub plan: Vec<Server>,
 }
 
-/// Answers all connections.
+/// Accepts and serves connections until the future is dropped. `own` supplies this server's current state.
 pub async fn serve(listener: Listener, tls: Option<Arc<Tls>>, own: watch::Receiver<Waiting>) -> Infallible {
     let mut connections = JoinSet::new();
     let mut handshakes = Handshakes::default();
@@ -73,7 +84,7 @@ pub async fn serve(listener: Listener, tls: Option<Arc<Tls>>, own: watch::Receiv
     }
 }
 
-/// Answers the requests of a connection until it ends.
+/// Serves the requests of one connection. Returns `None` when the connection ends or must be closed.
 async fn converse(stream: Stream, own: watch::Receiver<Waiting>) -> Option<Infallible> {
     let mut received = ReadBuffer::new();
     loop {
@@ -92,7 +103,8 @@ async fn converse(stream: Stream, own: watch::Receiver<Waiting>) -> Option<Infal
         };
         let mut out = BytesMut::new();
         match Request::decode(header, body).ok()? {
-            // A leader sends messages from here on, and expects no answer.
+            // CONNECT comes from a running Raft node, which will send Raft messages and expects no response.
+            // Close the connection.
             Request::Connect(_) | Request::ConnectWithId(..) => return None,
             Request::Cluster { format: FOUNDING_FORMAT } => encode(&own.borrow(), &mut out),
             _ => response::failure(&mut out, CODE_NOT_LEADER, WAITS.as_bytes()),
@@ -101,7 +113,7 @@ async fn converse(stream: Stream, own: watch::Receiver<Waiting>) -> Option<Infal
     }
 }
 
-/// Waits for more bytes. Returns `None` at the end of the connection.
+/// Waits for more bytes and appends them to `received`. Returns `None` if the connection has ended.
 async fn fill(stream: &Stream, received: &mut ReadBuffer) -> Option<()> {
     stream.readable().await.ok()?;
     match received.try_fill(stream) {

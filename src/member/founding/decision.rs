@@ -1,5 +1,20 @@
-//! Rules by which a waiting server founds its cluster, joins it or waits on. They depend on nothing but the
-//! answers of one survey.
+//! Decides from one poll of the other servers whether a new server bootstraps a cluster, joins one, or keeps
+//! waiting.
+//!
+//! A server with an empty data directory cannot tell by itself whether its cluster does not exist yet, or
+//! whether it has lost its disk. Bootstrapping in the second case would create a second cluster. So the
+//! server polls all servers in its configured list, and [`Locator::decide`] applies these rules to the
+//! replies:
+//!
+//! * If any server has a cluster, join that cluster. A server that has no id in the cluster yet waits for a
+//!   leader, because only the leader is sure to know whether this address already has an id.
+//! * If every listed server replies that it is waiting too, compute the first Raft configuration (the *plan*)
+//!   and store it. Start with the plan once every other server reports the same plan.
+//! * Otherwise wait, and say why. This covers a listed server that is down, lists that differ, and replies
+//!   from two different clusters.
+//!
+//! The rules do no I/O, so they can be tested without a network. The parent module has an example and the
+//! argument for safety.
 
 use std::collections::BTreeMap;
 
@@ -16,58 +31,59 @@ use crate::net::addr::BindAddress;
 use crate::node::generate_node_id;
 use crate::node::membership::identity::Identity;
 
-/// Place of a server in its cluster.
+/// The outcome for a server that may start: its id, and the cluster that it belongs to or will join.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
-    /// Id of the server.
+    /// The id that the server must use.
     pub id: u64,
-    /// Servers of the cluster. Without this one, the server must still ask to be added.
+    /// The servers of the cluster. If this server is not among them, it must still ask the leader to add it.
     pub servers: Vec<Server>,
-    /// Id of the cluster, if its leader has told one. Without it, the leader of any cluster that lists this
-    /// address could fill the empty directory.
+    /// The cluster id, if the cluster's leader has reported one. Without a cluster id, the leader of any
+    /// cluster that lists this address could fill the empty directory with its log.
     pub record: Option<IdRecord>,
 }
 
 impl Place {
-    /// Whether the cluster has this server already.
+    /// Whether the cluster's configuration already contains this server.
     pub fn is_member(&self) -> bool {
         self.servers.iter().any(|server| server.id == self.id)
     }
 }
 
-/// Next step of a waiting server.
+/// The next step for a waiting server.
 #[derive(Debug, PartialEq, Eq)]
 pub enum FoundingStep {
-    /// Store this plan.
+    /// Write this plan to disk, and poll again.
     Prepare(Vec<Server>),
-    /// Start with the stored plan as the first configuration.
+    /// Start the node with the stored plan as its first configuration.
     Found(Place),
-    /// Start without a configuration, and get the log from the leader.
+    /// Start the node without a configuration, and receive the log from the leader.
     Join(Place),
-    /// Ask again. The text says what is missing.
+    /// Poll again later. The text tells the operator what the server is waiting for.
     Wait(String),
 }
 
-/// Everything that a waiting server knows.
+/// The inputs of the decision: this server's own state and the replies to one poll.
 pub struct Locator<'a> {
-    /// State of this server.
+    /// The state of this server.
     pub own: &'a Waiting,
-    /// Addresses of the servers, as the application has given them.
+    /// Addresses of the servers as the application has listed them, with each host name for several servers
+    /// replaced by their addresses.
     pub listed: &'a [String],
-    /// Number of voters, if the application has set it.
+    /// The desired number of voters. `None` selects the default for the number of servers.
     pub voters: Option<u32>,
-    /// Number of servers that a founding needs at least.
+    /// The minimum number of servers that is required to bootstrap.
     pub servers_min: usize,
-    /// Id with which an earlier start has tried to join.
+    /// The id that an earlier, unfinished start has stored and with which it has tried to join, if any.
     pub earlier_id: Option<u64>,
-    /// Whether that start has got entries from a leader.
+    /// Whether that earlier start has received log entries from a leader.
     pub has_log: bool,
-    /// Answers, by the address that was asked.
+    /// The replies, keyed by the address that was polled.
     pub answers: BTreeMap<String, Answer>,
 }
 
 impl Locator<'_> {
-    /// Returns the next step.
+    /// Applies the rules and returns the next step.
     pub fn decide(&self) -> FoundingStep {
         if self.has_double() {
             return FoundingStep::Wait(format!(
@@ -79,7 +95,8 @@ impl Locator<'_> {
         if self.clusters().next().is_some() { self.join() } else { self.found() }
     }
 
-    /// Whether another running server has the address of this one, and must not lose its place to it.
+    /// Whether another running server uses this server's address. This server must not take over that
+    /// server's id.
     fn has_double(&self) -> bool {
         self.answers.iter().any(|(asked, answer)| match answer {
             Answer::Waits(other) => other.address == self.own.address && other.nonce != self.own.nonce,
@@ -88,7 +105,8 @@ impl Locator<'_> {
         })
     }
 
-    /// Returns the servers that have a cluster: the address, the configuration, and whether the server leads.
+    /// Returns the servers that have a cluster. Each item is the server's address, its configuration, and
+    /// whether it is the leader.
     fn clusters(&self) -> impl Iterator<Item = (&String, &Vec<Server>, bool)> {
         self.answers.iter().filter_map(|(address, answer)| match answer {
             Answer::Runs { servers, leader, .. } if !servers.is_empty() => {
@@ -98,12 +116,14 @@ impl Locator<'_> {
         })
     }
 
-    /// Whether this server itself has answered at an address that is another spelling of its own.
+    /// Whether `address` is another spelling of this server's own address, which shows because this server
+    /// itself has replied there.
     fn is_own(&self, address: &str) -> bool {
         let is_own = |other: &Waiting| other.nonce == self.own.nonce && address != self.own.address;
         matches!(self.answers.get(address), Some(Answer::Waits(other)) if is_own(other))
     }
 
+    /// Returns the id that the configuration `servers` has for this server's address.
     fn id_in(&self, servers: &[Server]) -> Option<u64> {
         servers.iter().find(|server| server.address == self.own.address).map(|server| server.id)
     }
@@ -115,7 +135,8 @@ impl Locator<'_> {
         }
     }
 
-    /// Whether the servers at two addresses, with these lists, belong to one cluster.
+    /// Whether two running servers, each given by its address and its configuration, belong to the same
+    /// cluster. Cluster ids decide if possible, and otherwise the configurations are compared.
     fn are_related(&self, one: (&str, &[Server]), other: (&str, &[Server])) -> bool {
         fn pair(server: &Server) -> (u64, &str) {
             (server.id, &server.address)
@@ -130,8 +151,8 @@ impl Locator<'_> {
         FoundingStep::Join(Place { id, servers: servers.to_vec(), record: record.cloned() })
     }
 
-    /// Takes the place of the server `id` in the cluster of `leader`, unless that server runs elsewhere: it
-    /// has moved, and the leader has not recorded it yet.
+    /// Takes over the id `id` in the cluster of `leader`. Waits instead if the server with that id is running
+    /// at another address: it has changed its address, and the leader has not recorded the change yet.
     fn replace(&self, id: u64, leader: &str, servers: &[Server]) -> FoundingStep {
         let is_elsewhere = |(address, theirs, _): &(&String, &Vec<Server>, bool)| {
             let has_id = self.identity(address).is_some_and(|node| node.own.id.0 == id);
@@ -146,10 +167,11 @@ impl Locator<'_> {
         ))
     }
 
-    /// Decides when there is a cluster.
+    /// Decides for the case that at least one polled server has a cluster.
     fn join(&self) -> FoundingStep {
         let place = |id, servers: &[Server]| Place { id, servers: servers.to_vec(), record: None };
-        // The cluster may need the vote of a server that has its id already, so that one waits for no leader.
+        // If this server already has its id, from the plan or from an earlier start, do not wait for a
+        // leader. The cluster may need this server's vote to elect one.
         for (_, servers, _) in self.clusters() {
             match self.id_in(servers) {
                 Some(id) if Some(id) == self.id_in(&self.own.plan) => {
@@ -159,7 +181,8 @@ impl Locator<'_> {
                 _ => {}
             }
         }
-        // Only a leader knows the current id of this address.
+        // Otherwise rely only on leaders, because only a leader is sure to know the current id for this
+        // address.
         let leaders: Vec<_> = self.clusters().filter(|(_, _, leads)| *leads).collect();
         let mut own =
             leaders.iter().filter_map(|(at, servers, _)| Some((self.id_in(servers)?, *at, *servers)));
@@ -178,7 +201,8 @@ impl Locator<'_> {
             ));
         };
         if let Some(former) = servers.iter().find(|server| self.is_own(&server.address)) {
-            // Joining would leave the former self behind as a voter that never votes.
+            // The cluster has this server under another spelling of its address. Joining as a new server
+            // would leave that entry behind, as a voter that never votes.
             return FoundingStep::Wait(format!(
                 "the cluster knows this server as {0}, not as {1}: start it with the address {0}, or remove \
                  that server from the cluster first",
@@ -196,7 +220,7 @@ impl Locator<'_> {
         }
     }
 
-    /// Decides when no server has named a cluster.
+    /// Decides for the case that no polled server has reported a cluster.
     fn found(&self) -> FoundingStep {
         if self.has_log {
             let text = "its directory has entries of a cluster that it has begun to join, so it founds none. \
@@ -209,7 +233,8 @@ impl Locator<'_> {
             match self.answers.get(address) {
                 Some(Answer::Waits(other)) if other.nonce == self.own.nonce => {}
                 Some(Answer::Waits(other)) => others.push(other),
-                // It may be a spare, to which its leader has never sent anything.
+                // A running node without a configuration may be a spare of an existing cluster, because a
+                // leader sends nothing to spares. So it does not count as waiting.
                 Some(Answer::Runs { .. }) => missing.push(format!(
                     "{address} runs and waits to be added to a cluster (to found one, start it with a new \
                      directory and the same list)"
@@ -244,8 +269,11 @@ impl Locator<'_> {
         }
     }
 
-    /// Returns the first configuration. Each id depends on all of it, so a cluster with such an id has begun
-    /// with this configuration.
+    /// Computes the plan for this server and `others`. The addresses are sorted, the first servers become
+    /// voters, and the rest become stand-bys.
+    ///
+    /// Each id is a hash of the server's position, the number of voters and all addresses. So if a running
+    /// cluster contains such an id, the cluster was bootstrapped with exactly this plan.
     fn plan(&self, others: &[&Waiting]) -> Vec<Server> {
         let mut addresses: Vec<_> = others.iter().chain([&self.own]).map(|one| one.address.clone()).collect();
         addresses.sort_unstable();
@@ -254,7 +282,8 @@ impl Locator<'_> {
         let voters = (voters as usize).clamp(1, addresses.len());
         let [_, founder] = BOOTSTRAP_IDS;
         let server = |(position, address): (usize, &String)| Server {
-            // A server that is alone asks nobody, so it needs the protection of other founders.
+            // A server that is alone polls nobody. It gets the well-known bootstrap id, so that the
+            // protection against a second bootstrap in `node::membership::founder` covers it.
             id: match addresses.len() {
                 1 => founder,
                 _ => id_of(&format!("{position} {voters} {}", addresses.join("\n"))),
@@ -266,8 +295,9 @@ impl Locator<'_> {
     }
 }
 
-/// Whether a list is a single name that leads to this server and is not its address. It may be another name
-/// of a server that is alone, or one for several servers that has only the first so far.
+/// Whether `listed` is a single host name that leads to this server but is not this server's own address.
+/// Such a name is ambiguous. It may be an alias of a server that is meant to run alone, or a name for several
+/// servers of which only the first exists so far.
 pub fn is_alias(listed: &[String], own: &Waiting, answers: &BTreeMap<String, Answer>) -> bool {
     let [only] = listed else { return false };
     let is_name = only.parse::<BindAddress>().is_err() && !only.starts_with("localhost:");
@@ -275,7 +305,8 @@ pub fn is_alias(listed: &[String], own: &Waiting, answers: &BTreeMap<String, Ans
     is_name && is_own && *only != own.address
 }
 
-/// Whether a cluster runs that has the server at `address` with the id of this plan.
+/// Whether one of the `answers` comes from a cluster that was bootstrapped with `plan`. That shows in a
+/// configuration that has the plan's id for `address`.
 pub fn is_running(plan: &[Server], address: &str, answers: &BTreeMap<String, Answer>) -> bool {
     let Some(own) = plan.iter().find(|server| server.address == address) else { return false };
     let has_id = |servers: &[Server]| servers.iter().any(|one| one.id == own.id && one.address == address);
@@ -287,7 +318,7 @@ fn id_of(text: &str) -> u64 {
     Sha1::from(text).digest().bytes()[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte))
 }
 
-/// Says why another server is not prepared for `plan`.
+/// Returns a message for the operator that explains why the server `other` is not prepared with `plan`.
 fn difference(other: &Waiting, plan: &[Server]) -> String {
     let describe = |plan: &[Server]| {
         let addresses: Vec<&str> = plan.iter().map(|server| server.address.as_str()).collect();

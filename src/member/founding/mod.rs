@@ -1,31 +1,58 @@
-//! First start of a server that has the list of all servers of its cluster. It finds its place before its
-//! node starts: it founds the cluster together with the others, or joins the one that they have.
+//! Decides whether a server with an empty data directory bootstraps a new cluster or joins an existing one.
 //!
-//! ```text
-//! empty ──all others wait──▶ prepared ──all are prepared alike, or one runs by this plan──▶ founding member
-//!   │
-//!   └──a leader answers──▶ its former self, if the cluster has its address; otherwise a new server
-//! ```
+//! The usual approach designates one server to bootstrap the cluster whenever its directory is empty. If that
+//! server later loses its disk, it bootstraps a second cluster. Here, instead, every server is given the same
+//! list of all servers, and no server is special. Before its Raft node starts, a server with an empty
+//! directory repeatedly polls the listed servers:
 //!
-//! No server is the founder. Each computes the same *plan* from the addresses that the servers report as
-//! their own: the first configuration, with all ids and voters. So the cluster never has a single voter whose
-//! disk holds the only copy of a write. A server is *prepared* when the plan is in its file `founding.yaml`.
+//! * If they have a cluster, the server joins it. If the cluster's leader already lists the server's address,
+//!   the server takes over that entry's id. Otherwise it is added as a new server.
+//! * If all of them reply that they are also waiting for a cluster, they bootstrap one together.
+//! * In any other case, for example if one of them is down, the server keeps waiting.
 //!
-//! **Never a second cluster.** A server prepares only if every other one has just answered that it waits,
-//! too. A server with an identity never gives this answer: it runs its node, or it is down. So one server
-//! that has kept its directory prevents another founding. Servers with different lists have different plans,
-//! and none of them goes on.
+//! # Bootstrapping together
 //!
-//! **Founding members may vote at once.** When a server prepared, no other had a vote or an entry, so nothing
-//! relies on what it may have promised with an earlier directory. A server that takes the place of its former
-//! self begins with amnesia instead. No node starts before all plans are on disk, so a server that crashes
-//! meanwhile still returns as a founding member.
+//! Each server computes the same *plan* from the addresses that the servers report as their own. The plan is
+//! the first Raft configuration, with all ids and roles. So the cluster never goes through a phase with a
+//! single voter, whose disk would hold the only copy of a write. A server is *prepared* once it has written
+//! the plan to its file `founding.yaml`. It starts its node when all other servers are prepared with the same
+//! plan, or when one of them already runs with that plan.
 //!
-//! **A name for several servers** is looked up for each survey, and may not have all of them yet. So they
-//! found only when there are as many as the cluster has voters. Later ones join. A name that leads
-//! only to this server may also be an alias, so without a number of voters it waits for a limited time.
+//! For example, S1, S2 and S3 each have the list S1, S2, S3:
 //!
-//! [`mod@survey`] asks the others, [`answers`] answers them, and [`decision`] has the rules.
+//! 1. S1 and S2 start. S3 does not reply, so both wait.
+//! 2. S3 starts. Each server hears "waiting" from the other two, and writes the plan with three voters.
+//! 3. S1 sees that S2 and S3 are prepared with the same plan, and starts its node. S2 and S3 either see the
+//!    same, or see that S1 runs with the ids of their plan. They start too.
+//! 4. Later S3 loses its disk and restarts. S1 and S2 reply that they have a cluster, so S3 joins under its
+//!    old id. If S1 and S2 were down, S3 would wait for them.
+//!
+//! # Why it is safe
+//!
+//! **No second cluster.** A server prepares only if every other server has just replied that it is waiting. A
+//! server that has stored an id as a member never gives this reply: either its node runs, or it is down. So a
+//! single server that has kept its directory prevents another bootstrap. Servers with different lists compute
+//! different plans, and none of them proceeds.
+//!
+//! **Servers that bootstrap may vote at once.** When a server prepared, no other server held a vote or a log
+//! entry. So nothing depends on promises that the server may have made with an earlier directory. In
+//! contrast, a server that takes over an old id (S3 in step 4) may have forgotten votes and acknowledged
+//! entries, and so starts in a state in which it does not vote (`raft::amnesia`). No node starts before all
+//! plans are on disk, so a server that crashes during the bootstrap still returns as one of the initial
+//! servers.
+//!
+//! # Host names that resolve to several servers
+//!
+//! Such a name is looked up again for each poll, and may not include all servers yet. The servers therefore
+//! bootstrap only once there are at least as many of them as the desired number of voters. Servers that
+//! appear later join. A name that resolves only to this server is ambiguous, because it may just be an alias
+//! of a server that is meant to run alone. Unless the application has set the number of voters, the server
+//! waits a limited time (`ALIAS_WAIT`) for other servers, and then bootstraps alone.
+//!
+//! # Modules
+//!
+//! [`mod@survey`] polls the other servers, [`answers`] replies to their polls, and [`decision`] contains the
+//! rules.
 
 mod answers;
 mod decision;
@@ -51,66 +78,73 @@ use answers::Waiting;
 use decision::{FoundingStep, Locator, Place, is_alias, is_running};
 use survey::{Answer, expand, survey};
 
-/// File with the plan, from the time when the server is prepared until its node has started.
+/// Name of the file that holds the plan, from the time the server is prepared until its node has started.
 const PLAN: &str = "founding.yaml";
 
-/// Number of replaced plans that a waiting server remembers.
+/// Maximum number of its own earlier plans that a waiting server remembers.
 const PLANS_MAX: usize = 16;
 
-/// Time for which a list of one name that leads only to this server may get other servers, unless the
-/// application has set the number of voters. At most half of the time limit.
+/// How long a server waits for other servers if its list is a single host name that resolves only to itself.
+/// The wait is also limited to half of the start's timeout. If the application has set the number of voters,
+/// the server waits for that many servers instead.
 const ALIAS_WAIT: Duration = Duration::from_secs(5);
 
-/// Largest number of voters unless the application sets one. Each further voter slows the commits.
+/// Maximum number of voters, unless the application sets a number. Each additional voter slows commits down.
 const DEFAULT_VOTERS_MAX: u32 = 7;
-/// Delay between two surveys at first, when the others may be starting too, and later.
+/// Delay between two polls: short during the first second, when the other servers may be starting too, and
+/// longer afterwards.
 const SHORT_PAUSE: Duration = Duration::from_millis(40);
 const LONG_PAUSE: Duration = Duration::from_millis(200);
-/// Time before the first log line about what the server waits for, and between further ones.
+/// Time before the first log line that says what the server is waiting for, and time between further such
+/// lines.
 const FIRST_REPORT: Duration = Duration::from_secs(1);
 const REPORT_PERIOD: Duration = Duration::from_secs(10);
 
-/// Reason why a server has found no place.
+/// The reason why a server could neither bootstrap nor join a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The time limit was reached. The text says what the server waited for.
+    /// The timeout expired, or the start was cancelled. The text says what the server was waiting for.
     #[error("{0}")]
     Timeout(String),
-    /// The directory has a log, but no identity.
+    /// The data directory contains a Raft log, but not the file with the server's id.
     #[error(
         "{0} has the data of a node, but not its id: 'dqlite check {0}' says how to write the file with the \
          id again"
     )]
     NoIdentity(String),
-    /// The system refuses something that is needed.
+    /// A thread or an async runtime could not be created, or has failed.
     #[error("{0}")]
     System(String),
-    /// Error of a file in the directory.
+    /// A file in the data directory cannot be read or written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// Error of the node.
+    /// The node has reported an error.
     #[error(transparent)]
     Node(#[from] node::Error),
 }
 
-/// Search of a server for its place.
+/// The inputs of the procedure that bootstraps or joins a cluster. [`Founding::find_place`] runs the
+/// procedure.
 pub struct Founding<'a> {
-    /// Directory of the server.
+    /// The data directory of this server.
     pub directory: &'a Path,
-    /// Addresses of the servers, with or without this one, in any order and spelling.
+    /// Addresses of all servers, in any order and spelling. This server's own address may be missing.
     pub listed: &'a [String],
-    /// Number of voters, if the application has set it.
+    /// The desired number of voters, if the application has set it.
     pub voters: Option<u32>,
-    /// Id with which an earlier start has tried to join.
+    /// The id that an earlier, unfinished start has stored and with which it has tried to join, if any.
     pub earlier_id: Option<u64>,
-    /// Time limit.
+    /// How long to wait for the other servers.
     pub timeout: Duration,
-    /// Ends the search early.
+    /// A flag that the caller sets to end the wait early.
     pub is_cancelled: &'a AtomicBool,
 }
 
-/// Returns the number of voters for a list of servers: so many that each minority of the servers is a
-/// minority of the voters.
+/// Returns the default number of voters for a cluster that consists of `own` and `listed`: the number of
+/// servers, rounded down to an odd number, but at least 3 and at most 7.
+///
+/// Within these bounds, every minority of the servers is also a minority of the voters. For example, 5 or 6
+/// servers get 5 voters, so any two servers may fail.
 pub fn default_voters(own: &str, listed: &[String]) -> u32 {
     let mut addresses: Vec<&str> = listed.iter().map(String::as_str).chain([own]).collect();
     addresses.sort_unstable();
@@ -120,8 +154,11 @@ pub fn default_voters(own: &str, listed: &[String]) -> u32 {
     odd.clamp(NODE_VOTERS, DEFAULT_VOTERS_MAX)
 }
 
-/// Tells a node that has an identity what to do if it finds no log. `has_others` says whether it knows of
-/// other servers, in which case it must never found a cluster alone.
+/// Configures what `node`, which already has its id, does if it starts without a log.
+///
+/// If the stored plan contains the node, the node bootstraps with that plan. Otherwise, if the server knows
+/// of other servers (`has_others`), it must never bootstrap a cluster alone, and waits for a leader.
+/// Otherwise its id decides, as in the C API.
 pub fn set_bootstrap(node: &RawNode, directory: &Path, has_others: bool) -> Result<(), Error> {
     let bootstrap = match read_plan(directory)? {
         plan if plan.iter().any(|server| server.id == node.id()) => {
@@ -133,12 +170,14 @@ pub fn set_bootstrap(node: &RawNode, directory: &Path, has_others: bool) -> Resu
     Ok(node.set_bootstrap(bootstrap)?)
 }
 
-/// Removes the plan. Must be called when the node has started, because its votes count from then on.
+/// Removes the file with the plan. Must be called once the node has started. From then on the node casts
+/// votes, so it must not be allowed to bootstrap with the plan again.
 pub fn note_started(directory: &Path) -> Result<(), FileError> {
     remove(&directory.join(PLAN))
 }
 
-/// Returns a listed server that belongs to a cluster without the server of `node`, if one answers.
+/// Polls the `listed` servers, and returns the address of one whose cluster does not contain the address of
+/// `node`, if there is such a server.
 pub fn find_other_cluster(node: &RawNode, listed: &[String]) -> Result<Option<String>, Error> {
     let connect = node.connect().one_at_a_time();
     let own = node.address();
@@ -156,8 +195,11 @@ fn read_plan(directory: &Path) -> Result<Vec<Server>, FileError> {
 }
 
 impl Founding<'_> {
-    /// Waits until the server has a place, and gives `node` the id for it. The node must have its socket and
-    /// must not have started. The caller stores the identity, and then calls [`set_bootstrap`].
+    /// Polls the other servers, and replies to their polls, until this server can bootstrap or join a
+    /// cluster. Then sets the resulting id on `node`.
+    ///
+    /// `node` must have bound its socket, and must not have been started. Afterwards the caller must store
+    /// the identity, and then call [`set_bootstrap`].
     pub fn find_place(&self, node: &mut RawNode) -> Result<Place, Error> {
         let has_log = node.last_entry()? != (0, 0);
         if has_log && self.earlier_id.is_none() {
@@ -199,8 +241,9 @@ impl Founding<'_> {
         loop {
             let address = own.borrow().address.clone();
             let (listed, answers) = expand(connect, self.listed, &address).await;
-            // The others may have founded by a plan that this server has replaced since, because a name had
-            // got another server. It was prepared for that plan, so it is a founding member.
+            // The other servers may have bootstrapped with a plan that this server has replaced since,
+            // because a host name began to resolve to an additional server. This server was once prepared for
+            // that plan, so it returns to the plan and starts as one of the initial servers.
             if let Some(plan) =
                 earlier_plans.iter().find(|plan: &&Vec<Server>| is_running(plan, &address, &answers))
             {
@@ -248,7 +291,8 @@ impl Founding<'_> {
     }
 }
 
-/// Runs a future on a thread and a runtime of its own. The caller may be inside another runtime.
+/// Runs a future to completion on a new thread with its own runtime. A new thread is needed because the
+/// caller may be inside another async runtime.
 pub(super) fn block_on<T: Send, F: Future<Output = Result<T, Error>>>(
     work: impl FnOnce() -> F + Send,
 ) -> Result<T, Error> {
@@ -257,7 +301,7 @@ pub(super) fn block_on<T: Send, F: Future<Output = Result<T, Error>>>(
         let run = || {
             let runtime = runtime().map_err(failed)?;
             let result = runtime.block_on(work());
-            // A connect function of the application may still be running.
+            // Limit the wait, because the application's connect function may still be blocking.
             runtime.shutdown_timeout(Duration::from_millis(STOP_TIMEOUT_MS));
             result
         };

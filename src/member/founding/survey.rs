@@ -1,4 +1,13 @@
-//! Questions of a waiting server to the others: do they wait too, or which cluster do they have?
+//! Polls the other servers on behalf of a new server, to learn whether they already have a cluster.
+//!
+//! A server with an empty data directory must not bootstrap a cluster if one already exists. So before its
+//! Raft node starts, it contacts all servers in its configured list concurrently, as an ordinary client. For
+//! each address the result is one of three [`Answer`]s: the server there is also waiting for a cluster, it is
+//! running (with its configuration and its leader), or it does not reply. The poll also follows the replies
+//! to the leader or to other members that are not in the list. `decision.rs` then evaluates the answers.
+//!
+//! A listed host name may resolve to several servers, or to several network interfaces of one server.
+//! [`expand`] tells these cases apart.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,29 +22,33 @@ use crate::node::membership::identity::Identity;
 use crate::node::membership::probe::Probe;
 use crate::raft::Configuration;
 
-/// Number of servers that a survey asks beyond the given ones.
+/// Maximum number of servers that one poll contacts in addition to the given addresses.
 const FURTHER_SERVERS_MAX: usize = 32;
 
-/// Answer of one server.
+/// The result of polling one address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// The server waits for its cluster.
+    /// The server is waiting for its cluster, and its node has not started.
     Waits(Waiting),
-    /// The node of the server runs.
+    /// The server's node is running.
     Runs {
-        /// Its configuration. It is empty if no leader has sent it anything, as to a spare.
+        /// The node's Raft configuration. Empty if no leader has sent the node anything, as is the case for a
+        /// spare.
         servers: Vec<Server>,
-        /// Address of the leader that it knows.
+        /// The address of the leader, if the node knows one.
         leader: Option<String>,
-        /// Its description of itself, unless it runs C or early 0.1.0.
+        /// The node's description of itself and its cluster. `None` if the server runs C dqlite or an early
+        /// build of release 0.1.0.
         identity: Option<Box<Identity>>,
     },
-    /// The server gives no answer, for this reason.
+    /// The server did not reply. The text gives the reason.
     None(String),
 }
 
-/// Surveys the `listed` servers and the `own` address. Also returns the list, in which each name for several
-/// servers is replaced by their addresses. The name of one server with several addresses stays.
+/// Resolves the host names in `listed`, and polls the resulting addresses and this server's `own` address.
+///
+/// Returns the answers, together with a version of `listed` in which each name that stands for several
+/// servers is replaced by their addresses. A name that stands for one server with several addresses is kept.
 pub async fn expand(
     connect: &Connect,
     listed: &[String],
@@ -69,9 +82,13 @@ pub async fn expand(
     (expanded, answers)
 }
 
-/// Returns the answer of the one waiting server that has the addresses of a `group`. An address without an
-/// answer counts as another interface of its machine only if the list names its servers one by one: it has
-/// `others`, and none of them leads to this server.
+/// If all addresses in `group`, the addresses of one host name, belong to a single waiting server, returns
+/// that server's answer.
+///
+/// An address that does not reply is ambiguous: it may be an unused interface of the same machine, or another
+/// server that has not started yet. It counts as an unused interface only if the list evidently names its
+/// servers one by one. That is the case if the list has other entries (whose addresses are `others`), and
+/// none of those leads to the same server.
 fn only_server<'a>(
     group: &[String],
     others: &[&String],
@@ -88,7 +105,8 @@ fn only_server<'a>(
     if group.iter().all(|address| is_same(address) || is_unused(address)) { answers.get(first) } else { None }
 }
 
-/// Asks the servers at these addresses, and those that they name: the leader, or without one all members.
+/// Polls the servers at `addresses` concurrently. Also polls the leader that a running server names or, if it
+/// knows no leader, all servers in its configuration.
 pub async fn survey(connect: &Connect, addresses: &[String]) -> BTreeMap<String, Answer> {
     let mut asked = BTreeSet::new();
     let mut questions = JoinSet::new();
@@ -102,7 +120,8 @@ pub async fn survey(connect: &Connect, addresses: &[String]) -> BTreeMap<String,
             }
         }
         let Some(ended) = questions.join_next().await else { return answers };
-        // After a panic the address has no answer, which prevents a founding like any other failure.
+        // If the task has panicked, its address has no answer. That prevents a bootstrap, as any other
+        // failure does.
         let Ok((answer, address)) = ended else { continue };
         match &answer {
             Ok(Answer::Runs { leader: Some(leader), .. }) => next.push(leader.clone()),
@@ -113,6 +132,7 @@ pub async fn survey(connect: &Connect, addresses: &[String]) -> BTreeMap<String,
     }
 }
 
+/// Polls one server. Asks for the leader first, which a waiting server refuses with the text `WAITS`.
 async fn ask(connect: &Connect, address: &str) -> Result<Answer, CallError> {
     let mut probe = Probe::open(connect, address).await?;
     let leader = match probe.leader().await {

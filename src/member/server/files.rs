@@ -1,42 +1,48 @@
-//! Files in which a server stores its own identity and the list of servers, in addition to the files of its
-//! node. They have the format of C dqlite: text, in which each line ends with a line feed.
+//! Reads and writes the two files in which a `dqlite_server` of the C API remembers its own identity and the
+//! other servers of its cluster.
+//!
+//! After a restart, the server needs these files to use the same id and to find its cluster again. They have
+//! the format of C dqlite (Canonical's original C implementation), so that an application can switch between
+//! the two libraries and keep its data directory. Both files are text, with one value on each line, and every
+//! line ends with a line feed:
 //!
 //! ```text
-//! server-info     v1, own address, own id
-//! node-store      v1, then for each server: address, id, "voter" or "standby" or "spare"
+//! server-info     "v1", this server's address, this server's id
+//! node-store      "v1", then for each server: address, id, role ("voter", "standby" or "spare")
 //! ```
 //!
-//! Ids are decimal. An empty file counts as missing, because C creates the files before it writes them.
+//! Ids are decimal. An empty file counts as missing, because C dqlite creates the files before it has
+//! anything to write to them.
 
 use std::path::{Path, PathBuf};
 
 use crate::client::server_list::files::{self, FileError};
 use crate::client::{Role, Server};
 
-/// File with the identity.
+/// Name of the file with this server's address and id.
 pub const SERVER_INFO: &str = "server-info";
-/// File with the list of servers.
+/// Name of the file with the list of servers.
 pub const NODE_STORE: &str = "node-store";
 const VERSION: &str = "v1";
 const MODE: u32 = 0o664;
 
-/// Identity of a server, which never changes.
+/// The identity of a server, as stored in `server-info`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerInfo {
-    /// Address at which other servers reach it.
+    /// The address at which other servers reach the server.
     pub address: String,
-    /// Id of the server.
+    /// The id of the server, which never changes.
     pub id: u64,
 }
 
 impl ServerInfo {
-    /// Returns the content of `server-info`.
+    /// Formats the identity as the content of `server-info`.
     pub fn text(&self) -> String {
         format!("{VERSION}\n{}\n{}\n", self.address, self.id)
     }
 }
 
-/// Returns the content of `node-store`.
+/// Formats `servers` as the content of `node-store`. Omits servers whose address would make the file invalid.
 pub fn node_store_text(servers: &[Server]) -> String {
     let mut text = format!("{VERSION}\n");
     for server in servers.iter().filter(|server| is_line(&server.address)) {
@@ -45,29 +51,30 @@ pub fn node_store_text(servers: &[Server]) -> String {
     text
 }
 
-/// Files of a server in one directory.
+/// Access to `server-info` and `node-store` in one data directory.
 #[derive(Debug, Clone)]
 pub struct Files {
     directory: PathBuf,
 }
 
 impl Files {
-    /// Refers to the files in this directory. Reads nothing.
+    /// Returns the accessor for `directory`, without reading anything.
     pub fn new(directory: &Path) -> Files {
         Files { directory: directory.to_owned() }
     }
 
-    /// Returns the identity of this server, or `None` before the first start.
+    /// Reads `server-info`. Returns `None` if the file is missing or empty, as before the first start.
     pub fn server_info(&self) -> Result<Option<ServerInfo>, FileError> {
         self.read(SERVER_INFO, parse_server_info)
     }
 
-    /// Returns the servers that were in the cluster last, or `None` if the file does not exist.
+    /// Reads the last known servers of the cluster from `node-store`. Returns `None` if the file is missing
+    /// or empty.
     pub fn node_store(&self) -> Result<Option<Vec<Server>>, FileError> {
         self.read(NODE_STORE, parse_node_store)
     }
 
-    /// Replaces `server-info`.
+    /// Replaces `server-info` with the identity `own`.
     pub fn write_server_info(&self, own: &ServerInfo) -> Result<(), FileError> {
         files::replace(&self.directory.join(SERVER_INFO), &own.text(), MODE)
     }
@@ -90,19 +97,19 @@ impl Files {
     }
 }
 
-/// Whether an address can be stored in a line of a file.
+/// Whether `address` can be stored as one line of these files: it must be non-empty and contain no line feed.
 pub fn is_line(address: &str) -> bool {
     !address.is_empty() && !address.contains('\n')
 }
 
-/// Remaining lines of a file, with the number of the current one.
+/// A cursor over the lines of a file, which tracks the line number for error messages.
 struct Lines<'a> {
     rest: &'a [u8],
     number: usize,
 }
 
 impl<'a> Lines<'a> {
-    /// Returns the next line. The line and its line feed must exist.
+    /// Returns the next line. Fails if there is none, or if it does not end with a line feed.
     fn next(&mut self) -> Result<&'a str, &'static str> {
         self.number += 1;
         let end = self.rest.iter().position(|byte| *byte == b'\n');
@@ -128,7 +135,7 @@ impl<'a> Lines<'a> {
 
     fn id(&mut self) -> Result<u64, &'static str> {
         let digits = self.next()?;
-        // The parser of the standard library would accept a sign.
+        // Check the digits first, because `str::parse` would accept a leading `+`.
         let plain = digits.bytes().all(|byte| byte.is_ascii_digit());
         let id = if plain { digits.parse().ok() } else { None };
         id.ok_or("expected an id, a decimal number below 2^64")

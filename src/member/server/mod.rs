@@ -1,14 +1,21 @@
-//! `dqlite_server`: a node that creates or joins its cluster by itself, and stores the list of its servers.
+//! Implements the object behind `dqlite_server` in the C API: a node that bootstraps or joins its cluster by
+//! itself.
+//!
+//! A bare node ([`RawNode`]) needs the application to supply its id and to add it to a cluster, and it cannot
+//! be restarted. A [`Server`] needs only a directory and some addresses. Its first start chooses an id, and
+//! stores id and address in the file `server-info`. Later starts reuse both, unless the server's address has
+//! really changed. The file `node-store` remembers the other servers, so that a restarted server finds its
+//! cluster. Each start creates a new `RawNode`, so a stopped `Server` can be started again.
 //!
 //! ```text
-//! settings ─▶ start: files ─▶ node ─▶ server-info ─▶ join ─▶ node-store ─▶ running ─▶ stop ─┐
-//!                 ▲                                                                        │
-//!                 └────────────────────────────────────────────────────────────────────────┘
+//! start ─▶ read files ─▶ start node ─▶ write server-info ─▶ join ─▶ write node-store ─▶ running ─▶ stop
+//!   ▲                                                                                               │
+//!   └───────────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Each start creates a new [`RawNode`]. The first start determines address and id and stores them in
-//! [`files`]; later starts keep them, unless the server has moved. With the list of all servers, [`founding`]
-//! determines the id. [`contact`](super::contact) joins the cluster and updates the list.
+//! [`files`] reads and writes the two files. If the application lists all servers of the cluster,
+//! [`founding`] determines the id together with those servers. [`contact`](super::contact) joins the cluster
+//! and keeps `node-store` current.
 
 pub mod files;
 
@@ -33,14 +40,14 @@ use crate::net::connect::Connect;
 use crate::node::{self, ConnectFunc, RawNode, Rights, connect_with, generate_node_id};
 use files::{Files, ServerInfo, is_line};
 
-/// Server of a cluster. All methods may be called in any thread.
+/// A server that manages its own cluster membership. All methods may be called from any thread.
 pub struct Server {
     path: PathBuf,
     settings: Mutex<Settings>,
-    /// Id, or 0 before a start has determined it. Not in `running`, whose lock is held during the whole
-    /// start.
+    /// The server's id, or 0 until a start has determined it. It is kept outside `running`, because that lock
+    /// is held during the whole start.
     id: AtomicU64,
-    /// Id of the process that has started the server, or 0.
+    /// The id of the process that started the server, or 0. Used to detect calls in a forked child.
     process: AtomicU32,
     running: Mutex<Option<Running>>,
 }
@@ -60,7 +67,7 @@ struct Running {
     contact: RunningContact,
 }
 
-/// Error of a server.
+/// An error from starting, stopping or handing over a [`Server`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The server is already running.
@@ -78,52 +85,56 @@ pub enum Error {
     /// An address cannot be used.
     #[error("{0}")]
     Address(String),
-    /// The directory contains a list of servers, but the identity of this server is missing.
+    /// The directory contains `node-store` but not `server-info`, so this server's identity is lost.
     #[error("there is a node-store but no server-info in {}: who this server is was lost", path.display())]
     OwnInfoLost {
-        /// Directory of the server.
+        /// The server's data directory.
         path: PathBuf,
     },
-    /// The directory contains the data of another server.
+    /// The directory has no `server-info`, but contains the data of a node with another identity.
     #[error("no server-info in {}, but the data of a node: {reason}", path.display())]
     ForeignDirectory {
-        /// Directory of the server.
+        /// The server's data directory.
         path: PathBuf,
-        /// Difference between the data and this server.
+        /// How the identity in the data differs from this server's.
         reason: String,
     },
-    /// Error of a file in the directory.
+    /// A file in the data directory cannot be read or written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The server is stopped, except for a thread that waits for the connect function of the application.
+    /// The server has stopped, except for a thread that is still inside the application's connect function.
     #[error("the server takes no part any more, but is not gone: the connect function has not returned")]
     NotGone,
-    /// Error of the node.
+    /// The node has reported an error.
     #[error(transparent)]
     RawNode(#[from] node::Error),
     /// The cluster cannot be reached, or refuses this server.
     #[error("cannot join the cluster: {0}")]
     Join(String),
-    /// The server has neither founded nor found its cluster.
+    /// The server could neither bootstrap nor join a cluster with the servers in its list.
     #[error("cannot found or join the cluster: {0}")]
     Founding(#[from] founding::Error),
-    /// The server has a cluster of its own, and this listed server has another one.
+    /// The server has bootstrapped a cluster of its own earlier, but the listed server at this address
+    /// belongs to another cluster.
     #[error(
         "this server has created a cluster of its own at an earlier start, and cannot join that of {0}. Its \
          directory has the only copy of its data. To join, rename the directory and keep it, and start with \
          a new one; to serve its data, start it without the list of servers"
     )]
     OtherCluster(String),
-    /// The server has another address, and may still run at its former one.
+    /// The server was started with a new address, but the directory may be a clone of a server that still
+    /// runs at the old address.
     #[error("{0}")]
     Copy(String),
 }
 
 impl Server {
-    /// Creates a server that stores its files in an existing directory. Does not access the directory yet.
+    /// Creates a server that will store its files in the existing directory `path`. Does not access the
+    /// directory yet.
     pub fn new(path: &Path) -> Server {
         let mut member = Setup::new(Connect::TcpWithNames);
-        // A start needs a leader within its time limit, which has no room for a timeout and a split vote.
+        // A start must reach a leader within its timeout, which is too short for an election timeout followed
+        // by a split vote. So campaign early.
         member.settings.campaigns_at_start = true;
         let settings = Settings {
             address: None,
@@ -142,74 +153,77 @@ impl Server {
         }
     }
 
-    /// Returns the directory of the server.
+    /// Returns the absolute path of the server's data directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Sets the address at which other servers reach this one. This and the other settings apply from the
-    /// next start on.
+    /// Sets the address at which other servers reach this server. Like all settings, it takes effect at the
+    /// next start.
     pub fn set_address(&self, address: &str) {
         self.settings.lock().address = Some(address.to_owned());
     }
 
-    /// Sets the address on which the server listens, if it is different.
+    /// Sets the address on which the server listens, if that differs from the address of
+    /// [`Server::set_address`].
     pub fn set_bind_address(&self, address: &str) {
         self.settings.lock().bind_address = Some(address.to_owned());
     }
 
-    /// Sets whether the first start creates a cluster.
+    /// Sets whether the first start bootstraps a new cluster with this server as its only voter.
     pub fn set_auto_bootstrap(&self, on: bool) {
         self.settings.lock().auto_bootstrap = on;
     }
 
-    /// Adds servers through which the first start joins a cluster.
+    /// Adds addresses of servers through which the first start joins an existing cluster.
     pub fn add_auto_join(&self, addresses: Vec<String>) {
         self.settings.lock().auto_join.extend(addresses);
     }
 
-    /// Sets the list of all servers, with which the first start founds the cluster or joins it. An empty list
-    /// turns this off.
+    /// Sets the list of all servers, with which the first start bootstraps or joins the cluster (see
+    /// [`founding`]). An empty list turns the setting off.
     pub fn set_cluster(&self, addresses: Vec<String>) {
         self.settings.lock().member.cluster = addresses;
     }
 
-    /// Replaces the built-in function for TCP connections. `None` restores it.
+    /// Sets the function that opens connections to other servers. `None` restores the built-in TCP
+    /// connections.
     pub fn set_connect_func(&self, connect: Option<ConnectFunc>) {
         self.settings.lock().member.connect =
             if connect.is_some() { connect_with(connect) } else { Connect::TcpWithNames };
     }
 
-    /// Encrypts all connections: see [`RawNode::set_tls`].
+    /// Enables TLS for all connections. See [`RawNode::set_tls`].
     pub fn set_tls(&self, certificate: &Path, key: &Path) {
         self.settings.lock().member.tls = Some([certificate, key].map(absolute));
     }
 
-    /// Gives rights to the clients with this name in their certificate: see [`RawNode::set_tls_access`].
+    /// Grants `rights` to the clients whose certificate contains `name`, replacing an earlier grant for that
+    /// name. See [`RawNode::set_tls_access`].
     pub fn set_tls_access(&self, name: &str, rights: Rights) {
         let granted = &mut self.settings.lock().member.access;
         granted.retain(|(other, _)| other != name);
         granted.push((name.to_owned(), rights));
     }
 
-    /// Sets the address for metrics: see [`RawNode::set_metrics_address`].
+    /// Sets the address on which metrics are served. See [`RawNode::set_metrics_address`].
     pub fn set_metrics_address(&self, address: &str) {
         self.settings.lock().member.metrics_address = Some(address.to_owned());
     }
 
-    /// Enables the management of roles while this server is the leader: see
+    /// Makes this server assign the roles of all servers while it is the leader. See
     /// [`RawNode::enable_role_management`].
     pub fn enable_role_management(&self) {
         self.settings.lock().member.live.manages_roles = true;
     }
 
-    /// Sets the time between two updates of the list of servers.
+    /// Sets the time between two fetches of the list of servers. For tests.
     #[cfg(feature = "internals")]
     pub fn set_refresh_period(&self, period: Duration) {
         self.settings.lock().member.refresh_period = period;
     }
 
-    /// Sets the time in which a start must reach the leader.
+    /// Sets the time within which a start must reach the leader. For tests.
     #[cfg(feature = "internals")]
     pub fn set_join_timeout(&self, timeout: Duration) {
         self.settings.lock().join_timeout = timeout;
@@ -220,8 +234,8 @@ impl Server {
         self.id.load(Ordering::Relaxed)
     }
 
-    /// Starts the node and joins the cluster. If this fails, the server is not running, but the directory may
-    /// contain its identity for the next start.
+    /// Starts the node and joins the cluster. After a failure the server is not running, but its identity may
+    /// already be stored in the directory for the next start.
     pub fn start(&self) -> Result<(), Error> {
         let _signal = crate::node::FileSizeSignalBlock::begin();
         let mut running = self.running.lock();
@@ -242,10 +256,11 @@ impl Server {
         let files = Files::new(&self.path);
         let store = Box::new(move |servers: &[_]| files.write_node_store(servers));
         let files = OwnFiles::new(&started, &self.path, Form::Lines, store);
-        // Servers that have moved must find each other before they elect a leader.
+        // Allow twice the time after an address change. Servers whose addresses have changed must find each
+        // other before they can elect a leader.
         let attempts = if started.identity.former_address.is_some() { 2 } else { 1 };
         let join_timeout = Some(attempts * settings.join_timeout);
-        // If this fails, the node is dropped, which stops it.
+        // If joining fails, `started` is dropped, which stops the node.
         let contact = started.contact(files, settings.auto_join, join_timeout, None);
         let contact = contact.map_err(|error| Error::Join(error.message))?;
         self.process.store(std::process::id(), Ordering::Relaxed);
@@ -253,7 +268,8 @@ impl Server {
         Ok(())
     }
 
-    /// Returns the stored identity, or a new one. Writes nothing.
+    /// Returns the identity that is stored in the directory, or a new identity at the first start. Writes
+    /// nothing.
     fn identity(&self, settings: &Settings) -> Result<Identity, Error> {
         let (stored, known) = identity::of_server(&self.path, settings.address.as_deref())?;
         let is_new = stored.is_none();
@@ -267,7 +283,7 @@ impl Server {
             None => (address, None),
         };
         let own = client::Server { id, address, role: Role::Voter };
-        // The files do not say whether the server has joined. Each start asks the leader.
+        // These files do not record whether the server has joined, so every start asks the leader.
         Ok(Identity {
             own,
             known: known.unwrap_or_default(),
@@ -292,14 +308,15 @@ impl Server {
         }
     }
 
-    /// See [`RawNode::handover`].
+    /// Hands the leadership and this server's role to other servers. See [`RawNode::handover`].
     pub fn handover(&self) -> Result<(), Error> {
-        // The lock is not held during the handover, so that the server can be stopped.
+        // Release the lock before the handover, so that another thread can stop the server meanwhile.
         let node = self.running.lock().as_ref().map(|running| running.node.clone());
         Ok(node.ok_or(Error::NotRunning)?.handover()?)
     }
 
-    /// See [`RawNode::check_process`].
+    /// Fails if this process is a fork of the process that started the server. See
+    /// [`RawNode::check_process`].
     pub fn check_process(&self) -> Result<(), Error> {
         match self.process.load(Ordering::Relaxed) {
             0 => Ok(()),
@@ -308,8 +325,8 @@ impl Server {
         }
     }
 
-    /// Stops the server, which can be started again. If several threads call this, one stops it and the
-    /// others get an error.
+    /// Stops the server, which can be started again afterwards. If several threads call this at once, one
+    /// stops the server and the others get [`Error::NotRunning`].
     pub fn stop(&self) -> Result<(), Error> {
         self.check_process()?;
         let mut running = self.running.lock();
@@ -320,7 +337,7 @@ impl Server {
     }
 }
 
-/// Directory of a server during its start.
+/// Adapts the files and settings of a [`Server`] to the shared startup procedure.
 struct ServerHome<'a> {
     server: &'a Server,
     settings: &'a Settings,
@@ -371,9 +388,15 @@ impl Home for ServerHome<'_> {
 }
 
 impl Settings {
-    /// Returns the new address of a server that has the address `stored`, if it has moved. C ignores another
-    /// address, and programs may rely on that. So it takes a further sign: the server listens there, the list
-    /// of its cluster has only the new one, or this machine does not have the stored one.
+    /// Returns the configured address if it should replace the `stored` address.
+    ///
+    /// C dqlite ignores a configured address that differs from the stored one, and applications may rely on
+    /// that. So a different address counts as an address change only if there is a further sign of one:
+    ///
+    /// * the new address is also the bind address, or
+    /// * the list of all servers has the new address but not the stored one, or
+    /// * the stored address does not belong to this machine, and no custom connect function could give it
+    ///   another meaning.
     fn moved_from(&self, stored: &str) -> Option<&str> {
         let new =
             self.address.as_deref().filter(|new| *new != stored && is_line(new) && !is_wildcard(new))?;
@@ -384,7 +407,8 @@ impl Settings {
         has_moved.then_some(new)
     }
 
-    /// Refuses more than one way to get a cluster, and listed addresses that can never answer.
+    /// Validates the settings. Fails if more than one way to obtain a cluster is configured, if client rights
+    /// are set without TLS, or if a listed address is malformed and so could never answer.
     fn check(&self) -> Result<(), Error> {
         if self.auto_bootstrap && !self.auto_join.is_empty() {
             return Err(Error::Settings("auto-bootstrap and auto-join exclude each other"));
@@ -413,21 +437,22 @@ impl Settings {
 impl Drop for Server {
     fn drop(&mut self) {
         if self.check_process().is_err() {
-            // The threads do not exist in this process, so they cannot be joined.
+            // This process is a fork. The server's threads do not exist here, so they cannot be joined.
             std::mem::forget(self.running.get_mut().take());
             return;
         }
-        // Stops a running server. Its result cannot be returned here.
+        // Stop the server if it is running. `drop` cannot report an error.
         let _ = self.stop();
     }
 }
 
-/// Returns a path that stays right if the host changes its working directory.
+/// Makes `path` absolute, so that it stays valid if the application changes its working directory.
 fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// Returns the identity of a new server according to the settings.
+/// Chooses the identity for a first start: the well-known bootstrap id with auto-bootstrap, and otherwise a
+/// random id.
 fn new_server(settings: &Settings) -> Result<ServerInfo, Error> {
     let address = settings.address.as_ref().filter(|address| is_line(address));
     let address = address.ok_or(Error::Settings("no address set: call dqlite_server_set_address first"))?;
