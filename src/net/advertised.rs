@@ -1,5 +1,12 @@
-//! Advertised addresses: those at which servers and clients reach a node. Unlike the addresses of
-//! [`super::addr`], they may have the name of a host.
+//! Validates and resolves advertised addresses: the `HOST:PORT` strings at which other servers and clients
+//! reach a node.
+//!
+//! A socket can be bound only to a numeric address ([`super::addr`]), but an advertised address may contain a
+//! host name. That raises several questions when a server starts. [`resolve`] finds the address of this
+//! machine on which to listen for a name, and [`look_up_servers`] finds the servers behind a name that has
+//! several addresses. [`canonical`] checks and normalizes an address, so that two spellings compare equal.
+//! [`is_wildcard`] recognizes addresses such as `0.0.0.0:9001`, which are valid for listening but useless to
+//! advertise, because every machine that connects to one reaches itself.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -9,24 +16,24 @@ use super::connect::Connect;
 use super::listen::BoundSocket;
 use super::resolver::{self, LOOKUP_TIMEOUT};
 
-/// Number of servers that one name may stand for.
+/// Maximum number of servers that one host name may stand for.
 const SERVERS_OF_NAME_MAX: usize = 64;
 
-/// Whether an address means all interfaces, as 0.0.0.0:9001, \[::\]:9001 and Go's :9001 do. Each machine that
-/// connects to it reaches itself.
+/// Whether `address` means "all interfaces", as `0.0.0.0:9001`, `[::]:9001` and Go's `:9001` do.
 pub fn is_wildcard(address: &str) -> bool {
     match (address.parse(), address.rsplit_once(':')) {
         (Ok(BindAddress::Tcp(address)), _) => address.ip().to_canonical().is_unspecified(),
-        // The resolver of the system reads "0" and "00.0" as 0.0.0.0.
+        // The system's resolver also reads "0" and "00.0" as 0.0.0.0.
         (Err(_), Some((host, _))) => host == "*" || host.chars().all(|c| "0.".contains(c)),
         _ => false,
     }
 }
 
-/// Returns the spelling in which equal addresses are equal texts.
+/// Returns the canonical spelling of `address`, so that equal addresses compare equal as strings. Does not
+/// look up names.
 ///
 /// # Errors
-/// Says what is wrong unless the address is `HOST:PORT` or `@NAME`.
+/// Returns a description of the problem if the address is neither `HOST:PORT` nor `@NAME`.
 pub fn canonical(address: &str) -> Result<String, &'static str> {
     let parsed = address.parse::<BindAddress>();
     if let Ok(BindAddress::Abstract(_)) = parsed {
@@ -43,14 +50,15 @@ pub fn canonical(address: &str) -> Result<String, &'static str> {
     let port = port.ok_or("the port is not a number from 1 to 65535")?;
     match (parsed, address.parse::<SocketAddr>()) {
         (Ok(parsed), _) => Ok(parsed.to_string()),
-        // An IPv6 address with the number of its interface.
+        // An IPv6 address with a numeric scope id.
         (_, Ok(parsed)) => Ok(parsed.to_string()),
         _ if is_name(host) => Ok(format!("{}:{port}", host.to_ascii_lowercase())),
         _ => Err("the host is neither a name nor a numeric address"),
     }
 }
 
-/// Whether a text can be the name of a host. Digits and dots alone are a mistyped numeric address.
+/// Whether `host` is a syntactically valid host name. A string of only digits and dots is rejected as a
+/// mistyped numeric address.
 fn is_name(host: &str) -> bool {
     let is_label = |label: &str| {
         !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
@@ -59,13 +67,13 @@ fn is_name(host: &str) -> bool {
         && !host.chars().all(|c| c.is_ascii_digit() || c == '.')
 }
 
-/// Returns the numeric address on which to listen for `address`. A name is looked up, which may block.
+/// Returns the numeric address on which to listen for `address`. Looks up a host name, which may block.
 ///
 /// # Errors
-/// Fails if a name is unknown, or none of its addresses belongs to this machine.
+/// Fails if the name is unknown, or if none of its addresses belongs to this machine.
 pub fn resolve(address: &str) -> Result<String, String> {
     let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    // Binding a text without a port says what is wrong with it.
+    // Pass an address without a port through unchanged. Binding it will fail with a precise error message.
     if !has_port || address.parse::<BindAddress>().is_ok() {
         return Ok(address.to_owned());
     }
@@ -84,7 +92,7 @@ pub fn resolve(address: &str) -> Result<String, String> {
     Ok(SocketAddr::new(chosen.ip(), chosen.port()).to_string())
 }
 
-/// Whether this machine can listen on `address`. A name is looked up, which may block.
+/// Whether this machine can listen on `address`. Looks up a host name, which may block.
 pub fn is_own(address: &str) -> bool {
     match address.parse() {
         Ok(BindAddress::Tcp(address)) => is_local(address.ip()),
@@ -93,20 +101,25 @@ pub fn is_own(address: &str) -> bool {
     }
 }
 
-/// Returns the numeric addresses of a name; none if it is unknown, or the answer takes too long.
+/// Resolves `name`, given as `HOST:PORT`. Returns an empty list if the name is unknown or the lookup times
+/// out.
 pub async fn look_up(name: &str) -> Vec<SocketAddr> {
     resolver::look_up(name, LOOKUP_TIMEOUT).await.unwrap_or_default()
 }
 
-/// Begins the lookups of all names, so that a slow name server delays [`look_up_servers`] only once.
+/// Starts looking up all host names in `addresses`, without waiting. The lookups then run concurrently, so a
+/// slow name server delays a series of [`look_up_servers`] calls only once.
 pub async fn begin_lookups(connect: &Connect, addresses: &[String]) {
     for name in addresses.iter().filter(|address| connect.looks_up(address)) {
         let _ = resolver::look_up(name, Duration::ZERO).await;
     }
 }
 
-/// Returns the addresses of the servers that `address` stands for: those of a name with several, or else
-/// `address` itself. A host may have one address of each family, so IPv6 counts only without IPv4.
+/// Returns the addresses of the servers that `address` stands for. If `address` is a host name with several
+/// IP addresses, these are returned. Otherwise the result is `address` itself.
+///
+/// One machine may have both an IPv4 and an IPv6 address, and must not count as two servers. So IPv6
+/// addresses are used only if the name has no IPv4 address.
 pub async fn look_up_servers(connect: &Connect, address: &str) -> Vec<String> {
     let mut found = if connect.looks_up(address) { look_up(address).await } else { Vec::new() };
     let has_ipv4 = found.iter().any(SocketAddr::is_ipv4);
@@ -119,12 +132,14 @@ pub async fn look_up_servers(connect: &Connect, address: &str) -> Vec<String> {
     }
 }
 
-/// Chooses among the addresses of a name: one that other machines can reach, and IPv4 before IPv6 as in Go.
+/// Chooses the address to listen on from those of a host name. It must belong to this machine. Prefers an
+/// address that is not a loopback address, and then IPv4 over IPv6, as Go does.
 fn choose(found: &[SocketAddr], is_local: impl Fn(IpAddr) -> bool) -> Option<SocketAddr> {
     let usable = found.iter().filter(|found| !found.ip().is_unspecified() && is_local(found.ip()));
     usable.min_by_key(|found| (found.ip().is_loopback(), found.is_ipv6())).copied()
 }
 
+/// Whether `host` is an address of this machine, which is tested by binding a socket to it.
 fn is_local(host: IpAddr) -> bool {
     BoundSocket::bind(&BindAddress::Tcp(SocketAddr::new(host, 0))).is_ok()
 }

@@ -1,9 +1,13 @@
-//! Socket of a client, which is registered with the async runtime only while a task waits for it.
+//! Wraps a client's socket so that it can be taken out of tokio's event loop while the server busy-polls it.
 //!
-//! When something arrives at a registered socket, the kernel wakes a thread of the runtime. If the session
-//! polls the socket instead of sleeping, the other thread finds nothing to do, but it takes a processor from
-//! the client. With a single client on two processors this costs more than half of the throughput of short
-//! reads. So a session removes the registration before it polls ([`ClientSocket::unregister`]).
+//! After a server has answered a fast client, the task that serves the connection may spin on the socket for
+//! a moment instead of sleeping, which saves a wake-up. But as long as the socket is registered with tokio's
+//! epoll instance, each arriving request also wakes another runtime thread. That thread finds nothing to do,
+//! and takes a processor away from a client on the same machine. With a single client on two processors, this
+//! costs more than half of the throughput of short reads.
+//!
+//! The task therefore calls [`ClientSocket::unregister`] before it polls. Non-blocking reads and writes work
+//! in both states, and any operation that has to wait registers the socket again.
 
 use super::framed::TryRead;
 use super::stream::{Detached, Stream, has_input, send};
@@ -13,7 +17,7 @@ use rustix::net::sockopt;
 use std::io;
 use std::sync::Arc;
 
-/// Socket of a client.
+/// A client's socket, which may or may not be registered with the async runtime.
 #[derive(Debug)]
 pub struct ClientSocket(Mutex<SocketState>);
 
@@ -21,18 +25,18 @@ pub struct ClientSocket(Mutex<SocketState>);
 enum SocketState {
     Registered(Arc<Stream>),
     Unregistered(Detached),
-    /// The runtime has refused the registration, and the socket is closed.
+    /// Registering or unregistering the socket has failed, and the socket is closed.
     Closed,
 }
 
 impl ClientSocket {
-    /// Creates the socket of an accepted connection.
+    /// Wraps an accepted connection, which starts out registered.
     pub fn new(stream: Stream) -> ClientSocket {
         ClientSocket(Mutex::new(SocketState::Registered(Arc::new(stream))))
     }
 
-    /// Returns the stream, for everything that may wait. Registers it with the runtime of the caller if
-    /// necessary.
+    /// Returns the registered stream, for operations that may wait. If the socket is unregistered, first
+    /// registers it with the caller's runtime.
     pub fn registered(&self) -> io::Result<Arc<Stream>> {
         let mut state = self.0.lock();
         if let SocketState::Registered(stream) = &*state {
@@ -46,7 +50,8 @@ impl ClientSocket {
         Ok(stream)
     }
 
-    /// Removes the registration, unless a task is waiting for the socket.
+    /// Removes the socket from the runtime's event loop. Does nothing while another task holds the stream
+    /// that [`ClientSocket::registered`] has returned.
     pub fn unregister(&self) {
         let mut state = self.0.lock();
         *state = match std::mem::replace(&mut *state, SocketState::Closed) {
@@ -58,8 +63,9 @@ impl ClientSocket {
         };
     }
 
-    /// Writes as many of the bytes as the socket takes without waiting, and returns their number. Writes none
-    /// with TLS or after an error: [`ClientSocket::write_all`] handles both.
+    /// Writes as much of `bytes` as the socket accepts without blocking, and returns the number of bytes
+    /// written. Returns 0 for a TLS connection and on an error; [`ClientSocket::write_all`] handles both
+    /// cases.
     pub fn write_now(&self, bytes: &[u8]) -> usize {
         let written = match &*self.0.lock() {
             SocketState::Registered(stream) if !stream.is_encrypted() => send(stream, bytes),
@@ -70,7 +76,8 @@ impl ClientSocket {
         written.unwrap_or(0)
     }
 
-    /// Writes everything. If this is cancelled, some of it may have been written.
+    /// Writes all of `bytes`, and registers the socket if it has to wait. If the future is cancelled, a part
+    /// of the bytes may have been written.
     pub async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
         if let SocketState::Unregistered(detached) = &*self.0.lock() {
             match detached.write_now(bytes) {
@@ -85,7 +92,7 @@ impl ClientSocket {
         self.registered()?.write_all(bytes).await
     }
 
-    /// Returns the size of the kernel's buffer for data that the client has not received yet, in bytes.
+    /// Returns the size of the socket's send buffer in the kernel (`SO_SNDBUF`) in bytes, or 0 on an error.
     pub fn send_buffer_size(&self) -> usize {
         match &*self.0.lock() {
             SocketState::Registered(stream) => sockopt::socket_send_buffer_size(stream).unwrap_or(0),
@@ -94,7 +101,7 @@ impl ClientSocket {
         }
     }
 
-    /// Whether something has arrived that was not read, such as the end of the stream.
+    /// Whether there is unread input. The end of the stream counts as input.
     pub fn has_input(&self) -> bool {
         match &*self.0.lock() {
             SocketState::Registered(stream) => has_input(stream),
@@ -103,8 +110,8 @@ impl ClientSocket {
         }
     }
 
-    /// Whether the kernel knows that the connection has failed or is closed in both directions. For TCP it
-    /// knows the latter only after the other host has refused data.
+    /// Whether the kernel knows that the connection has failed or is closed in both directions. With TCP, the
+    /// kernel learns of the second case only after the peer has rejected data.
     pub fn is_closed(&self) -> bool {
         match &*self.0.lock() {
             SocketState::Registered(stream) => stream.is_closed(),

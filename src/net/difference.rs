@@ -1,14 +1,26 @@
-//! Dialogue in which a snapshot is sent as a difference. It follows the message Difference on the leader's
-//! connection, and is the only time at which the follower writes there. `db::difference` has the content of
-//! the frames. The tasks of the Raft thread only move them; all work on them runs on a blocking thread.
+//! Carries the requests and responses of a snapshot transfer that sends only the pages that differ from the
+//! follower's.
+//!
+//! A follower that is too far behind needs a snapshot, but often has most of its pages already. So the leader
+//! can offer the snapshot with a `Difference` message. Much as in rsync, the follower then sends hashes of
+//! its pages, and the leader responds with the pages that differ. `db::replication::difference` computes the
+//! content of these requests and responses, and this module only transports them.
+//!
+//! Connections between servers are normally one-way. This exchange runs on the connection that the leader has
+//! opened, directly after the `Difference` message, and is the only time that the follower writes to that
+//! connection. Both sides send frames:
 //!
 //! ```text
-//! frame    u32 size | content
+//! frame    u32 size, little-endian | content
 //! ```
 //!
-//! The leader answers each frame with one. A follower that is not ready yet sends empty frames and gets empty
-//! ones back, so that both know that the other lives. After the last answer, messages go on as before. Every
-//! failure ends the connection.
+//! The leader sends one response for each request, in order. A follower may need a long time before it can
+//! send its first request, because it may have to apply its whole log. Meanwhile it sends empty frames and
+//! gets empty frames back, so that each side knows that the other is alive. After the last response, the
+//! connection carries Raft messages again. Any failure closes the connection.
+//!
+//! These functions run as tasks on the thread that runs Raft, which must never block. So they hand all
+//! hashing and disk I/O to a blocking thread.
 
 use std::future::Future;
 use std::io;
@@ -24,32 +36,36 @@ use super::stream::Stream;
 use crate::config::CONTACT_PERIOD_MS;
 use crate::raft::message::SnapshotData;
 
-/// Largest frame in bytes: a batch of pages that cannot be compressed fits with room to spare.
+/// Maximum size of a frame in bytes. A batch of incompressible pages fits with room to spare.
 const FRAME_SIZE_MAX: usize = 2 << 20;
-/// Time without a byte, or for writing one frame, after which the dialogue fails.
+/// The transfer fails if no byte arrives for this long, or if writing one frame takes this long.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Time for which a leader waits until the follower is ready, which may have to apply its whole log.
+/// How long the leader waits for the follower's first request. The follower may have to apply its whole log
+/// first.
 const PREPARATION_MAX: Duration = Duration::from_secs(600);
 
-/// Leader's side of the dialogue.
+/// The leader's side of a transfer, which computes the responses.
 pub trait Answerer: Send {
-    /// Returns the answer to a request. Blocks.
+    /// Returns the response to `request`. May block.
     fn answer(&mut self, request: &[u8]) -> io::Result<Vec<u8>>;
-    /// Whether no further request follows.
+    /// Whether the last request has been answered.
     fn is_complete(&self) -> bool;
 }
 
-/// Follower's side of the dialogue. No request is empty.
+/// The follower's side of a transfer, which computes the requests and assembles the snapshot. A request must
+/// not be empty, because an empty frame is a keepalive.
 pub trait Asker: Send {
-    /// Returns the first request.
+    /// Returns the request that starts the transfer.
     fn first_request(&self) -> Vec<u8>;
-    /// Takes the answer to the oldest request, and returns further requests. Blocks.
+    /// Processes the response to the oldest outstanding request, and returns any further requests to send.
+    /// May block.
     fn accept(&mut self, answer: &[u8]) -> io::Result<Vec<Vec<u8>>>;
-    /// Completes the snapshot after all requests were answered. Blocks.
+    /// Completes the snapshot after all requests have been answered. May block.
     fn finish(self: Box<Self>) -> io::Result<SnapshotData>;
 }
 
-/// Sends the message `head`, and answers the requests that follow. Calls `heard` when bytes arrive.
+/// Runs the leader's side: sends `head`, the encoded `Difference` message, and responds to the follower's
+/// requests. Calls `heard` whenever bytes arrive.
 pub(super) async fn answer_all(
     stream: &Stream,
     head: &[u8],
@@ -68,12 +84,14 @@ pub(super) async fn answer_all(
         }
         write_frame(stream, &answer).await?;
     }
-    // It may have the last references to many pages, and freeing them takes time.
+    // Drop the answerer on a blocking thread. It may hold the last references to many pages, and freeing
+    // those takes time.
     spawn_blocking(move || drop(answerer));
     Ok(())
 }
 
-/// Asks for a snapshot as soon as `preparing` has ended. Calls `heard` when bytes arrive.
+/// Runs the follower's side: exchanges keepalives until `preparing` has completed, then sends the requests,
+/// and returns the assembled snapshot. Calls `heard` whenever bytes arrive.
 pub(super) async fn ask_all(
     stream: &Stream,
     preparing: impl Future<Output = io::Result<Box<dyn Asker>>>,
@@ -102,7 +120,7 @@ pub(super) async fn ask_all(
     blocking(move || asker.finish()).await
 }
 
-/// Returns the error for bytes that answer no request.
+/// Returns the error for a leader that has sent data for which there was no request.
 pub(super) fn unrequested() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the other server has answered before it was asked")
 }
@@ -134,7 +152,8 @@ async fn read_frame(stream: &Stream, heard: &mut impl FnMut()) -> io::Result<Vec
     Ok(content)
 }
 
-/// Reads exactly these bytes, because those after the last frame belong to the next message.
+/// Fills `rest` from the stream. Never reads ahead, because the bytes after the last frame belong to the next
+/// Raft message.
 async fn fill(stream: &Stream, mut rest: &mut [u8], heard: &mut impl FnMut()) -> io::Result<()> {
     while rest.has_remaining_mut() {
         within_silence(stream.readable()).await?;

@@ -1,9 +1,12 @@
-//! Answers to HTTP requests, for monitoring: short texts that are computed at once.
+//! Implements the minimal HTTP server through which a node serves metrics and health checks.
 //!
-//! Everybody who reaches the address may ask, so every cost has a limit: the number of connections at the
-//! same time and within a second, the size of a request, and the time for both directions together. Only GET
-//! and HEAD are answered, and each connection carries one request. Strangers who exceed a limit lose the
-//! connection. They delay others who ask here, but not the node.
+//! The endpoint has no authentication and runs inside the database server, so its callers must not be able to
+//! slow the node down. Every cost is therefore limited: the number of concurrent connections, the rate of new
+//! connections, the size of a request, and the total time for a request and its response. A client that
+//! exceeds a limit loses its connection. Abusive clients can delay other HTTP clients, but not the node.
+//!
+//! Only GET and HEAD are supported, and each connection carries a single request. The caller supplies a
+//! function that maps a path to a short text response.
 
 use super::listen::{Listener, Room};
 use super::stream::Stream;
@@ -15,47 +18,49 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-/// Number of connections that may ask for metrics at the same time.
+/// Maximum number of HTTP connections that are served at the same time.
 const HTTP_CONNECTIONS_MAX: usize = 8;
-/// Shortest time between two of them, in milliseconds. It limits what strangers can make the node compute.
+/// Minimum time between accepting two connections, in milliseconds. This limits how much computation clients
+/// can cause.
 const HTTP_PAUSE_MS: u64 = 50;
-/// Largest size of their requests in bytes.
+/// Maximum size of a request in bytes.
 const HTTP_REQUEST_SIZE_MAX: usize = 8192;
-/// Longest time for a request and its answer together, in milliseconds.
+/// Maximum time to receive a request and send its response, in milliseconds.
 const HTTP_TIMEOUT_MS: u64 = 5000;
 
-/// Answer to a request.
+/// An HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// Status code.
+    /// The HTTP status code.
     pub status: u16,
-    /// Value of the header Content-Type.
+    /// The value of the `Content-Type` header.
     pub content_type: &'static str,
-    /// Content.
+    /// The body, which is omitted in the response to a HEAD request.
     pub body: String,
 }
 
 impl Answer {
-    /// Creates an answer of a single line.
+    /// Creates a plain-text response whose body is the single line `text`.
     pub fn line(status: u16, text: &str) -> Answer {
         Answer { status, content_type: "text/plain; charset=utf-8", body: format!("{text}\n") }
     }
 }
 
-/// Function that answers a path.
+/// A function that returns the response for a request's path, without the query string.
 pub type Respond = Arc<dyn Fn(&str) -> Answer + Send + Sync>;
 
-/// Answers requests until the task is dropped.
+/// Serves HTTP requests on `listener` until the future is dropped.
 pub async fn serve(listener: Listener, respond: Respond) {
     let places = Arc::new(Semaphore::new(HTTP_CONNECTIONS_MAX));
     loop {
         let place = places.clone().acquire_owned().await;
         let stream = listener.accept().await;
         let respond = respond.clone();
-        // The last file descriptors are for other servers and clients.
+        // If file descriptors are scarce, close the connection. The last descriptors are kept for other
+        // servers and for database clients.
         if Room::beside(&stream) == Room::Ample {
             tokio::spawn(async move {
-                // Without an answer in time, the client sees the end of the connection.
+                // After a timeout or an error, the connection is simply closed.
                 let _ = timeout(Duration::from_millis(HTTP_TIMEOUT_MS), converse(stream, &respond)).await;
                 drop(place);
             });
@@ -71,7 +76,8 @@ async fn converse(mut stream: Stream, respond: &Respond) -> io::Result<()> {
         if request[searched..].windows(4).any(|bytes| bytes == b"\r\n\r\n") {
             break answer(&request, respond);
         }
-        // The end may have arrived in part.
+        // Search the last three bytes again, because the blank line that ends the request may be split across
+        // reads.
         searched = request.len().saturating_sub(3);
         if request.len() > HTTP_REQUEST_SIZE_MAX {
             break encode(&Answer::line(431, "the request is too large"), true);
@@ -83,7 +89,7 @@ async fn converse(mut stream: Stream, respond: &Respond) -> io::Result<()> {
     stream.write_all(&answer).await
 }
 
-/// Returns the encoded answer to a request.
+/// Parses the request line of `request`, and returns the encoded response.
 fn answer(request: &[u8], respond: &Respond) -> Vec<u8> {
     let line = request.split(|byte| *byte == b'\r').next().unwrap_or_default();
     let line = String::from_utf8_lossy(line);

@@ -1,8 +1,14 @@
-//! Listening sockets. They are bound when the address is set and listen when the node starts. The client
-//! threads accept connections.
+//! Binds a node's listening socket and accepts connections from clients and other servers.
 //!
-//! Two nodes can bind the same TCP address, because SO_REUSEADDR permits this while no socket listens. The
-//! second one then fails when it starts.
+//! Binding and listening are separate steps. The C API binds when the application sets the address, so that a
+//! bad address is reported at once, but no connection may be accepted before the node starts. A
+//! [`BoundSocket`] therefore becomes a [`Listener`] only at the start. One consequence is that two nodes can
+//! bind the same TCP address, because `SO_REUSEADDR` allows that while neither listens. The second node then
+//! fails when it starts.
+//!
+//! A flood of clients must not use up the file descriptors that the node needs for its log and for other
+//! servers. [`Room`] tells the caller, for each accepted connection, which kinds of connection the process
+//! can still afford.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,14 +25,14 @@ use super::stream::Stream;
 use crate::config::{DESCRIPTORS_FOR_SERVERS, DESCRIPTORS_RESERVED};
 use crate::host;
 
-/// Backlog of the listening socket: connections that the kernel accepts in advance.
+/// The backlog argument of `listen`: how many connections the kernel queues until they are accepted.
 const LISTEN_BACKLOG: i32 = 128;
-/// Shortest delay before accepting again after a lack of descriptors or memory, in milliseconds.
+/// Initial delay before `accept` is retried after a lack of descriptors or memory, in milliseconds.
 const ACCEPT_RETRY_MIN_MS: u64 = 10;
-/// Longest such delay, in milliseconds.
+/// Maximum delay before `accept` is retried, in milliseconds. The delay doubles up to this value.
 const ACCEPT_RETRY_MAX_MS: u64 = 1000;
 
-/// Socket that is bound to an address and does not listen yet.
+/// A socket that is bound to an address, but need not be listening yet.
 #[derive(Debug)]
 pub struct BoundSocket {
     socket: OwnedFd,
@@ -34,7 +40,7 @@ pub struct BoundSocket {
 }
 
 impl BoundSocket {
-    /// Opens a socket and binds it.
+    /// Creates a socket and binds it to `address`.
     pub fn bind(address: &BindAddress) -> io::Result<BoundSocket> {
         let (socket, address) = match address {
             BindAddress::Tcp(address) => bind_tcp(address)?,
@@ -44,14 +50,15 @@ impl BoundSocket {
         Ok(BoundSocket { socket, address })
     }
 
-    /// Returns the address, including a port or a name that the kernel has chosen.
+    /// Returns the bound address, including a port or an abstract name that the kernel has chosen.
     pub fn address(&self) -> &BindAddress {
         &self.address
     }
 
-    /// Starts to listen. Must be called in the runtime that will accept connections. The socket stays bound
-    /// until both this object and the listener are dropped, so that the node can start again if the start
-    /// fails later.
+    /// Starts listening. Must be called within the runtime that will accept the connections.
+    ///
+    /// The listener gets a duplicate of the descriptor, so the address stays bound until both `self` and the
+    /// listener are dropped. If a later step of the node's start fails, the start can therefore be retried.
     pub fn listen(&self) -> io::Result<Listener> {
         self.check_accept()?;
         net::listen(&self.socket, LISTEN_BACKLOG)?;
@@ -62,8 +69,9 @@ impl BoundSocket {
         })
     }
 
-    /// Checks that the system permits `accept4`. If a sandbox refuses it, the node would run without serving
-    /// a client. There is no connection to accept yet, so the call normally returns an error that says this.
+    /// Checks that the system permits `accept4`. If a sandbox forbids that call, the node would otherwise run
+    /// without ever serving a client. The socket is not listening yet, so the call normally fails with
+    /// another error, which is ignored.
     fn check_accept(&self) -> io::Result<()> {
         match net::accept_with(&self.socket, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK) {
             Err(error @ (Errno::PERM | Errno::NOSYS | Errno::OPNOTSUPP | Errno::ACCESS)) => {
@@ -98,20 +106,20 @@ fn bind_unix(address: &SocketAddrUnix) -> io::Result<(OwnedFd, BindAddress)> {
     Ok((socket, BindAddress::Abstract(name)))
 }
 
-/// Kinds of connections for which the process has enough file descriptors. Derived from the descriptor of a
-/// new connection, because the kernel always assigns the lowest free one.
+/// The kinds of connection for which the process still has enough file descriptors. This is estimated from
+/// the descriptor number of a new connection, because the kernel always assigns the lowest free number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Room {
-    /// Connections of all kinds.
+    /// Any connection may be served.
     Ample,
-    /// Connections of other servers, and short ones of clients.
+    /// Only connections from other servers, and short connections from clients, may be served.
     Brief,
-    /// No connections: the node needs the last descriptors for its files.
+    /// No connection may be served, because the node needs the remaining descriptors for its files.
     None,
 }
 
 impl Room {
-    /// Returns the room that is left when this connection is open.
+    /// Returns the room that is left while the newly accepted `stream` is open.
     pub fn beside(stream: &Stream) -> Room {
         let descriptor = u64::try_from(stream.as_fd().as_raw_fd()).unwrap_or_default();
         let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
@@ -129,18 +137,19 @@ impl Room {
     }
 }
 
-/// Socket that accepts connections.
+/// A listening socket.
 #[derive(Debug)]
 pub enum Listener {
-    /// TCP socket.
+    /// A TCP socket.
     Tcp(TcpListener),
-    /// Abstract Unix socket, which only this process can connect to.
+    /// An abstract Unix socket. Only connections from this process are accepted.
     Unix(UnixListener),
 }
 
 impl Listener {
-    /// Waits for the next connection. If file descriptors or memory are exhausted, logs this once and tries
-    /// again later, because a node that does not accept connections appears to be dead.
+    /// Waits for the next connection. If `accept` fails, for example for lack of file descriptors or memory,
+    /// logs a warning once and retries with backoff. Giving up is not an option, because a node that accepts
+    /// no connections appears to be dead.
     pub async fn accept(&self) -> Stream {
         let mut delay_ms = ACCEPT_RETRY_MIN_MS;
         loop {
@@ -158,7 +167,7 @@ impl Listener {
         }
     }
 
-    /// Accepts a connection. Returns `None` if it must not be served or is already closed.
+    /// Accepts one connection. Returns `None` if the connection must be refused or is already closed.
     async fn try_accept(&self) -> io::Result<Option<Stream>> {
         let accepted = match self {
             Listener::Tcp(listener) => listener.accept().await.map(|(stream, _)| Stream::Tcp(stream)),
@@ -166,7 +175,8 @@ impl Listener {
         };
         match accepted {
             Ok(stream) if stream.as_fd().as_raw_fd() <= host::LAST_STANDARD_DESCRIPTOR => {
-                // The host has closed a standard descriptor since this began to wait. Duplicates avoid them.
+                // The application has closed one of the descriptors 0 to 2 while we were waiting, and the
+                // connection got that number. Move the connection to a duplicate, which avoids these numbers.
                 let moved = stream.detach()?.attach()?;
                 drop(stream);
                 host::occupy_standard_descriptors();
@@ -179,12 +189,13 @@ impl Listener {
     }
 }
 
-/// Sets the options of an accepted connection. Returns false for a connection of another process to a Unix
-/// socket, which applications rely on being refused.
+/// Sets the socket options of an accepted connection, and returns whether to serve it. A connection from
+/// another process to a Unix socket is refused, because applications rely on that socket being private.
 fn admit(stream: &Stream) -> io::Result<bool> {
     match stream {
         Stream::Tcp(socket) => {
-            // Otherwise a ROWS frame would wait for the acknowledgement of the previous one.
+            // Disable Nagle's algorithm. Otherwise each batch of result rows would wait for the
+            // acknowledgement of the previous batch.
             socket.set_nodelay(true)?;
             stream.notice_dead_client()?;
             Ok(true)
@@ -197,7 +208,7 @@ fn admit(stream: &Stream) -> io::Result<bool> {
             }
             Ok(own)
         }
-        // Connections are encrypted later.
+        // A TLS stream cannot occur here, because the TLS handshake happens after the connection is accepted.
         #[allow(unreachable_patterns, reason = "only the feature tls has a third kind")]
         _ => Ok(false),
     }

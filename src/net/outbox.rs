@@ -1,14 +1,24 @@
-//! Queue of messages to one server. The Raft thread adds messages, and a task writes them to the socket. The
-//! queue is limited in bytes and in messages, including those that the task is writing. Other threads write
-//! to the socket themselves while the queue is empty: [`Outbox::push_now`].
+//! Queues the outgoing Raft messages for one other server, so that sending never blocks the thread that runs
+//! Raft.
 //!
-//! A message is accepted if the queue is below its limits, whatever the size of the message. Otherwise a
-//! large message would never fit while small ones keep arriving. Its payload is shared with the log, so it
-//! takes no additional memory. Snapshots do not count, because there is at most one. A snapshot is read from
-//! disk while it is written to the socket, and later messages wait behind it.
+//! The other server may be slow or unreachable. The Raft thread therefore only adds messages to an
+//! [`Outbox`], and the connection's async task writes them to the socket. To bound memory, the queue is
+//! limited in bytes and in number of messages, counting the messages that the task is writing. A message that
+//! does not fit is dropped, which is safe because Raft retransmits.
 //!
-//! Messages without entries are limited only by their number. If a heartbeat behind a large entry were
-//! dropped, the leader would take the entry for lost and send it again.
+//! As a fast path, another thread may write a message directly to the socket while the queue is empty, which
+//! saves waking the task ([`Outbox::push_now`]). The disk thread of a follower sends its acknowledgements in
+//! this way.
+//!
+//! # How the limits apply
+//!
+//! * A message of any size is accepted as long as the queue is below its limits. Otherwise a large message
+//!   would never fit while small messages keep arriving. The overshoot costs no extra memory, because the
+//!   message shares its entries with the Raft log.
+//! * The byte limit does not apply to messages without log entries. If a heartbeat that follows a large entry
+//!   were dropped, the leader would conclude that the entry was lost, and would send it again.
+//! * The content of a snapshot does not count, because at most one snapshot is queued, and it is read from
+//!   disk piece by piece while it is sent. Later messages wait behind the snapshot.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, Read};
@@ -27,35 +37,38 @@ use crate::lock_order::{OUTBOX, Ordered};
 use crate::raft::message::SnapshotData;
 use crate::wire::raft::Encoded;
 
-/// Largest number of messages that wait to be sent to one server.
+/// Maximum number of messages that may be queued for one server.
 const PEER_QUEUE_MESSAGES_MAX: usize = 8192;
-/// Largest number of buffers in one write to another server's socket. The kernel accepts at most 1024.
+/// Maximum number of buffers in one vectored write. The kernel accepts at most 1024.
 const PEER_WRITE_PIECES: usize = 256;
 
-/// Observer of a snapshot in the queue. Dropped when the snapshot was written or cannot be sent.
+/// Tracks the fate of a queued snapshot for its sender. The value is dropped when the snapshot has been
+/// written or cannot be sent.
 pub trait Ticket: Send {
-    /// The snapshot was written to the socket completely.
+    /// Called when the snapshot has been written to the socket completely.
     fn sent(&mut self);
-    /// Takes the leader's side of the dialogue, if the snapshot is sent as a difference.
+    /// Takes the object that responds to the follower's requests, if the snapshot is sent as a difference
+    /// (see `difference.rs`). Returns `None` for an ordinary snapshot.
     fn take_answerer(&mut self) -> Option<Box<dyn Answerer>> {
         None
     }
 }
 
-/// Result of adding a message.
+/// The result of adding a message to an [`Outbox`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pushed {
-    /// The message was added.
+    /// The message was queued or written.
     Queued,
-    /// The message was dropped. The previous one was not.
+    /// The queue is full and the message was dropped. This is the first drop since the queue became full.
     FirstDropped,
-    /// The message was dropped, and so was the previous one.
+    /// The queue is still full, and this message was dropped too.
     Dropped,
 }
 
+/// A queued message.
 struct Parcel {
     encoded: Encoded,
-    /// Size with which the message counts in the queue, in bytes.
+    /// The number of bytes with which the message counts toward the queue's limit.
     charge: usize,
     ticket: Option<Box<dyn Ticket>>,
 }
@@ -63,26 +76,26 @@ struct Parcel {
 #[derive(Default)]
 struct Queue {
     parcels: VecDeque<Parcel>,
-    /// Size and number of the messages that are queued or being written.
+    /// Total size of the messages that are queued or being written. `count` is their number.
     bytes: usize,
     count: usize,
-    /// Whether one of them is a snapshot.
+    /// Whether one of those messages is a snapshot.
     snapshot: bool,
     overflowing: bool,
     last_push: Option<Instant>,
-    /// Connection that threads may write to. `None` while there is none, and while the task writes something
-    /// that is not counted above.
+    /// The connection to which other threads may write directly. `None` while there is no connection, and
+    /// while the task is writing the handshake, which `count` does not include.
     connection: Option<Arc<Stream>>,
-    /// Whether a thread writes to the connection. The task takes no messages meanwhile, because they must
-    /// follow that write.
+    /// Whether a thread is writing directly to the connection. The task takes no messages meanwhile, because
+    /// queued messages must follow that write.
     is_written_to: bool,
-    /// Whether the task has ended, so that messages would never be sent.
+    /// Whether the task has ended, so that queued messages would never be sent.
     closed: bool,
 }
 
 impl Queue {
-    /// Returns the connection if a thread may write to it, which requires that no other message is queued or
-    /// being written. The thread must then call [`Outbox::end_write`].
+    /// Begins a direct write and returns the connection, if no other message is queued or being written. The
+    /// caller must then call [`Outbox::end_write`].
     fn begin_write(&mut self) -> Option<Arc<Stream>> {
         let is_free = self.count == 0 && !self.is_written_to;
         let connection = if is_free { self.connection.clone() } else { None };
@@ -90,30 +103,33 @@ impl Queue {
         connection
     }
 
-    /// Whether the task can take messages.
+    /// Whether messages are queued and no direct write is in progress, so that the task may take them.
     fn is_ready(&self) -> bool {
         !self.parcels.is_empty() && !self.is_written_to
     }
 }
 
-/// Queue of messages to one server.
+/// The queue of outgoing messages for one server.
 #[derive(Default)]
 pub struct Outbox {
     state: Ordered<Mutex<Queue>, OUTBOX>,
     pushed: Notify,
-    /// Whether the socket had no room for the rest of what the task wrote last.
+    /// Whether a long message is in progress: the socket did not accept all of the task's last write, or a
+    /// snapshot is being sent as a difference.
     pub is_stalled: AtomicBool,
 }
 
 impl Outbox {
-    /// Adds a message, or drops it if the queue is full.
+    /// Adds a message to the queue, or drops the message if the queue is full.
     pub fn push(&self, encoded: Encoded) -> Pushed {
         self.queue(&mut self.state.lock(), encoded)
     }
 
-    /// Writes a message to the socket immediately if the queue is empty. Adds it to the queue if the socket
-    /// does not take all of it. This saves waking the task when another thread sends. Returns the message as
-    /// an error if the outbox is closed.
+    /// Writes a message directly to the socket if the queue is empty, which saves waking the task from
+    /// another thread. Never blocks. If other messages are waiting, or the socket accepts only a part, the
+    /// remainder is queued.
+    ///
+    /// Returns the message as an error if the outbox is closed.
     pub fn push_now(&self, encoded: Encoded) -> Result<Pushed, Encoded> {
         let mut state = self.state.lock();
         if state.closed {
@@ -121,16 +137,17 @@ impl Outbox {
         }
         let connection = if encoded.snapshot.is_none() { state.begin_write() } else { None };
         let Some(connection) = connection else { return Ok(self.queue(&mut state, encoded)) };
-        // The lock is released during the system call, because the Raft thread needs it to add messages.
+        // Release the lock during the system call, because the Raft thread needs the lock to add messages.
         drop(state);
         let pieces = std::iter::once(&encoded.head).chain(&encoded.payloads);
         let slices: Vec<_> = pieces.map(|piece| IoSlice::new(piece)).collect();
-        // If the write fails, the task gets the same error.
+        // Treat an error as nothing written. The task will get the same error and handle it.
         let sent = connection.write_now(&slices).unwrap_or(0);
         self.end_write(&connection, encoded, sent)
     }
 
-    /// Ends a write that [`Queue::begin_write`] has allowed, after the socket has taken `sent` bytes.
+    /// Ends a direct write that [`Queue::begin_write`] has begun. The socket has accepted `sent` bytes of
+    /// `encoded`, and the remainder goes to the front of the queue.
     fn end_write(
         &self,
         connection: &Arc<Stream>,
@@ -145,8 +162,8 @@ impl Outbox {
         if state.closed && sent == 0 {
             return Err(encoded);
         }
-        // If the connection was replaced, the rest of the message is dropped, because it would be invalid on
-        // the next one.
+        // If the connection was replaced after a partial write, drop the remainder. Half a message would be
+        // invalid on the new connection.
         if !is_complete && (is_connected || sent == 0) {
             encoded.advance(sent);
             let charge = encoded.size() as usize;
@@ -173,8 +190,8 @@ impl Outbox {
         Pushed::Queued
     }
 
-    /// Sets the connection that threads may write to. If a message is partly written on it, that message must
-    /// count in the queue.
+    /// Allows other threads to write directly to `connection`. Any message that is partly written on that
+    /// connection must count in the queue, so that no direct write lands in the middle of it.
     pub fn attach(&self, connection: Arc<Stream>) {
         let mut state = self.state.lock();
         if !state.closed {
@@ -182,19 +199,21 @@ impl Outbox {
         }
     }
 
-    /// Closes the outbox, after which it accepts no messages.
+    /// Closes the outbox and discards its messages. [`Outbox::push_now`] fails afterwards.
     pub fn close(&self) {
-        // In the opposite order, a message could be added between the two steps and would stay in the queue.
+        // Set the flag first. In the opposite order, a message could be added between the two steps and would
+        // stay in the queue.
         self.state.lock().closed = true;
         self.clear();
     }
 
-    /// Adds a snapshot. Drops it, and its ticket, if another snapshot is in the queue.
+    /// Adds a snapshot to the queue. If another snapshot is queued or being written, drops the new snapshot
+    /// and its `ticket`.
     pub fn push_snapshot(&self, encoded: Encoded, ticket: Box<dyn Ticket>) {
         let mut state = self.state.lock();
         state.last_push = Some(Instant::now());
         if state.snapshot {
-            // The lock is released first, because dropping the ticket calls other code.
+            // Release the lock first, because dropping the ticket runs the sender's callback.
             drop(state);
             drop(ticket);
             return;
@@ -211,14 +230,15 @@ impl Outbox {
         self.pushed.notify_one();
     }
 
-    /// Waits until [`Outbox::take`] returns messages. May be cancelled.
+    /// Waits until [`Outbox::take`] has messages to return. This method is cancel safe.
     pub async fn ready(&self) {
         while !self.state.lock().is_ready() {
             self.pushed.notified().await;
         }
     }
 
-    /// Waits for the next message, unless one was added less than `recently` ago.
+    /// Waits until a connection is needed. Returns at once if a message was added within the last `recently`,
+    /// and otherwise waits for the next message.
     pub async fn wanted(&self, recently: Duration) {
         let recent = self.state.lock().last_push.is_some_and(|at| at.elapsed() < recently);
         if !recent {
@@ -226,7 +246,8 @@ impl Outbox {
         }
     }
 
-    /// Moves all messages up to the first snapshot to `writing`, which must be empty.
+    /// Moves the queued messages to `writing`, up to and including the first snapshot. `writing` must hold no
+    /// other messages from the queue.
     pub fn take(&self, writing: &mut Writing) {
         let mut state = self.state.lock();
         while writing.payload.is_none() && writing.difference.is_none() && state.is_ready() {
@@ -235,17 +256,18 @@ impl Outbox {
         }
     }
 
-    /// Updates the size of the queue after messages were written to the socket.
+    /// Subtracts messages that have been written completely from the queue's size.
     fn written(&self, written: Written) {
         let mut state = self.state.lock();
-        // Another thread may have cleared the outbox meanwhile, if the task began before the Raft thread.
+        // Saturate, because another thread may have cleared the outbox meanwhile. That is possible if the
+        // task was started before the Raft thread, and so runs on another thread.
         state.bytes = state.bytes.saturating_sub(written.bytes);
         state.count = state.count.saturating_sub(written.count);
         state.snapshot &= !written.snapshot;
     }
 
-    /// Removes all messages and the connection. Returns whether the queue contained messages. The messages in
-    /// `writing` must have been dropped before.
+    /// Discards all queued messages and forgets the connection. Returns whether any message was queued. The
+    /// task must already have dropped the messages in its [`Writing`].
     pub fn clear(&self) -> bool {
         let mut state = self.state.lock();
         let dropped = std::mem::take(&mut state.parcels);
@@ -265,6 +287,7 @@ impl Outbox {
     }
 }
 
+/// Totals of the messages that one write to the socket has completed.
 #[derive(Default)]
 struct Written {
     bytes: usize,
@@ -272,26 +295,29 @@ struct Written {
     snapshot: bool,
 }
 
-/// Messages that the task is writing to the socket.
+/// The messages that the task has taken from the queue and is writing to the socket.
 #[derive(Default)]
 pub struct Writing {
     pieces: VecDeque<Bytes>,
     parcels: VecDeque<Remaining>,
-    /// Snapshot that follows the pieces and belongs to the last message.
+    /// The content of a snapshot that has yet to be read. It belongs to the last message, and follows
+    /// `pieces`.
     payload: Option<Payload>,
-    /// Difference that follows the messages.
+    /// A snapshot to send as a difference, once the other messages have been written.
     difference: Option<(Difference, Box<dyn Answerer>)>,
 }
 
-/// Message that begins a difference. It counts in the queue until its dialogue has ended.
+/// The message that offers a snapshot as a difference. It counts in the queue until the whole transfer has
+/// ended.
 pub struct Difference {
-    /// Encoded message.
+    /// The encoded message.
     pub head: Bytes,
     ticket: Option<Box<dyn Ticket>>,
 }
 
 impl Difference {
-    /// Removes the message from the queue after the last answer was written.
+    /// Removes the message from the queue's size and notifies its ticket. Called after the last response of
+    /// the transfer was written.
     pub fn sent(self, outbox: &Outbox) {
         outbox.written(Written { bytes: self.head.len(), count: 1, snapshot: true });
         if let Some(mut ticket) = self.ticket {
@@ -300,16 +326,17 @@ impl Difference {
     }
 }
 
+/// The progress of one message in a [`Writing`]. `size` is the number of bytes that are still to be written.
 struct Remaining {
     size: u64,
     charge: usize,
-    /// 0 for the greeting, which does not count in the queue, otherwise 1.
+    /// How much the message adds to the queue's `count`: 0 for the handshake, and otherwise 1.
     count: usize,
     ticket: Option<Box<dyn Ticket>>,
 }
 
 impl Writing {
-    /// Returns a message with the first bytes of a connection, which come from no queue.
+    /// Starts with `bytes`, the handshake of a new connection. The handshake does not count in the queue.
     pub fn greeting(bytes: Bytes) -> Writing {
         let greeting = Remaining { size: bytes.len() as u64, charge: 0, count: 0, ticket: None };
         Writing { pieces: VecDeque::from([bytes]), parcels: VecDeque::from([greeting]), ..Writing::default() }
@@ -327,18 +354,18 @@ impl Writing {
         self.payload = encoded.snapshot.map(Payload::new);
     }
 
-    /// Takes the difference, once all messages before it were written.
+    /// Takes the pending difference, but only after all messages before it have been written.
     pub fn take_difference(&mut self) -> Option<(Difference, Box<dyn Answerer>)> {
         self.difference.take_if(|_| self.parcels.is_empty())
     }
 
-    /// Whether all messages were written. A difference may still follow them.
+    /// Whether all ordinary messages have been written. A difference may still be pending.
     pub fn is_empty(&self) -> bool {
         self.parcels.is_empty()
     }
 
-    /// Reads the next piece of a snapshot in a blocking thread if there is nothing else to write. After an
-    /// error, the current message cannot be completed.
+    /// If a snapshot is being sent and its previous piece has been written, reads the next piece on a
+    /// blocking thread. After an error the message cannot be completed.
     pub async fn refill(&mut self) -> io::Result<()> {
         if !self.pieces.is_empty() || self.is_empty() {
             return Ok(());
@@ -351,12 +378,13 @@ impl Writing {
         Ok(())
     }
 
-    /// Returns the bytes to write next, in order.
+    /// Returns the buffers for the next vectored write, in order.
     pub fn slices(&self) -> Vec<IoSlice<'_>> {
         self.pieces.iter().take(PEER_WRITE_PIECES).map(|piece| IoSlice::new(piece)).collect()
     }
 
-    /// Removes the first `size` bytes, which the socket has taken.
+    /// Consumes the first `size` bytes, which the socket has accepted, and subtracts completed messages from
+    /// the size of `outbox`.
     pub fn advance(&mut self, mut size: usize, outbox: &Outbox) {
         let mut written = Written::default();
         while size > 0 {
@@ -372,7 +400,8 @@ impl Writing {
         outbox.written(written);
     }
 
-    /// Updates the first message after `size` bytes of it were written.
+    /// Records that `size` more bytes of the first message have been written. If that completes the message,
+    /// adds it to `written`.
     fn count(&mut self, size: usize, written: &mut Written) {
         let parcel = self.parcels.front_mut().expect("pieces are parts of messages");
         parcel.size -= size as u64;
@@ -389,10 +418,10 @@ impl Writing {
     }
 }
 
-/// Snapshot that is read while it is written.
+/// The content of a snapshot, which is read piece by piece while it is sent.
 struct Payload {
     data: SnapshotData,
-    /// Open snapshot. `None` before the first piece is read.
+    /// The reader of the snapshot. `None` until the first piece is read.
     source: Option<Box<dyn Read + Send>>,
     left: u64,
 }
@@ -402,8 +431,9 @@ impl Payload {
         Payload { source: None, left: data.size(), data }
     }
 
-    /// Reads the next piece. Blocks. An error in the snapshot may be found only at its end, so the last piece
-    /// is returned only after the end was read.
+    /// Reads the next piece, which blocks. Damage in a snapshot may be detected only at its end. So the last
+    /// piece is returned only after the end was read without an error, and a damaged snapshot is never sent
+    /// completely.
     fn next(&mut self) -> io::Result<Bytes> {
         let source = match &mut self.source {
             Some(source) => source,

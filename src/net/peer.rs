@@ -1,9 +1,21 @@
-//! Outgoing connections to other servers. They carry the protocol version and CONNECT, followed by messages;
-//! responses arrive on other connections. [`Peers`] belongs to the Raft thread and never blocks. Each server
-//! has a queue, and a task that connects, writes, and notices when the other side closes the connection. The
-//! tasks also run in the Raft thread, so messages are sent without waking another thread, and all messages of
-//! one step are written together. Only connecting uses another runtime, because a function of the application
-//! may block for long, and a runtime cannot end during such a call.
+//! Sends Raft messages to the other servers, and opens and reopens the connections for them.
+//!
+//! The thread that runs Raft must never wait for the network. It hands its messages to [`Peers`], which has a
+//! bounded queue and an async task for each other server. The task connects when there is something to send,
+//! writes the queued messages, and reconnects after a failure. Connections are one-way: each starts with the
+//! protocol version and a CONNECT request that identifies this server, and then carries Raft messages.
+//! Responses arrive on a connection that the other server opens.
+//!
+//! Messages on one connection stay in order. When a connection fails, messages may be lost, and some may
+//! arrive after messages that were sent on the next connection. Raft tolerates both.
+//!
+//! # Threads
+//!
+//! The tasks run on the Raft thread itself. So sending wakes no other thread, and all messages from one step
+//! of Raft go out in one write. Only connecting happens on another runtime, because the application may
+//! supply a connect function that blocks for a long time, and a runtime cannot shut down during such a call.
+//!
+//! # Reconnecting
 //!
 //! ```text
 //! waiting --(something to send)--> connecting --> connected
@@ -11,24 +23,20 @@
 //!    +------ delay, 20 ms to 1 s <-----+--- failed <--+      the queue is dropped, Unreachable is reported
 //! ```
 //!
-//! If a connection that was used recently fails, the task connects again immediately, without waiting for a
-//! message, so that a follower loses contact with its leader as briefly as possible. The delay doubles while
-//! connections last less than the longest delay, because a server that is not ready accepts connections and
-//! closes them.
+//! If a connection fails that was used recently, the task reconnects without waiting for a new message, so
+//! that a follower is cut off from its leader as briefly as possible. The delay doubles after each failure.
+//! It is reset only by a connection that has lasted 1 s, because a server that is not ready accepts
+//! connections and then closes them.
 //!
-//! If the other server closes the connection, the task waits until that server sends something, at most for
-//! the longest delay. The server is probably stopping, and a proxy in front of it (for TLS, or an HTTP server
-//! that passes connections on) may still accept connections. A process with go-dqlite panics in this case.
+//! # Special cases
 //!
-//! One connection can be *kept*: it is opened without a message, and again within [`KEPT_RECONNECT`] after
-//! its server has begun to listen. So a founder that has lost its directory hears of its cluster before it
-//! serves clients.
-//!
-//! A connection to a name ends when its server is silent and the name has got other addresses: another server
-//! may have the old one, and accepts all messages.
-//!
-//! Messages on one connection stay in order. When a connection fails, messages may be lost, and some may
-//! arrive after those on the next connection. Raft permits both.
+//! * If the other server closed the connection, the task also waits until that server sends something, for at
+//!   most 1 s. The server is probably stopping, while a proxy in front of it (for TLS or HTTP) may still
+//!   accept connections. An application that uses go-dqlite, Canonical's Go library, panics on such a
+//!   connection.
+//! * A connection to a host name is closed if the server is silent and the name no longer resolves to the
+//!   connected address. A different server may have that address by then, and would swallow all messages.
+//! * One connection can be kept open even without messages. See [`Peers::keep`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -60,75 +68,79 @@ use crate::wire::handshake::{NEEDS_TLS, Protocol, TLS_ALERT};
 use crate::wire::raft::{Encoded, encode};
 use crate::wire::request::{Request, Server};
 
-/// Shortest delay between attempts to connect to another server, in milliseconds. C always waits 1000 ms.
+/// Initial delay between attempts to connect to another server, in milliseconds. C dqlite always waits 1000
+/// ms.
 const PEER_RECONNECT_MIN_MS: u64 = 20;
-/// Time since the last message to a server for which a broken connection is restored without a new message,
-/// in milliseconds.
+/// A broken connection is reopened without waiting for a new message if the last message was queued less than
+/// this many milliseconds ago.
 const PEER_RECENT_MS: u64 = 5000;
 
-/// Delay between attempts to open the kept connection while nothing listens at its address. A founder waits
-/// several times as long at its start.
+/// Delay between attempts to open the connection of [`Peers::keep`] while nothing listens at its address. The
+/// startup grace period of a bootstrap node is several times as long.
 const KEPT_RECONNECT: Duration = Duration::from_millis(50);
 
-/// Silence of a server after which its name is looked up again, and the time between two such checks.
+/// How long a server must be silent before its host name is looked up again, and also the pause between two
+/// such checks.
 const NAME_CHECK_PERIOD: Duration = Duration::from_secs(1);
 
-/// Event for the Raft core about messages to other servers.
+/// An event about outgoing messages, which the caller passes on to the Raft core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerEvent {
-    /// The content of a snapshot cannot be read.
+    /// The content of a snapshot that was being sent could not be read.
     SnapshotDamaged,
-    /// The connection was full, and the server has accepted more bytes since.
+    /// A long message is making progress: the socket was full, and the server has accepted more bytes since.
+    /// This shows that the server is alive, although it cannot respond to the message yet.
     Accepting {
-        /// Id of the server.
+        /// The id of the receiving server.
         id: ServerId,
     },
-    /// Messages to this server were dropped, or may have been lost with their connection.
+    /// Messages to a server were dropped, or may have been lost when their connection failed.
     Unreachable {
-        /// Id of the server.
+        /// The id of that server.
         id: ServerId,
     },
-    /// A snapshot was written to the socket completely, or cannot be sent.
+    /// The transfer of a snapshot has ended, successfully or not.
     SnapshotSent {
-        /// Id of the receiver.
+        /// The id of the receiving server.
         to: ServerId,
-        /// Whether the snapshot was written completely.
+        /// Whether the snapshot was written to the socket completely.
         ok: bool,
     },
 }
 
-/// Function that receives the events. It may be called in any thread, and during a call of [`Peers`]. It must
-/// not block.
+/// The callback that receives each [`PeerEvent`]. It may be called on any thread, even from within a method
+/// of [`Peers`], and must not block.
 pub type Events = Arc<dyn Fn(PeerEvent) + Send + Sync>;
 
-/// Outgoing connections of a node. They end when this is dropped.
+/// All outgoing connections of a node. Dropping this value closes them.
 pub struct Peers {
     outgoing: BTreeMap<ServerId, Outgoing>,
-    /// Ids of the servers in the cluster.
+    /// The ids of the servers in the current Raft configuration.
     members: BTreeSet<ServerId>,
-    /// Address in the configuration and current address of each server that has moved.
+    /// For each server whose address has changed: the address in the configuration, and its current address.
     moved: BTreeMap<ServerId, (String, String)>,
     shared: Arc<Shared>,
     runtime: Handle,
-    /// Number of messages sent, to find the connection that was unused for longest.
+    /// The number of sends so far. Serves as a logical clock to find the least recently used connection.
     sends: u64,
 }
 
-/// Data that all connections share.
+/// The state that [`Peers`] shares with the tasks of all connections.
 struct Shared {
+    /// The encoded handshake with which each new connection starts.
     greeting: Mutex<Bytes>,
     connect: Connect,
-    /// Runtime in which connections are opened.
+    /// The runtime on which connections are opened.
     connecting: Handle,
     events: Events,
-    /// Server whose connection is kept.
+    /// The server whose connection is kept open. See [`Peers::keep`].
     kept: watch::Sender<Option<Peer>>,
 }
 
-/// Reason why there is no connection to a server, for operators.
+/// The reason why there is currently no connection to a server, in words for the operator.
 type Problem = Arc<Mutex<Option<String>>>;
 
-/// Connection to one server at one address.
+/// The queue and the task for one server at one address.
 struct Outgoing {
     address: String,
     outbox: Arc<Outbox>,
@@ -145,7 +157,7 @@ impl Drop for Outgoing {
     }
 }
 
-/// Access to a connection for threads other than the Raft thread.
+/// A handle with which threads other than the Raft thread send messages to one server.
 pub struct Recipient {
     to: ServerId,
     outbox: Arc<Outbox>,
@@ -153,8 +165,8 @@ pub struct Recipient {
 }
 
 impl Recipient {
-    /// Sends a message, or queues it, without blocking. Returns the message as an error if the connection was
-    /// removed.
+    /// Writes a message to the socket or queues it, without blocking. Returns the message as an error if
+    /// [`Peers`] has removed the connection.
     pub fn send_now(&self, encoded: Encoded) -> Result<(), Encoded> {
         let pushed = self.outbox.push_now(encoded)?;
         self.shared.note(self.to, pushed);
@@ -163,6 +175,7 @@ impl Recipient {
 }
 
 impl Shared {
+    /// Reports the server as unreachable when its queue first overflows.
     fn note(&self, to: ServerId, pushed: Pushed) {
         if pushed == Pushed::FirstDropped {
             debug!(%to, "the queue of messages to a server is full");
@@ -172,9 +185,11 @@ impl Shared {
 }
 
 impl Peers {
-    /// Creates an object without connections. `own` is the identity in CONNECT, to which the other servers
-    /// send their responses. Connections are opened and used in `runtime`, until [`Peers::run_on`] sets
-    /// another runtime for using them.
+    /// Creates the set of connections, which is initially empty.
+    ///
+    /// `own` is this server's id and address. They are sent in CONNECT, and the other servers send their
+    /// responses to that address. Connections are always opened on `runtime`. Their tasks also run there,
+    /// until [`Peers::run_on`] sets another runtime.
     pub fn new(own: &Peer, connect: Connect, runtime: Handle, events: Events) -> Peers {
         let greeting = Mutex::new(greeting(own, None));
         let kept = watch::Sender::default();
@@ -189,38 +204,42 @@ impl Peers {
         }
     }
 
-    /// Sets the id of the cluster that new connections tell, if it is settled.
+    /// Sets the handshake for new connections. The handshake includes the cluster id from `record`, unless
+    /// that id is still only a proposal.
     pub fn introduce(&self, own: &Peer, record: Option<&IdRecord>) {
         *self.shared.greeting.lock() = greeting(own, IdRecord::settled(record));
     }
 
-    /// Queues a message, without blocking.
+    /// Queues `message` for the server `to` at `address`, without blocking. The message is dropped if the
+    /// queue is full.
     pub fn send(&mut self, to: ServerId, address: &str, message: Message) {
         self.send_encoded(to, address, encode(message));
     }
 
-    /// Queues an encoded message, which must not be a snapshot.
+    /// Like [`Peers::send`], for a message that is already encoded. The message must not be a snapshot.
     pub fn send_encoded(&mut self, to: ServerId, address: &str, encoded: Encoded) {
         let pushed = self.outgoing_to(to, address).outbox.push(encoded);
         self.shared.note(to, pushed);
     }
 
-    /// Returns access to the connection to a server. It is valid until the server is removed or has another
-    /// address.
+    /// Returns a handle with which another thread can send to the server `to`. The handle works until the
+    /// server's connection is removed, for example because the server has left or changed its address.
     pub fn recipient(&mut self, to: ServerId, address: &str) -> Recipient {
         let outbox = self.outgoing_to(to, address).outbox.clone();
         Recipient { to, outbox, shared: self.shared.clone() }
     }
 
-    /// Queues a snapshot, and reports [`PeerEvent::SnapshotSent`] when it was written or cannot be. Later
-    /// messages wait behind it.
+    /// Queues a snapshot. [`PeerEvent::SnapshotSent`] is reported when the snapshot has been written or
+    /// cannot be sent. Later messages to the server wait behind the snapshot.
     pub fn send_snapshot(&mut self, to: ServerId, address: &str, message: InstallSnapshot) {
         let ticket = SnapshotTicket { to, sent: false, answerer: None, shared: self.shared.clone() };
         let encoded = encode(Message::InstallSnapshot(message));
         self.outgoing_to(to, address).outbox.push_snapshot(encoded, Box::new(ticket));
     }
 
-    /// Does the same for a snapshot that the message `head` offers as a difference.
+    /// Like [`Peers::send_snapshot`], but sends only the pages that the follower lacks (see
+    /// [`super::difference`]). `head` is the encoded message that offers the snapshot, and `answerer`
+    /// responds to the follower's requests.
     pub fn send_difference(&mut self, to: ServerId, address: &str, head: Bytes, answerer: Box<dyn Answerer>) {
         let ticket =
             SnapshotTicket { to, sent: false, answerer: Some(answerer), shared: self.shared.clone() };
@@ -228,36 +247,44 @@ impl Peers {
         self.outgoing_to(to, address).outbox.push_snapshot(encoded, Box::new(ticket));
     }
 
-    /// Sets the runtime for the tasks of new connections. Existing tasks stay in theirs.
+    /// Sets the runtime on which the tasks of new connections run. Existing tasks stay on their runtime.
     pub fn run_on(&mut self, runtime: Handle) {
         self.runtime = runtime;
     }
 
-    /// Must be called when a server has connected to this one or has sent a message.
+    /// Records a sign of life from the server `id`, which ends the wait before a reconnect. Must be called
+    /// whenever a server has connected to this server or has sent a message.
     pub fn note_contact(&self, id: ServerId) {
         if let Some(peer) = self.outgoing.get(&id) {
             peer.heard.notify_waiters();
         }
     }
 
-    /// Returns why there is no connection to some servers.
+    /// Returns the servers to which the last connection has failed and has not been restored, each with the
+    /// reason.
     pub fn problems(&self) -> Vec<(ServerId, String)> {
         self.outgoing.iter().filter_map(|(id, peer)| Some((*id, peer.problem.lock().clone()?))).collect()
     }
 
-    /// Sets the servers of the cluster and ends the connections to all others.
+    /// Sets the servers of the current configuration, and closes the connections to all other servers.
     pub fn set_members(&mut self, members: BTreeSet<ServerId>) {
         self.outgoing.retain(|id, _| members.contains(id));
         self.members = members;
     }
 
-    /// Sets the servers whose messages go to the second address instead of the first. Returns whether they
-    /// have changed.
+    /// Sets the address changes that the configuration does not reflect yet. Messages to such a server at the
+    /// first address of its pair are sent to the second address instead. Returns whether the map has changed.
     pub fn set_moved(&mut self, moved: BTreeMap<ServerId, (String, String)>) -> bool {
         std::mem::replace(&mut self.moved, moved) != self.moved
     }
 
-    /// Keeps a connection to this server even if there is nothing to send, and to no other one.
+    /// Keeps a connection to `server` open even when there is nothing to send. Replaces the server from the
+    /// previous call.
+    ///
+    /// Voters do this for the bootstrap node. If that node loses its data directory, it bootstraps a second
+    /// cluster at its next start. The kept connection is reopened within [`KEPT_RECONNECT`] after the node
+    /// begins to listen, so the node learns of its real cluster before it serves clients. See
+    /// `node::membership::founder`.
     pub fn keep(&mut self, server: Option<Peer>) {
         self.shared.kept.send_replace(server);
         self.open_kept();
@@ -270,13 +297,16 @@ impl Peers {
         }
     }
 
-    /// Closes the connections on which a long message is on its way. Must be called when this server leads
-    /// no more: each part of such a message would keep its receiver from electing another leader.
+    /// Closes the connections on which a long message is in progress. Must be called when this server stops
+    /// being the leader. The receiver takes each arriving part of such a message as a sign of life from its
+    /// leader, and so would not start an election.
     pub fn abandon_long_messages(&mut self) {
         self.outgoing.retain(|_, peer| !peer.outbox.is_stalled.load(Ordering::Relaxed));
         self.open_kept();
     }
 
+    /// Returns the connection to the server `to`, and creates it if there is none. A connection to another
+    /// address of that server is replaced.
     fn outgoing_to(&mut self, to: ServerId, address: &str) -> &mut Outgoing {
         let moved = self.moved.get(&to).filter(|(listed, _)| listed == address);
         let address = moved.map_or(address, |(_, current)| current);
@@ -285,7 +315,8 @@ impl Peers {
             (self.shared.events)(PeerEvent::Unreachable { id: to });
         }
         if !self.outgoing.contains_key(&to) && self.outgoing.len() >= PEERS_MAX {
-            // Servers outside the cluster are removed first, because one server can connect with many ids.
+            // Evict the least recently used connection. Prefer servers outside the configuration, because a
+            // single peer can connect under many different ids.
             let rank = |(id, peer): &(&ServerId, &Outgoing)| (self.members.contains(id), peer.last_send);
             let oldest = self.outgoing.iter().min_by_key(rank).map(|(id, _)| *id);
             oldest.map(|id| self.outgoing.remove(&id));
@@ -311,7 +342,7 @@ impl Peers {
     }
 }
 
-/// Encodes the protocol version and CONNECT.
+/// Encodes the handshake of a connection: the protocol version and the CONNECT request.
 fn greeting(own: &Peer, record: Option<&IdRecord>) -> Bytes {
     let mut out = BytesMut::new();
     out.put_slice(&Protocol::Current.encode());
@@ -325,6 +356,8 @@ fn greeting(own: &Peer, record: Option<&IdRecord>) -> Bytes {
     out.freeze()
 }
 
+/// Reports [`PeerEvent::SnapshotSent`] when it is dropped, so that every queued snapshot gets exactly one
+/// report.
 struct SnapshotTicket {
     to: ServerId,
     sent: bool,
@@ -348,7 +381,7 @@ impl Drop for SnapshotTicket {
     }
 }
 
-/// Reason why a connection ended or could not be opened.
+/// The reason why a connection has ended or could not be opened.
 #[derive(Debug, thiserror::Error)]
 enum PeerError {
     #[error(transparent)]
@@ -367,13 +400,13 @@ enum PeerError {
     Io(#[from] io::Error),
 }
 
-/// Task that serves one connection until it is aborted.
+/// The task that connects to one server and writes its messages. It runs until it is aborted.
 struct Task {
     to: ServerId,
     address: String,
     shared: Arc<Shared>,
     outbox: Arc<Outbox>,
-    /// Notified when the other server sends something.
+    /// Notified when the other server connects to this server or sends a message.
     heard: Arc<Notify>,
     problem: Problem,
 }
@@ -418,7 +451,8 @@ impl Task {
             }
             tokio::time::sleep(delay).await;
             delay = longest.min(delay * 2);
-            // No proxy is in front of a server that plain TCP reaches.
+            // Waiting for a sign of life protects a proxy in front of a stopping server. Skip that wait for
+            // the kept connection over plain TCP, where no proxy is involved.
             let is_plain = matches!(self.shared.connect, Connect::Tcp | Connect::TcpWithNames);
             if matches!(error, PeerError::Closed) && !(is_kept && is_plain) {
                 let _ = tokio::time::timeout(longest, self.heard.notified()).await;
@@ -430,7 +464,8 @@ impl Task {
         server.as_ref().is_some_and(|server| server.id == self.to)
     }
 
-    /// Waits until there is something to send, or this connection is the kept one.
+    /// Waits until a connection is needed: there is a message to send, one was sent recently, or this is the
+    /// connection of [`Peers::keep`].
     async fn wanted(&self) {
         let mut kept = self.shared.kept.subscribe();
         tokio::select! {
@@ -439,8 +474,11 @@ impl Task {
         }
     }
 
-    /// Returns the delay after an attempt to open the kept connection, if it is not the usual one. A function
-    /// of the application does not tell why it failed, so the delay grows with the time that it took.
+    /// Returns the delay after a failed attempt to open the connection of [`Peers::keep`], or `None` for the
+    /// usual backoff.
+    ///
+    /// A refused connection is cheap, and is retried quickly. The application's connect function does not
+    /// report why it failed, so there the delay is ten times the duration of the attempt.
     fn pause_if_kept(&self, error: &PeerError, took: Duration) -> Option<Duration> {
         let PeerError::Connect(ConnectError::Io(error)) = error else { return None };
         match error.kind() {
@@ -458,7 +496,7 @@ impl Task {
             stream.notice_dead_host()?;
             Ok(stream.detach()?)
         };
-        // If this task is aborted, the set aborts the task in it.
+        // Use a `JoinSet`, so that aborting this task also aborts the attempt to connect.
         let mut opening = JoinSet::new();
         opening.spawn_on(open, &self.shared.connecting);
         let opened: Option<Result<Result<Detached, PeerError>, JoinError>> = opening.join_next().await;
@@ -466,7 +504,8 @@ impl Task {
         Ok(opened?.attach()?)
     }
 
-    /// Waits until the server is silent, and its name does not lead to the other end of `stream` any more.
+    /// Waits until the server has been silent for a while, and its host name no longer resolves to the
+    /// address to which `stream` is connected.
     async fn renamed(&self, stream: &Stream) {
         let connected = stream.peer_address();
         loop {
@@ -483,7 +522,8 @@ impl Task {
         }
     }
 
-    /// Holds the dialogue of a difference, which counts as a long message.
+    /// Sends a snapshot as a difference. The whole transfer counts as one long message for
+    /// [`Peers::abandon_long_messages`].
     async fn send_difference(
         &self,
         stream: &Stream,
@@ -504,13 +544,15 @@ impl Task {
         Ok(())
     }
 
-    /// Writes messages from the queue until the connection ends.
+    /// Writes the handshake and then the queued messages, until the connection ends. Returns the reason for
+    /// the end.
     async fn converse(&self, stream: &Arc<Stream>) -> PeerError {
         let mut ended = pin!(end(stream));
         let mut writing = Writing::greeting(self.shared.greeting.lock().clone());
         let mut attached = false;
-        // A socket takes some bytes even if the other host has disappeared. Only a full one proves, by taking
-        // more, that the other side has accepted some.
+        // A successful write does not prove that the other server is alive, because the kernel buffers some
+        // bytes even if the other machine has disappeared. But if a full socket accepts more bytes, the other
+        // side must have received some.
         let mut is_full = false;
         let mut reported = Instant::now();
         self.outbox.take(&mut writing);
@@ -536,7 +578,8 @@ impl Task {
                 }
                 continue;
             }
-            // A damaged snapshot must not end like a valid one, so the connection is closed instead.
+            // If the snapshot cannot be read, close the connection. The receiver must not see a damaged
+            // snapshot end like a valid one.
             let refilled = tokio::select! {
                 biased;
                 error = &mut ended => return error,
@@ -570,7 +613,8 @@ impl Task {
     }
 }
 
-/// Waits for the end of the connection. The other server writes on it only during a difference.
+/// Waits for the connection to end, and returns the reason. Any received byte is an error too, because the
+/// other server writes to this connection only during the transfer of a difference.
 async fn end(stream: &Stream) -> PeerError {
     let mut bytes = [0; 1];
     loop {

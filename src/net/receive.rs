@@ -1,12 +1,14 @@
-//! Messages from another server, on a connection that it has opened with CONNECT. They are received in the
-//! task that serves this connection.
+//! Reads Raft messages from a connection that another server has opened to this node.
 //!
-//! Messages are delivered in order, one at a time. Nothing is read during a delivery, so TCP slows down a
-//! server that sends too fast. This side writes only during a [`difference`]; responses are sent on an
-//! outgoing connection, see [`super::peer`].
+//! Connections between servers are one-way, so this side only reads, and its responses go out on a connection
+//! of its own ([`super::peer`]). The async task that serves the connection calls [`receive`], which decodes
+//! the messages and delivers them in order, one at a time. Nothing is read while a delivery is in progress,
+//! so TCP flow control slows down a sender that is too fast, and memory stays bounded.
 //!
-//! A snapshot is written to disk while it arrives. The node receives one snapshot at a time. Other
-//! connections that bring one wait.
+//! A snapshot can be larger than memory, so it is written to a temporary file while it arrives. The node
+//! receives only one snapshot at a time, and other connections that bring a snapshot wait. If the leader
+//! offers to send only the pages that differ from this node's, [`difference`] runs that exchange. That is the
+//! only case in which this side writes to the connection.
 
 use std::future::Future;
 use std::io;
@@ -25,40 +27,40 @@ use crate::raft::message::{InstallSnapshot, Message, SnapshotData};
 use crate::wire::raft::{Head, MessageError};
 use crate::wire::raft_decoder::{Decoded, MessageDecoder};
 
-/// Time for which a snapshot may wait until another one is received and installed, in milliseconds. Then its
-/// connection is closed, and the leader sends it again. It is longer than [`SNAPSHOT_SILENCE_MS`], so that an
-/// interrupted transfer does not block others.
+/// How long an incoming snapshot waits for another snapshot to be received and installed, in milliseconds.
+/// After that its connection is closed, and the leader sends the snapshot again. The value exceeds
+/// [`SNAPSHOT_SILENCE_MS`], so that a waiting snapshot outlasts a transfer that has stalled.
 const SNAPSHOT_WAIT_MS: u64 = 15_000;
-/// Interval at which a waiting snapshot checks whether it can begin, in milliseconds.
+/// Interval at which a waiting snapshot checks whether its transfer can begin, in milliseconds.
 const SNAPSHOT_WAIT_STEP_MS: u64 = 50;
-/// Time without data after which the transfer of a snapshot is aborted, in milliseconds, because it blocks
-/// all others.
+/// A snapshot transfer is aborted if no data arrives for this many milliseconds, because it blocks all other
+/// transfers.
 const SNAPSHOT_SILENCE_MS: u64 = 10_000;
 
-/// Reason why no more messages arrive.
+/// The reason why [`receive`] has returned.
 #[derive(Debug, thiserror::Error)]
 pub enum Ended {
     /// The other server closed the connection after a complete message.
     #[error("closed by the other server")]
     Closed,
-    /// The other server closed the connection within a message.
+    /// The other server closed the connection in the middle of a message.
     #[error("closed by the other server in the middle of a message")]
     ClosedInMessage,
-    /// The connection failed.
+    /// Reading from the connection failed.
     #[error(transparent)]
     Failed(#[from] io::Error),
     /// The received data is not a valid message.
     #[error(transparent)]
     Malformed(#[from] MessageError),
-    /// The node refuses the message.
+    /// A check of this node has refused a message, for the given reason.
     #[error("refused: {0}")]
     Refused(String),
-    /// The snapshot could not be stored.
+    /// A snapshot could not be received or stored.
     #[error("a snapshot of {size} bytes was not received: {error}")]
     NotStored {
-        /// Size of the snapshot in bytes.
+        /// The size of the snapshot in bytes.
         size: u64,
-        /// Error of the system.
+        /// The underlying error.
         error: io::Error,
     },
     /// The node is stopping and accepts no messages.
@@ -66,42 +68,47 @@ pub enum Ended {
     NotTaken,
 }
 
-/// The receiver of the messages has ended.
+/// The error with which the `deliver` callback of [`receive`] says that the node accepts no more messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotTaken;
 
-/// Storage for snapshots during their transfer.
+/// Provides temporary storage for snapshots while they are being received.
 pub trait SpoolSource: Send + Sync {
-    /// Begins to store a snapshot of `size` bytes. Returns [`io::ErrorKind::WouldBlock`] while another one is
-    /// stored. This and the methods of [`Spool`] block.
+    /// Begins to store a snapshot of `size` bytes. Fails with [`io::ErrorKind::WouldBlock`] while another
+    /// snapshot is being stored. This method and those of [`Spool`] may block.
     fn begin(&self, size: u64) -> io::Result<Box<dyn Spool>>;
 
-    /// Prepares to build an offered snapshot of `size` bytes in a spool, from a difference. Does not block.
+    /// Prepares to receive the offered snapshot of `size` bytes as a difference, and to assemble it in the
+    /// given spool. Must not block. The default implementation fails with [`io::ErrorKind::Unsupported`].
     fn prepare_difference(&self, _: &InstallSnapshot, _size: u64, _: Box<dyn Spool>) -> Preparing<'_> {
         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
     }
 }
 
-/// Result of [`SpoolSource::prepare_difference`].
+/// The future that [`SpoolSource::prepare_difference`] returns. It yields the follower's side of the
+/// transfer.
 pub type Preparing<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn Asker>>> + Send + 'a>>;
 
-/// Snapshot that is being received. Removed when dropped.
+/// The temporary storage of one snapshot that is being received. Dropping it deletes the partial snapshot.
 pub trait Spool: Send {
-    /// Appends bytes.
+    /// Appends `bytes` to the snapshot.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
-    /// Completes the snapshot after all bytes were written.
+    /// Completes the snapshot after all its bytes have been written.
     fn finish(self: Box<Self>) -> io::Result<SnapshotData>;
 }
 
-/// Receives messages until the connection ends or a message is refused. `received` contains the bytes that
-/// were read after CONNECT. The caller must close the stream.
+/// Receives messages until the connection ends or a message is refused, and returns the reason. The caller
+/// must then close the stream.
 ///
-/// * `check` is called for each message, and for a snapshot before its content is stored. It may refuse the
-///   message.
-/// * `hold` is called with the size of a message above [`LARGE_ALLOCATION`] while it arrives. It may refuse
-///   the message.
-/// * `arriving` is called every [`CONTACT_PERIOD_MS`] while a long message arrives.
-/// * `deliver` gets each accepted message. The next one is read when its future has ended.
+/// `received` contains the bytes that were already read after the CONNECT request. The callbacks are:
+///
+/// * `check` is called for each message, and may refuse it. For a snapshot it is called before the content is
+///   stored.
+/// * `hold` is called with the announced size of a message that is larger than [`LARGE_ALLOCATION`], while
+///   the message arrives. It may refuse the message.
+/// * `arriving` is called at most every [`CONTACT_PERIOD_MS`] while a long message arrives, as a sign that
+///   the sender is alive.
+/// * `deliver` gets each accepted message. The next message is read only after its future has completed.
 pub async fn receive<F, D>(
     stream: &Stream,
     received: BytesMut,
@@ -131,15 +138,15 @@ where
     }
 }
 
-/// Reporter of the parts of a long message.
+/// Reports at a limited rate that parts of a long message keep arriving.
 struct Contact<'a> {
-    /// Time at which the message began or was last reported.
+    /// When the message began to arrive, or when its progress was last reported.
     since: Instant,
     report: &'a (dyn Fn() + Sync),
 }
 
 impl Contact<'_> {
-    /// Handles the arrival of some bytes while the message is incomplete.
+    /// Records that more bytes of an incomplete message have arrived, and reports that if a report is due.
     fn has_arrived(&mut self) {
         if self.since.elapsed() >= Duration::from_millis(CONTACT_PERIOD_MS) {
             self.since = Instant::now();
@@ -228,7 +235,8 @@ async fn receive_snapshot(
     Ok(head.complete_with_snapshot(data))
 }
 
-/// Waits until no other snapshot is being received, then begins to store this one.
+/// Waits until no other snapshot is being received, for at most [`SNAPSHOT_WAIT_MS`], and then begins to
+/// store this snapshot.
 async fn begin(spools: &Arc<dyn SpoolSource>, size: u64) -> io::Result<Box<dyn Spool>> {
     for _ in 0..SNAPSHOT_WAIT_MS / SNAPSHOT_WAIT_STEP_MS {
         let spools = spools.clone();
