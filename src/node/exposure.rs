@@ -1,5 +1,16 @@
-//! Warnings about how a node can be reached: a certificate that expires, encryption that was turned off, a
-//! file of rights with a mistake, and an address that others cannot use.
+//! Warns the operator about problems with a node's address and its TLS setup.
+//!
+//! Some mistakes let a node start normally, but leave it unreachable or unprotected, and would otherwise go
+//! unnoticed. This module logs a warning if:
+//!
+//! * the node advertises a wildcard address such as `0.0.0.0`, at which other machines cannot reach it;
+//! * the node used TLS at an earlier start, as a marker file in the data directory shows, but runs without
+//!   TLS;
+//! * the node's certificate is about to expire;
+//! * the file that assigns access rights to client certificates contains a mistake.
+//!
+//! The first two checks run once, at startup. Background tasks repeat the other two. The task that checks the
+//! access rights also applies changes of that file to the connections that are already open.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -12,10 +23,11 @@ use crate::net::advertised::is_wildcard;
 use crate::net::tls::Tls;
 use crate::store::LockedDirectory;
 
-/// Time between two looks at the certificate. Its warning changes once a day.
+/// Interval between two checks of the certificate's expiry. The text of the warning changes only once a day.
 const CERTIFICATE_PERIOD: Duration = Duration::from_secs(3600);
 
-/// Warns at the start of the node with this `address`, and later about its certificate.
+/// Runs the startup checks for the node that advertises `address`. If the node uses TLS, also spawns the
+/// periodic checks on the runtime `clients`.
 pub fn watch(
     address: &str,
     tls: Option<Arc<Tls>>,
@@ -63,7 +75,8 @@ pub fn watch(
     });
 }
 
-/// Applies the changes of the file of rights to open connections, and warns of its mistakes.
+/// Periodically applies changes of the access rights file to open connections, and warns once about each
+/// mistake in the file.
 async fn follow_rights(tls: Arc<Tls>, records: Arc<Records>) {
     let mut told = Vec::new();
     loop {

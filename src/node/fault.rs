@@ -1,5 +1,14 @@
-//! Fence that stops a node after an internal error or a failure of its disk. The process of the application
-//! continues. See docs/ARCHITECTURE.md, section 7.
+//! Halts a node after an internal error or a disk failure, without terminating the process.
+//!
+//! After a panic, the node's state may be inconsistent. After a failed write or sync, nobody knows what is on
+//! the disk. A node that continued could break Raft's guarantees, so it must stop (fail-stop): it no longer
+//! votes, writes, acknowledges entries or answers clients. But the node is a library inside another program,
+//! such as LXD, and that program should keep running.
+//!
+//! So the node's threads catch their panics and record each failure in a shared [`Fence`]. The `Fence` keeps
+//! the reason of the first failure and notifies its subscribers, and `dqlite_node_stop` returns that reason.
+//! With `DQLITE_ABORT_ON_PANIC=1` in the environment, the process aborts instead, as it does with C dqlite,
+//! Canonical's original implementation.
 
 use super::report::Records;
 use std::any::Any;
@@ -7,7 +16,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Record of the first fault of a node.
+/// Records the first fault of a node, and notifies subscribers of it.
 #[derive(Default)]
 pub struct Fence {
     reason: watch::Sender<Option<String>>,
@@ -15,14 +24,17 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Creates the fence of a node whose events are in `records`.
+    /// Creates the state of a node that has had no fault. `records` holds the node's journal of recent
+    /// events.
     pub fn new(records: Arc<Records>) -> Fence {
         Fence { reason: watch::Sender::default(), records }
     }
 
-    /// Logs a fault, and records it if it is the first. The earlier events are repeated as errors before it,
-    /// because the log may hide lower levels. Aborts the process if the environment contains
-    /// `DQLITE_ABORT_ON_PANIC=1`.
+    /// Logs a fault, and records it if it is the first.
+    ///
+    /// Before the first fault is logged, the recent events of the journal are logged again at the error
+    /// level, because the log filter may have hidden them at their own levels. Aborts the process if the
+    /// environment contains `DQLITE_ABORT_ON_PANIC=1`.
     pub fn raise(&self, reason: String) {
         if self.reason().is_none() {
             for event in self.records.journal.events() {
@@ -41,7 +53,7 @@ impl Fence {
         });
     }
 
-    /// Returns the first fault, if there was one.
+    /// Returns the reason of the first fault, or `None` if the node has had no fault.
     pub fn reason(&self) -> Option<String> {
         self.reason.borrow().clone()
     }
@@ -51,7 +63,8 @@ impl Fence {
         self.reason.subscribe()
     }
 
-    /// Runs the body of a thread. Records a panic as a fault, which ends the thread but not the process.
+    /// Runs `body` and catches a panic in it. The panic is recorded as a fault of the thread named `thread`,
+    /// and does not reach the caller.
     pub fn guard(&self, thread: &str, body: impl FnOnce()) {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(body)) {
             let text = panic_text(&*panic).unwrap_or("panic without a text");
@@ -60,7 +73,7 @@ impl Fence {
     }
 }
 
-/// Returns the message of a panic, if it has one.
+/// Returns the message of a caught panic, if its payload is a string.
 pub fn panic_text(panic: &(dyn Any + Send)) -> Option<&str> {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied())

@@ -1,29 +1,69 @@
-//! Healing of a directory that a start has refused. If the other servers have a leader, the damaged files are
-//! moved aside as by a [repair](crate::store::RepairPlan), and the leader sends what is missing.
+//! Repairs a damaged data directory automatically at startup, if the rest of the cluster has a leader. We
+//! call this *healing*.
 //!
-//! **Why this is safe.** A leader has every committed entry. A server that loses entries or its vote gets
-//! [amnesia](crate::raft::amnesia), so it helps to elect nobody before it has caught up. Without a leader
-//! nothing is changed: if each server has other damage, an operator still has all files.
+//! When a node finds a corrupt log segment, snapshot or metadata file, it cannot load its directory. Failing
+//! the start would be safe, but would need an operator, although the other servers usually have all the data.
+//! Simply dropping the damaged files would be unsafe, because the server would forget votes and acknowledged
+//! entries, on which Raft relies.
 //!
-//! **Healing does no harm**: a second trouble must not end worse than after a plain refusal.
+//! So the starting node first contacts the other servers as a client. If they have a leader, the node moves
+//! the damaged files aside, as a manual [repair](crate::store::RepairPlan) does, and starts with what is
+//! left. The leader then sends the missing data. Without a leader, the start fails and changes nothing. So if
+//! every server has different damage, an operator still has all files.
 //!
-//! 1. A voter gives up its vote only if the cluster can commit without it ([`Answers::can_spare`]). Otherwise
-//!    it waits, and then refuses. If too many have amnesia all the same, a roll call ends it.
-//! 2. If all voters were put back, a roll call lets them elect the most complete log, with a warning. One
-//!    alone never votes (`src/raft/roll_call.rs`).
-//! 3. The last good copy is never deleted for room (`src/store/snapshot_writer.rs`). Files are deleted in
-//!    place of being moved only beside a leader, if they would keep the server from catching up. A read error
-//!    is no damage, and moves nothing (`src/store/repair.rs`).
-//! 4. A connect function of the application may dial one address at a time, take seconds for a machine that
-//!    is off, or wait for the start. So the likeliest servers are dialed first and only once, and each wait
-//!    has a limit.
-//! 5. A healed directory never leads alone, not even under C, which knows nothing of amnesia. If the log
-//!    would end with outdated voters, nothing of it is kept; and the directory keeps a term, so that nobody
-//!    bootstraps it. Until amnesia has ended, `dqlite check` warns against going back.
-//! 6. Entries never get wrong indexes: an open segment is kept only at its place (`src/store/segment.rs`).
+//! # Why this is safe
 //!
-//! The servers are those in the configurations that can still be read, those that the application knows, and
-//! those that connect meanwhile.
+//! A leader has every committed entry, so nothing committed is lost. A server that loses entries or its
+//! stored vote is put into a state called [amnesia](crate::raft::amnesia): it does not vote, and its
+//! acknowledgements commit nothing, until it has caught up with the leader.
+//!
+//! # Example
+//!
+//! S1, S2 and S3 are voters, and S1 leads. The log of S3 has the entries 1 to 900, but at its restart S3
+//! finds that its segment file is corrupt from entry 701 on.
+//!
+//! 1. S3 finds the addresses of S1 and S2 in the readable part of its log, and polls both every 200 ms.
+//! 2. S1 replies that it leads, and its configuration has S3 at S3's address. S2 replies that it follows S1.
+//!    Neither has amnesia, so S1 and S2 are a quorum that can commit without S3.
+//! 3. S3 keeps the entries 1 to 700, moves the damaged files into a subdirectory, marks itself as having
+//!    amnesia, and loads its directory again.
+//! 4. S1 sends the entries from 701 on. S3 votes again once it has caught up and S1 and S2 have committed a
+//!    new entry without it.
+//!
+//! If S2 were down, S3 would wait for a few seconds and then fail to start, with its files untouched. Its
+//! amnesia could not end, because S1 alone cannot commit.
+//!
+//! # Healing must never make things worse
+//!
+//! A second failure must not have a worse outcome than it would have had after a failed start. These rules
+//! ensure that:
+//!
+//! 1. A voter accepts amnesia only if the cluster can commit without it ([`Answers::can_spare`]). If too many
+//!    voters get amnesia nevertheless, they end it with a *roll call*: a poll of all voters that finds the
+//!    most complete log (`src/raft/roll_call.rs`).
+//! 2. If all voters were restored from backups, a roll call lets them elect the most complete log, with a
+//!    warning. If only one voter was restored, no roll call succeeds, so that voter never votes with its
+//!    outdated log.
+//! 3. The last good copy of the data is never deleted to free disk space (`src/store/snapshot_writer.rs`).
+//!    Healing deletes damaged files instead of moving them only if a leader exists and the files would leave
+//!    too little space for catching up. A read error does not count as damage, and moves no file
+//!    (`src/store/repair.rs`).
+//! 4. The start does not hang. The program that embeds the node may supply its own connect function, which
+//!    may dial one address at a time, take seconds for a machine that is off, or block until the start has
+//!    returned. So the likeliest leaders are dialed first, an open connection is reused, and every wait has a
+//!    time limit.
+//! 5. A healed server never leads alone, even if it is then started with C dqlite (Canonical's original
+//!    implementation), which knows nothing of amnesia. If the remaining log would end with an outdated set of
+//!    voters, none of the log is kept. And the directory keeps a Raft term, so that it does not look new and
+//!    is not used to bootstrap a cluster. Until the amnesia has ended, `dqlite check` warns against a
+//!    downgrade to C dqlite.
+//! 6. Entries never get wrong indexes: an unfinished segment is kept only if it still follows its predecessor
+//!    (`src/store/segment.rs`).
+//!
+//! # Finding the other servers
+//!
+//! The node polls the servers in every configuration that it can still read, the addresses that the embedding
+//! program has passed in, and each server that connects to it while it waits.
 
 use super::Error;
 use super::loading::{Loading, listen};
@@ -45,47 +85,53 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
 
-/// Time for which a start waits while no other server answers. A leader connects again every second.
+/// Time for which the start waits while no other server responds. A leader reconnects to its followers every
+/// second, so it would find this node within this time.
 const SILENT_WAIT: Duration = Duration::from_secs(2);
-/// Number of election timeouts for which it waits while the others elect, and the limit of that time.
+/// Number of election timeouts for which the start waits after the first response, so that the other servers
+/// can elect a leader. `ELECTION_WAIT_MAX` caps that time.
 const ELECTIONS_AWAITED: u64 = 3;
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(15);
-/// Time for which it waits while no call of the application's connect function returns. That of go-dqlite
-/// takes up to 5 s, and may wait as long for the host's own call.
+/// Time for which the start waits while no call of the host application's connect function returns. The
+/// connect function of go-dqlite takes up to 5 s, and may first wait just as long for a call that the host
+/// application has made itself.
 const DIAL_WAIT: Duration = Duration::from_secs(11);
-/// Time after which that function is called again, although the last call has not returned.
+/// Time after which the host application's connect function is called for the next address, although the
+/// previous call has not returned.
 const DIAL_PATIENCE: Duration = Duration::from_secs(2);
-/// Limit of all waits together.
+/// Upper limit on the whole search for a leader.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Interval at which each server is asked.
+/// Interval at which each server is polled.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
-/// Number of addresses that are asked, and of connections that are read at a time.
+/// Limits the number of addresses that are learned from other servers, and the number of incoming connections
+/// that are read at a time.
 const SERVERS_MAX: usize = 64;
-/// Size of the largest request that is read, in bytes.
+/// Size of the largest request that is read from an incoming connection, in bytes.
 const REQUEST_SIZE_MAX: u64 = 4096;
 
-/// Healing of the directory of a node that starts.
+/// Attempt to heal the data directory of a starting node.
 pub struct Healing<'a>(pub &'a Loading<'a>);
 
-/// Answer of a server.
+/// Reply of one server to a poll: the leader and the configuration that it knows.
 struct Answer {
     leader: Option<Peer>,
     servers: Configuration,
-    /// Its identity, unless it runs C.
+    /// The server's description of itself. `None` if the server runs C dqlite, which sends none, or knows no
+    /// leader.
     identity: Option<Identity>,
 }
 
-/// Latest answers by address, and the server that has asked.
+/// Latest reply from each address, together with the identity of this node (`asker`).
 struct Answers {
     asker: Identity,
     by_address: BTreeMap<String, Answer>,
 }
 
-/// Connections to the other servers that are yet to be opened.
+/// Queue of the addresses to which a connection must still be opened.
 #[derive(Default)]
 struct Dialer {
     known: BTreeSet<String>,
-    /// Addresses that have not been dialed to the end yet.
+    /// Addresses whose first connection attempt has not finished yet.
     untried: BTreeSet<String>,
     waiting: VecDeque<String>,
     dials: JoinSet<(String, Option<Probe>)>,
@@ -93,7 +139,9 @@ struct Dialer {
 }
 
 impl Healing<'_> {
-    /// Heals the directory, reports the damage and describes what was done, or returns the `refusal`.
+    /// Heals the directory, records the damage for the status tables, and returns a description of what was
+    /// done. `refusal` is the error with which loading has failed. If healing is not possible, returns that
+    /// error, with advice where there is any.
     pub fn run(&self, refusal: store::Error) -> Result<String, Error> {
         let Loading { node, clients, socket, .. } = *self.0;
         let Some(addresses) = self.other_servers() else { return Err(refusal.into()) };
@@ -127,8 +175,9 @@ impl Healing<'_> {
         ))
     }
 
-    /// Returns the addresses of the other servers, the likeliest leaders first; `None` if everything says
-    /// that there are none.
+    /// Returns the addresses of the other servers, with the likeliest leaders first: the voters of the newest
+    /// readable configuration. Returns `None` if all evidence says that this server is alone, so that nobody
+    /// could send the missing data.
     fn other_servers(&self) -> Option<Vec<String>> {
         let node = self.0.node;
         let mut configurations = node.directory.readable_configurations();
@@ -142,7 +191,8 @@ impl Healing<'_> {
         (!is_alone).then_some(addresses)
     }
 
-    /// Asks the servers until their answers allow the healing, or the time is over.
+    /// Polls the servers until their replies allow healing, or until the time is up. `takes_vote` says that
+    /// healing would give this server amnesia, in which case a leader alone is not enough.
     async fn ask_servers(&self, addresses: Vec<String>, listener: Listener, takes_vote: bool) -> Answers {
         let Loading { node, settings, connect, .. } = *self.0;
         let own = Peer { id: node.id, address: node.address.clone() };
@@ -150,8 +200,8 @@ impl Healing<'_> {
         let mut answers = Answers { asker, by_address: BTreeMap::new() };
         let election_wait = Duration::from_millis(settings.election_timeout_ms * ELECTIONS_AWAITED);
         let election_wait = election_wait.clamp(SILENT_WAIT, ELECTION_WAIT_MAX);
-        // Without an address, only the leader can find this server. That of C takes two heartbeats to notice
-        // that it must connect again.
+        // If this node knows no address, it must wait until the leader connects to it. A leader that runs C
+        // dqlite takes two heartbeats to notice that it must reconnect.
         let awaits_leader = addresses.is_empty() && node.directory.had_other_voters();
         let silent_wait = if awaits_leader { election_wait } else { SILENT_WAIT };
         let begin = Instant::now();
@@ -211,7 +261,9 @@ impl Healing<'_> {
 }
 
 impl Answers {
-    /// Returns the leader of the asker's cluster, with its servers.
+    /// Returns the leader and its configuration, if some server has confirmed that it leads this node's
+    /// cluster. That configuration must have this server at its current address, and the leader must not have
+    /// a different cluster id.
     fn leader(&self) -> Option<(&Peer, &Configuration)> {
         let own = &self.asker.own;
         self.by_address.iter().find_map(|(address, Answer { leader, servers, identity })| {
@@ -223,9 +275,14 @@ impl Answers {
         })
     }
 
-    /// Whether the cluster can commit without the vote of the asker: a quorum of the others is with the
-    /// leader and has no amnesia. Or another voter has amnesia, which without the asker could never end, and
-    /// all are there for a roll call.
+    /// Whether the cluster can do without this server's vote while this server has amnesia. That is so in
+    /// three cases:
+    ///
+    /// * This server is not a voter.
+    /// * A quorum of the other voters follows the leader and has no amnesia.
+    /// * Another voter has amnesia already, which could never end while this server stays down. Then all
+    ///   other voters must follow the leader and support roll calls, so that a roll call can end the amnesia
+    ///   of both.
     fn can_spare(&self) -> bool {
         let Some((leader, servers)) = self.leader() else { return false };
         let own = self.asker.own.id;
@@ -243,6 +300,7 @@ impl Answers {
 }
 
 impl Dialer {
+    /// Queues an address, unless it is known already.
     fn add(&mut self, address: String) {
         if self.known.insert(address.clone()) {
             self.untried.insert(address.clone());
@@ -250,7 +308,8 @@ impl Dialer {
         }
     }
 
-    /// Lets an address that a server has named be the next one, unless it has had its turn.
+    /// Moves an address that another server has named to the front of the queue, unless it has been dialed
+    /// already. Adds the address if it is new.
     fn prefer(&mut self, address: &str) {
         if self.known.len() < SERVERS_MAX {
             self.add(address.into());
@@ -261,7 +320,8 @@ impl Dialer {
         }
     }
 
-    /// Dials all waiting addresses; with a function of the application only one, after the last call.
+    /// Dials all queued addresses at once. With a connect function of the host application, dials only one
+    /// address, and only if the previous call has returned or has taken `DIAL_PATIENCE`.
     fn dial(&mut self, connect: &Connect) {
         let is_free = self.dials.is_empty() || self.dialed_at.is_none_or(|at| at.elapsed() >= DIAL_PATIENCE);
         let count = if connect.is_built_in() { usize::MAX } else { usize::from(is_free) };
@@ -277,7 +337,8 @@ impl Dialer {
     }
 }
 
-/// Asks the server at an address after a pause. Returns its answer with the connection, if there is one.
+/// Waits for `pause`, and then polls the server at `address` through the connection `probe`. Returns the
+/// reply together with the connection for reuse, or `None` if there is no connection or the poll fails.
 async fn ask(address: String, probe: Option<Probe>, pause: Duration) -> (String, Option<(Probe, Answer)>) {
     let asking = async {
         let mut probe = probe?;
@@ -294,7 +355,8 @@ async fn ask(address: String, probe: Option<Probe>, pause: Duration) -> (String,
     (address, asking.await)
 }
 
-/// Returns the address with which the other side of a connection introduces itself, if it is a server.
+/// Reads the first request of an incoming connection. If that request is the CONNECT of another server,
+/// returns the address that the server states as its own.
 async fn address_of_server(stream: Stream) -> Option<String> {
     let mut received = ReadBuffer::new();
     let mut has_version = false;

@@ -1,11 +1,18 @@
-//! Generator of ids for new servers.
+//! Generates the id of a new server, for `dqlite_generate_node_id` and for servers that join a cluster by
+//! themselves.
+//!
+//! Each server of a cluster needs its own 64-bit id, and must choose it without asking the other servers. The
+//! id is therefore a hash of the server's address and the current time, so a collision is very unlikely. The
+//! formula is the same as in C dqlite, Canonical's original implementation.
 
 use sha1_smol::Sha1;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Generates a node id from an address and the current time, as C does: the last 8 bytes, little-endian, of a
-/// SHA-1 hash. The hash covers the address and the nanoseconds since 1970 as 8 little-endian bytes. The id is
-/// not guaranteed to be unique.
+/// Generates a server id from an address and the current time, as C dqlite does. The id is not guaranteed to
+/// be unique.
+///
+/// The id is the last 8 bytes of a SHA-1 hash, read as a little-endian number. The hash covers the address,
+/// followed by the nanoseconds since 1970 as 8 little-endian bytes.
 pub fn generate_node_id(address: &[u8]) -> u64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     node_id(address, since_epoch.as_nanos() as u64)

@@ -1,4 +1,13 @@
-//! Loading of the data directory at the start of a node, with [healing](super::healing) if that is needed.
+//! Locks and loads the data directory when a node starts.
+//!
+//! [`Loading::open`] takes the directory's lock, writes the first Raft configuration if this node bootstraps
+//! a new cluster, and reads the newest snapshot and the log. It refuses a directory that is marked as a
+//! duplicate of a running server's directory, because two nodes with one server id could vote twice.
+//!
+//! If loading fails because files are damaged, and automatic recovery is enabled, [`healing`](super::healing)
+//! checks that the other servers have a leader and moves the damaged files aside. Loading is then tried a
+//! second time. If the load has dropped entries that the server may have acknowledged, the caller gets a
+//! warning for the operator.
 
 use super::healing::Healing;
 use super::membership::moves;
@@ -13,37 +22,38 @@ use std::io::Read;
 use std::time::Instant;
 use tokio::runtime::Runtime;
 
-/// Parts of a node that starts.
+/// Everything that a starting node needs in order to load its data directory.
 pub struct Loading<'a> {
-    /// Node that starts.
+    /// The node that is starting.
     pub node: &'a RawNode,
-    /// Its settings.
+    /// Settings with which the node starts.
     pub settings: &'a Settings,
-    /// Its socket.
+    /// Bound socket on which the node will accept clients and other servers.
     pub socket: &'a BoundSocket,
-    /// Way to connect to other servers.
+    /// Method of connecting to other servers, which healing needs.
     pub connect: &'a Connect,
-    /// Runtime of the clients.
+    /// Runtime that will serve the clients.
     pub clients: &'a Runtime,
-    /// Records for the report.
+    /// Journal and damage list, in which repairs are recorded for the status tables.
     pub records: &'a Records,
 }
 
-/// Directory that was loaded.
+/// Data directory that has been locked and loaded.
 pub struct Opened {
-    /// Directory with its lock.
+    /// The directory, whose lock is held as long as this value exists.
     pub directory: LockedDirectory,
-    /// Its content.
+    /// Snapshot, log, term and vote that were read from the directory.
     pub loaded: Loaded<Snapshot>,
-    /// Listener, at which clients have waited since the directory was locked.
+    /// Listener on the node's socket. It is opened before the load, so clients that connect during a long
+    /// load wait in its backlog.
     pub listener: Listener,
-    /// Warning about damage.
+    /// Warning for the operator, if damage was repaired or entries were lost.
     pub warning: Option<Warning>,
 }
 
-/// Reason why a directory was not loaded.
+/// Reason why an attempt to load the directory has failed.
 enum Refusal {
-    /// Its files cannot be read, or do not fit together.
+    /// Files cannot be decoded, or are inconsistent with each other. Healing may help.
     Unloadable(store::Error),
     Other(Error),
 }
@@ -64,7 +74,8 @@ impl Refusal {
 }
 
 impl Loading<'_> {
-    /// Locks and loads the directory.
+    /// Locks and loads the directory. If the directory is damaged and automatic recovery is on, heals it and
+    /// loads it again.
     pub fn open(&self) -> Result<Opened, Error> {
         let refusal = match self.attempt() {
             Err(Refusal::Unloadable(refusal)) if self.settings.auto_recovery == AutoRecovery::On => refusal,
@@ -113,19 +124,21 @@ impl Loading<'_> {
             content(&loaded)
         ));
         loaded.notes.iter().for_each(|note| records.journal.warn(format!("data directory repaired: {note}")));
-        // A server that gets no amnesia for a loss knows no others that could make up for it.
+        // If entries were lost but the server did not get amnesia, the server knows no other voter that could
+        // send these entries again.
         let fate = if loaded.is_lossy && !loaded.has_amnesia { Fate::Missing } else { Fate::Replaced };
         loaded.damage.iter().for_each(|damage| records.damage.note(damage.clone(), fate));
         Ok(loaded)
     }
 }
 
-/// Fails if a start could not restore this content of a snapshot.
+/// Checks that a starting node could restore its databases from this snapshot content. The error describes
+/// the damage.
 pub fn verify_snapshot(content: &mut dyn Read) -> Result<(), String> {
     Snapshot::verify(content)
 }
 
-/// Listens on a socket, for tasks of this runtime.
+/// Starts listening on `socket`, and registers the listener with the runtime `clients`.
 pub fn listen(clients: &Runtime, socket: &BoundSocket) -> Result<Listener, Error> {
     let _inside = clients.enter();
     socket
@@ -147,8 +160,8 @@ fn content(loaded: &Loaded<Snapshot>) -> String {
     format!("{snapshot}, {entries}, term {}", loaded.term)
 }
 
-/// Returns the warning that a start has lost the end of the log. If this server is the only voter, these
-/// entries are gone.
+/// Returns a warning if the load has dropped the end of the log. If this server is the only voter, the
+/// dropped entries are lost for good.
 fn damage_warning(directory: &LockedDirectory, loaded: &Loaded<Snapshot>) -> Option<Warning> {
     let path = directory.path().display();
     let notes = loaded.notes.join("; ");

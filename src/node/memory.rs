@@ -1,6 +1,16 @@
-//! Memory of the process: freed memory returns from the allocator to the system, and in disk mode pages of
-//! databases leave memory. Both take milliseconds or more, so they run as tasks on the client runtime and not
-//! on the Raft thread.
+//! Keeps the memory use of a node's process low, with three background tasks.
+//!
+//! * [`return_freed_memory`] returns freed memory to the operating system. The allocator keeps freed memory
+//!   for reuse, so without this task the process would stay at its peak size after a large transaction or a
+//!   burst of connections. The task acts when much memory has been freed, when the process is idle and has
+//!   grown, and about every 30 s under constant writes.
+//! * [`move_pages`] runs only in disk mode, the setting for databases that are larger than memory. It moves
+//!   database pages from memory to a temporary file.
+//! * [`watch_databases`] runs only without disk mode. It warns when the databases take more than half of the
+//!   available memory.
+//!
+//! Returning memory and moving pages take milliseconds or more, which would delay heartbeats and commits on
+//! the Raft thread. So the tasks run on the tokio runtime that serves clients.
 
 use super::fault::Fence;
 use crate::config::{
@@ -14,26 +24,28 @@ use crate::{sqlite, vfs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Number of sessions that must have ended, more than have begun, before their memory is returned. An idle
-/// one takes 5 KiB.
+/// Drop in the number of open sessions that makes it worthwhile to return their memory. An idle session takes
+/// 5 KiB.
 const RETURNED_SESSIONS_MIN: usize = 256;
-/// Longest pause between attempts of an idle process to return memory, if they do not help, in intervals of
-/// [`RETURN_MEMORY_PERIOD_MS`].
+/// Longest pause between two attempts of an idle process to return memory, when the attempts do not help. The
+/// unit is [`RETURN_MEMORY_PERIOD_MS`].
 const RETURN_PAUSE_PERIODS_MAX: u32 = 8;
-/// Number of such intervals without a statement after which memory is returned in any case. Extra threads end
-/// after ten idle seconds, and free their memory only then.
+/// Number of periods without a statement after which memory is returned in any case. The runtime's extra
+/// threads exit after ten idle seconds, and free their memory only then.
 const LAST_RETURN_PERIODS: u32 = 15;
-/// Number of such intervals after which a busy process returns memory whose release nothing has counted.
-/// Otherwise short-lived buffers touch one free range after another, and the process grows to its old peak.
+/// Number of periods with writes after which memory is returned, even if no counter shows that much was
+/// freed. Otherwise short-lived buffers would touch one free range after another, and the process would grow
+/// back to its old peak.
 const BUSY_RETURN_PERIODS: u32 = 30;
-/// Interval at which the size of all databases is compared with the memory, in milliseconds.
+/// Interval at which the total size of the databases is compared with the available memory, in milliseconds.
 const DATABASES_CHECK_MS: u64 = 10_000;
-/// Size of the old pages that slow readers may keep on the smallest node, in bytes.
+/// Lower bound of [`old_pages_limit`], in bytes.
 const OLD_PAGES_SIZE_MIN: u64 = 128 << 20;
-/// Largest share of the memory of the machine that they take beyond that: an eighth.
+/// Above the lower bound, [`old_pages_limit`] is at most the available memory divided by this number.
 const OLD_PAGES_DIVISOR: u64 = 8;
 
-/// Returns the limit of the old pages for slow readers on a node with this memory budget, in bytes.
+/// Returns how many bytes of replaced pages the node may retain for long read transactions, which still need
+/// the old content. `budget` is the node's memory budget in bytes, if it has one.
 pub fn old_pages_limit(budget: Option<u64>) -> u64 {
     if SHORT_ADDRESSES {
         return OLD_PAGES_SIZE_MIN;
@@ -43,7 +55,8 @@ pub fn old_pages_limit(budget: Option<u64>) -> u64 {
     size.clamp(OLD_PAGES_SIZE_MIN, u64::from(PINNED_PAGES_MAX) * PAGE_SIZE as u64)
 }
 
-/// Returns memory to the system whenever much of it was freed. Runs until the node stops.
+/// Checks every [`RETURN_MEMORY_PERIOD_MS`] whether freed memory should be returned to the operating system,
+/// and returns it. Runs until the node stops.
 pub async fn return_freed_memory(reserve: Arc<Reserve>, registry: Arc<Registry>, fence: Arc<Fence>) {
     let vfs = registry.vfs();
     let mut peak_used = 0;
@@ -66,7 +79,7 @@ pub async fn return_freed_memory(reserve: Arc<Reserve>, registry: Arc<Registry>,
         peak_used = peak_used.max(used);
         let is_much_freed = vfs::take_many_freed() || peak_used - used >= RETURNED_BYTES_MIN as u64;
         if is_much_freed || sweep.busy_runs >= BUSY_RETURN_PERIODS {
-            // More may be freed at this moment.
+            // Wait for one more period, because the code that has freed memory may still be freeing more.
             pause().await;
             vfs::return_memory();
             peak_used = used;
@@ -75,15 +88,19 @@ pub async fn return_freed_memory(reserve: Arc<Reserve>, registry: Arc<Registry>,
     }
 }
 
-/// Checkpoints the databases whose writes are too few to cause that. A single frame may stand for all pages
-/// of a database that was deleted or has shrunk. Removes the deleted ones that nobody has open.
+/// Periodic pass over all databases, which frees memory that nothing else would free.
+///
+/// The pass checkpoints each database, because a database with few writes never reaches the checkpoint
+/// threshold. Yet a single WAL frame can delete or shrink a database, and the old pages are freed only by a
+/// checkpoint. The pass also removes deleted databases that no session has open.
 #[derive(Default)]
 struct Sweep {
-    /// Index of the last entry before the last run, if that has left no frames.
+    /// Applied log index at the last pass, if that pass left no WAL frames. A pass at the same index is
+    /// skipped.
     clean_at: Option<u64>,
-    /// Size of all databases at the last run, in bytes.
+    /// Total size of the databases at the last pass, in bytes.
     size: u64,
-    /// Number of runs after writes, since a busy process has last returned memory.
+    /// Number of passes that were not skipped since [`return_freed_memory`] last reset this counter.
     busy_runs: u32,
 }
 
@@ -108,8 +125,8 @@ impl Sweep {
     }
 }
 
-/// Moves pages of databases to the disk whenever many are in memory. For disk mode. Runs until the node
-/// stops.
+/// Moves database pages to the scratch file of disk mode whenever many pages are in memory. After a failure,
+/// retries every [`DISK_FULL_RETRY_MS`]. Runs until the node stops.
 pub async fn move_pages(vfs: Arc<Vfs>, fence: Arc<Fence>) {
     let mut has_failed = false;
     loop {
@@ -123,7 +140,7 @@ pub async fn move_pages(vfs: Arc<Vfs>, fence: Arc<Fence>) {
             fence.guard("for disk mode", || moved = vfs.move_pages());
             moved
         };
-        // The thread ends early only when the node stops.
+        // The blocking task is cancelled only when the node stops.
         let Ok(moved) = tokio::task::spawn_blocking(moving).await else { return };
         match &moved {
             Err(error) if !has_failed => {
@@ -139,7 +156,8 @@ pub async fn move_pages(vfs: Arc<Vfs>, fence: Arc<Fence>) {
     }
 }
 
-/// Warns once when the databases take more than half of the memory. Runs until then, or until the node stops.
+/// Logs one warning when the databases take more than half of the available memory, and then returns.
+/// Otherwise runs until the node stops.
 pub async fn watch_databases(vfs: Arc<Vfs>) {
     let Some(memory) = sqlite::available_memory() else { return };
     loop {
@@ -153,7 +171,7 @@ pub async fn watch_databases(vfs: Arc<Vfs>) {
     }
 }
 
-/// Returns the warning for databases that take more than half of the memory.
+/// Returns the text of the warning if the size `databases` exceeds half of `memory`. Both are in bytes.
 fn warning_of_size(databases: u64, memory: u64) -> Option<String> {
     (databases > memory / 2).then(|| {
         format!(
@@ -165,15 +183,16 @@ fn warning_of_size(databases: u64, memory: u64) -> Option<String> {
     })
 }
 
-/// Largest number of open sessions since their memory was returned last.
+/// Tracks the peak number of open sessions, to notice when so many have closed that their memory is worth
+/// returning.
 #[derive(Default)]
 pub struct SessionPeak {
     peak: usize,
 }
 
 impl SessionPeak {
-    /// Updates the peak with the number of `open` sessions. Returns whether at least
-    /// [`RETURNED_SESSIONS_MIN`] have ended since the peak, which then begins anew.
+    /// Updates the peak with the current number of `open` sessions. Returns true if that number is at least
+    /// [`RETURNED_SESSIONS_MIN`] below the peak, and then resets the peak.
     pub fn has_fallen(&mut self, open: usize) -> bool {
         self.peak = self.peak.max(open);
         let has_fallen = self.peak - open >= RETURNED_SESSIONS_MIN;
@@ -184,26 +203,30 @@ impl SessionPeak {
     }
 }
 
-/// Decides when an idle process returns memory. Most of what clients used was freed in small pieces, which
-/// nothing counts. So it returns memory when it occupies more than after the last time, and pauses for longer
-/// each time that this does not help. It does so once more when its extra threads have ended.
+/// Decides when an idle process returns memory to the operating system.
+///
+/// Most of the memory that clients used is freed in small pieces, which no counter tracks. So an idle process
+/// makes an attempt whenever its resident size has grown since the last successful attempt. Each attempt that
+/// does not help doubles the pause before the next attempt. One more attempt follows after
+/// `LAST_RETURN_PERIODS`, when the runtime's extra threads have exited.
 #[derive(Debug, Default)]
 struct IdleReturn {
-    /// Number of calls of SQLite at the last check.
+    /// Total number of calls into SQLite at the last check.
     calls: u64,
-    /// Number of checks since the last call of SQLite.
+    /// Number of checks since the last call into SQLite.
     idle_checks: u32,
-    /// Memory that the process occupied after the last successful return, in bytes.
+    /// Resident size of the process after the last successful attempt, in bytes.
     resident: usize,
-    /// Memory that it occupied before the current return.
+    /// Resident size before the current attempt, in bytes.
     before: usize,
-    /// Number of checks until the next attempt.
+    /// Number of checks that remain until the next attempt.
     wait: u32,
     pause: u32,
 }
 
 impl IdleReturn {
-    /// Whether memory should be returned, after `calls` calls of SQLite and with `resident` bytes occupied.
+    /// Whether memory should be returned now. `calls` is the total number of calls into SQLite so far, and
+    /// `resident` is the resident size in bytes.
     fn is_due(&mut self, calls: u64, resident: usize) -> bool {
         let is_idle = std::mem::replace(&mut self.calls, calls) == calls;
         self.wait = self.wait.saturating_sub(1);
@@ -213,6 +236,7 @@ impl IdleReturn {
         self.idle_checks == LAST_RETURN_PERIODS || (is_idle && self.wait == 0 && has_grown)
     }
 
+    /// Records the resident size after an attempt, and schedules the next attempt.
     fn returned(&mut self, resident: usize) {
         if resident + RETURNED_BYTES_MIN / 8 <= self.before {
             self.resident = resident;
@@ -223,7 +247,7 @@ impl IdleReturn {
     }
 }
 
-/// Returns the physical memory that this process occupies, or 0 if the system does not tell.
+/// Returns the resident size of this process in bytes, or 0 if `/proc/self/statm` cannot be read.
 fn resident_bytes() -> usize {
     let pages = std::fs::read_to_string("/proc/self/statm");
     let pages = pages.ok().and_then(|text| text.split(' ').nth(1)?.parse::<usize>().ok());

@@ -1,8 +1,19 @@
-//! Task that takes memory back from clients when a pool of the budget is nearly full, by ever harder means:
+//! Takes memory back from clients when they have nearly used up the node's memory budget.
 //!
-//! 1. Sessions empty their caches, which no client notices.
-//! 2. If the pool stays overdrawn, its largest holders are evicted as soon as they wait for a request.
-//! 3. Those that do not, because they compute, send or read slowly, lose their connections.
+//! The budget limits the memory that clients can make a node allocate. It consists of two pools: SQLite's
+//! heap, and buffers for requests and results. When a pool is full, only its largest user is refused more
+//! memory, while other clients may exceed the limit by a margin. But a client can keep what it already has,
+//! for example in temporary tables, and so keep the pool full for everybody else.
+//!
+//! The background task in this module therefore checks a pool under pressure every 100 ms, and escalates in
+//! three steps:
+//!
+//! 1. The *sessions*, the tasks that serve the client connections, are told to empty their SQLite caches. No
+//!    client notices this.
+//! 2. If the pool is still over its limit after 0.5 s, its largest users are *evicted*: each of these
+//!    sessions closes its databases as soon as it waits for its next request.
+//! 3. A session may never reach that point, because it runs a long statement or its client sends or reads
+//!    slowly. After 3 s, the connection of such a session is closed.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,30 +21,32 @@ use std::time::Duration;
 use super::report::Records;
 use crate::memory_budget::{Account, MemoryBudget, Order, Pool, pressure_limit};
 
-/// Time between two looks at a budget under pressure.
+/// Interval between two checks of a budget that is under pressure.
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
-/// Number of looks in a row that must find a holder in excess before it is evicted. Most overdrafts end
-/// sooner.
+/// Number of consecutive checks that must find a session among the excess holders before it is evicted. A
+/// pool usually returns below its limit sooner.
 const EVICTION_LOOKS: u32 = 5;
-/// Number of such looks after which its connection is closed.
+/// Number of such consecutive checks after which the session's connection is closed.
 const DISMISSAL_LOOKS: u32 = 30;
-/// Largest number of holders of a pool that are evicted together.
+/// Largest number of sessions that are evicted from one pool at the same time.
 const EVICTED_MAX: usize = 64;
-/// Memory of a session from which its caches are worth emptying, in bytes.
+/// Heap size in bytes from which it is worthwhile to empty the caches of a session.
 const SHRUNK_BYTES_MIN: u64 = 256 << 10;
 
-/// Holders that a pool has no room for.
+/// The excess holders of one pool: the largest sessions, which must go for the pool to get below its limit.
 #[derive(Default)]
 struct Excess {
-    /// Accounts, each with the number of looks that have found it.
+    /// Memory account of each such session, with the number of consecutive checks that have found it.
     holders: Vec<(Arc<Account>, u32)>,
-    /// Bytes that a refused client needs for its next attempt.
+    /// Number of bytes that a client whose request was refused needs for its next attempt.
     unmet: u64,
-    /// Number of looks in a row that have found any holder. Holders may take turns in being the largest.
+    /// Number of consecutive checks that have found any excess holder. Sessions may take turns in being the
+    /// largest, so that none of them reaches `EVICTION_LOOKS` by itself.
     looks: u32,
 }
 
-/// Keeps the pools of a budget within their limits. Runs until the node stops.
+/// Keeps both pools of `budget` within their limits. Sleeps while there is no pressure, and runs until the
+/// node stops.
 pub async fn relieve(budget: Arc<MemoryBudget>, records: Arc<Records>) {
     let mut excesses = [Excess::default(), Excess::default()];
     loop {
@@ -52,6 +65,8 @@ pub async fn relieve(budget: Arc<MemoryBudget>, records: Arc<Records>) {
 }
 
 impl Excess {
+    /// Finds the current excess holders of `pool`, and takes the next step against each of them. Cancels the
+    /// eviction of sessions that are no excess holders any more.
     fn look(&mut self, budget: &MemoryBudget, pool: Pool, records: &Records) {
         let mut earlier = std::mem::take(&mut self.holders);
         self.unmet = self.unmet.max(budget.take_unmet(pool));
@@ -68,14 +83,16 @@ impl Excess {
         }
         earlier.iter().for_each(|(account, _)| account.cancel_eviction());
         self.looks = if self.holders.is_empty() { 0 } else { self.looks.saturating_add(1) };
-        // Once a holder has gone, the refused client may be back, and must not count twice.
+        // Once a holder has gone, the refused client may have retried successfully. Its memory must not be
+        // counted both as used and as unmet.
         if self.holders.is_empty() || !earlier.is_empty() {
             self.unmet = 0;
         }
     }
 }
 
-/// Closes the connection of an account, which also interrupts its statement.
+/// Closes the connection of the session that owns `account`, which also interrupts the session's running
+/// statement.
 fn dismiss(account: &Arc<Account>, records: &Records) {
     for (_, activity) in records.sessions.all() {
         if activity.account.get().is_some_and(|found| Arc::ptr_eq(found, account)) {

@@ -1,11 +1,101 @@
-//! Node of a cluster, which combines the Raft core, the store, the databases and the sockets.
+//! Runs one server of a dqlite cluster, from its creation to its stop.
+//!
+//! The lower layers of this crate each do one job: `raft` is the consensus state machine (the *Raft core*),
+//! `store` keeps the log and the snapshots in the data directory, `db` holds the SQLite databases, and `net`
+//! has the sockets. This module is the only place that connects these layers and starts the threads that
+//! drive them. Its entry point is [`RawNode`], on which both the C API and the Rust API are built.
 //!
 //! ```text
-//! create ──▶ set, bind ──▶ start ──▶ running ──▶ stop ──▶ stopped
+//! create ──▶ set options, bind ──▶ start ──▶ running ──▶ stop ──▶ stopped
 //! ```
 //!
-//! A node can be started once. A start that fails, for example because another process has locked the
-//! directory, changes nothing and can be retried.
+//! A node can be started only once. A start that fails, for example because another process has locked the
+//! data directory, leaves the node in its earlier state and can be retried.
+//!
+//! # Submodules
+//!
+//! | module | job |
+//! |---|---|
+//! | `settings`, `id` | validate the options of a node; generate server ids |
+//! | `loading`, `healing` | load the data directory; repair it if it is damaged |
+//! | `newcomer` | sets aside a log that belongs to a cluster without this server |
+//! | `running`, `stopping`, `threads` | start and stop the threads and background tasks |
+//! | `shared` | bundles the handles that the background tasks need |
+//! | `replica` | drives the Raft core and carries out its outputs, without doing I/O itself |
+//! | `raft_thread` | runs `replica` with the real disk, sockets and databases |
+//! | `session` | serves client connections |
+//! | `follower_reads` | lets followers answer queries |
+//! | `membership` | decides which servers belong to this cluster, and at which addresses |
+//! | `roles` | decides which servers vote, and hands duties over before a stop |
+//! | `report`, `status` | describe the node to operators; to the program that embeds it |
+//! | `exposure` | warns of problems with the node's address and TLS setup |
+//! | `memory`, `memory_pressure` | return freed memory to the system; enforce the limit on clients' memory |
+//! | `fault` | halts the node, but not the process, after a panic or a disk failure |
+//!
+//! # Threads
+//!
+//! These threads live as long as the node runs:
+//!
+//! | thread | work | may wait for |
+//! |---|---|---|
+//! | `dqlite/raft` | runs the Raft core, applies entries, serves the sockets of peers | its next event |
+//! | `dqlite/disk` | writes the log, term and vote; then sends the acknowledgements | the disk |
+//! | `dqlite/segments` | preallocates empty log segment files, and closes full ones | the disk |
+//! | `dqlite/snap` | writes snapshots; rereads stored files to find corruption | disk, compression |
+//! | `dqlite/read` | reads old log entries; stores the position of the last commit | the disk |
+//! | `dqlite/restore` | moves received snapshots between socket, disk and memory | the disk |
+//! | `dqlite/client-N` | decode requests, run SQL, encode responses; dial peers | sockets, short SQL |
+//!
+//! `dqlite/read` reads old entries for followers that lag, for applying the log after a start, and for
+//! clients that stream the changes of a database. If a snapshot transfer sends only the pages that differ
+//! from the follower's, `dqlite/restore` also compares the pages, on both servers. The `dqlite/client-N`
+//! threads form a tokio runtime, called the *client runtime*, which also runs the node's background tasks. In
+//! disk mode, the setting for databases larger than memory, these threads also move pages to a temporary
+//! file, and so may wait for the disk.
+//!
+//! The library starts further threads when it needs them. In this table, a *page client* is a client that
+//! runs its own SQLite and exchanges database pages with the cluster, and a *read lease* is the leader's
+//! promise to such a client that a database will not change for a short time.
+//!
+//! | thread | work | may wait for |
+//! |---|---|---|
+//! | `dqlite/server` | joins the cluster, and updates the stored list of servers | peers, its files |
+//! | `dqlite/start` | starts a node without blocking the caller's async runtime | other threads, disk |
+//! | `dqlite/load` | checks one half of a long log at startup | the disk |
+//! | `dqlite/stop` | stops the other threads | other threads, disk |
+//! | `dqlite/free` | frees the pages of a large transaction | |
+//! | `dqlite/connect` | calls a connect function that the application has supplied | the network |
+//! | `dqlite/search` | finds the leader for a page client, whose own stack may be small | the network |
+//! | `dqlite/probe` | tests whether the system allows more threads | |
+//! | `dqlite/lookup` | resolves host names; at most 16 for each process | name servers |
+//! | `dqlite/leases` | renews read leases, and returns them when the leader asks | sockets |
+//! | `dqlite/readers` | asks the leader to retain the pages that long transactions read | sockets |
+//! | `dqlite/log` | passes log lines to the function set with `dqlite_set_log_func` | the application |
+//!
+//! `dqlite/server` exists only under the C API's `dqlite_server` and under the Rust API. `dqlite/start` also
+//! blocks signals, so that all threads of the node inherit that signal mask (`protocol/src/host.rs`).
+//! `dqlite/free`, `dqlite/connect`, `dqlite/search` and `dqlite/probe` exist only for a moment. A client of
+//! the C API also names its helper thread `dqlite/connect`. A process has at most one `dqlite/leases`,
+//! `dqlite/readers` and `dqlite/log`.
+//!
+//! # Rules for the threads
+//!
+//! * **The Raft thread never waits** for a disk or for SQLite, nor for a lock whose holder may be waiting for
+//!   either. All consensus state belongs to this thread and needs no locks. The thread executes no SQL: it
+//!   applies a committed entry by copying the entry's pages into the database, which takes microseconds. It
+//!   reads and writes the sockets of peers itself, because waking another thread costs more than the system
+//!   call.
+//! * **The disk thread** writes everything that is queued and then syncs once (group commit).
+//! * **Client threads** never touch the Raft state or the log. Each client connection is one task, and the
+//!   thread that reads a request also executes it. A write sends one message to the Raft thread and gets one
+//!   reply. A read sends no message while the leader holds its Raft lease, because the Raft thread publishes
+//!   the end of that lease in an atomic variable.
+//! * **Queues are bounded**, and a full queue blocks its producer. There are two exceptions. The queues to
+//!   other servers drop messages, because Raft sends them again. And the queue of transactions for the Raft
+//!   thread is unbounded: a client's task may be cancelled while it waits, and a transaction that was
+//!   executed but never proposed would block all later transactions of its database. Instead, each database
+//!   limits its uncommitted transactions to `PIPELINE_TRANSACTIONS_MAX`.
+//! * **Locks** are taken in the order that `src/lock_order.rs` defines.
 
 mod exposure;
 mod fault;
@@ -68,53 +158,57 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-/// Function of the application that connects to the server at an address. It returns a connected stream
-/// socket, which the node then owns, or `None` if it failed. The node calls it on threads that may block.
+/// Function with which the host application (the program that embeds this library) opens connections to other
+/// servers.
+///
+/// The function takes an address and returns a connected stream socket, which the node then owns, or `None`
+/// on failure. The node calls it only on threads that are allowed to block.
 pub type ConnectFunc = Box<dyn Fn(&str) -> Option<OwnedFd> + Send + Sync>;
 
-/// Returns the way to connect to other servers: with a function of the application, or over TCP.
+/// Returns a [`Connect`] that uses the given function of the host application, or plain TCP for `None`.
 pub fn connect_with(connect: Option<ConnectFunc>) -> Connect {
     let Some(connect) = connect else { return Connect::Tcp };
     let failed = || io::Error::other("the connect function failed");
     Connect::Custom(Arc::new(move |address: &str| connect(address).ok_or_else(failed)))
 }
 
-/// Class of an error in the C API.
+/// Class of an [`Error`], which determines the return code in the C API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// Operation that failed: `DQLITE_ERROR`.
+    /// The operation failed: `DQLITE_ERROR`.
     Failed,
-    /// Invalid argument, or a call in the wrong state: `DQLITE_MISUSE`.
+    /// An argument was invalid, or the node was in the wrong state for the call: `DQLITE_MISUSE`.
     Misuse,
 }
 
-/// Error of a node.
+/// Error returned by the methods of [`RawNode`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
-    /// Class of the error.
+    /// Determines the return code in the C API.
     pub kind: ErrorKind,
-    /// Description for `dqlite_node_errmsg`, with the texts of the C library where applications know them.
+    /// Text that `dqlite_node_errmsg` returns. Where applications know the wording of C dqlite, the text has
+    /// that wording.
     pub message: String,
-    /// Cause, if the program has advice for it.
+    /// Machine-readable cause, set only for the causes for which the `dqlite` command prints advice.
     pub obstacle: Option<Obstacle>,
 }
 
-/// Common reason why a node does not start.
+/// Common reason why a node fails to start. The `dqlite` command has specific advice for each reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// The socket of the node cannot be bound.
+    /// The socket for clients and other servers cannot be bound, or cannot listen.
     Bind(io::ErrorKind),
-    /// The socket for metrics cannot be bound.
+    /// The socket for the HTTP metrics endpoint cannot be bound.
     BindMetrics,
-    /// Another node has the directory.
+    /// Another node holds the lock of the data directory.
     Locked,
-    /// The cluster has another server at the address of this one.
+    /// The cluster already has a different server at this node's address.
     FormerSelf,
 }
 
 impl Error {
-    /// Creates the error of an operation that failed.
+    /// Creates an error of the class [`ErrorKind::Failed`].
     pub fn failed(message: impl ToString) -> Error {
         Error { kind: ErrorKind::Failed, message: message.to_string(), obstacle: None }
     }
@@ -147,18 +241,19 @@ impl From<vfs::Error> for Error {
     }
 }
 
-/// Problem that a successful start has found.
+/// Problem that was found during a start, but did not prevent the start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Warning {
-    /// Description of the problem and its solution.
+    /// Describes the problem and its solution.
     pub text: String,
-    /// Whether the application must be told even if logging is off.
+    /// Whether the user must see the warning even if logging is off. See [`RawNode::tell_urgent_warnings`].
     pub is_urgent: bool,
 }
 
-/// Server with its settings and, after [`RawNode::start`], its threads. It is the node of the C API, which
-/// joins no cluster by itself; `app::Node` of the Rust API does so. All methods can be
-/// called from any thread.
+/// One server of a cluster, with its settings and, after [`RawNode::start`], its threads.
+///
+/// This type is the `dqlite_node` of the C API, and does not join a cluster by itself. `app::Node` of the
+/// Rust API adds that step. All methods can be called from any thread.
 pub struct RawNode {
     id: ServerId,
     address: String,
@@ -170,36 +265,36 @@ pub struct RawNode {
     compression: Arc<AtomicBool>,
     roles: Arc<RoleSettings>,
     hints: Hints,
-    /// Id of the process that has started the node; 0 before the start.
+    /// PID of the process that started the node, or 0 before the start. See [`RawNode::check_process`].
     process: AtomicU32,
     lifecycle: Mutex<Lifecycle>,
 }
 
-/// Part of a node that changes when it is started or stopped.
+/// State of a node that is configured before the start, and changes when the node starts or stops.
 struct Lifecycle {
     settings: Settings,
     connect: Connect,
     bind_address: Option<String>,
-    /// Socket for metrics. The running node has taken it over.
+    /// Socket for the HTTP metrics endpoint. A successful start takes the socket out of this field.
     metrics: Option<BoundSocket>,
     stage: Stage,
 }
 
 enum Stage {
-    /// Not started. The socket exists if an address was set.
+    /// The node has not been started. Holds the socket, once a bind address is set.
     Created(Option<BoundSocket>),
     Running(Box<Running>),
     Stopped,
 }
 
 impl RawNode {
-    /// Creates a node for a data directory, and registers its VFS. Neither opens a socket nor locks the
-    /// directory.
+    /// Creates a node for a data directory, and registers the node's SQLite VFS. Neither opens a socket nor
+    /// locks the directory.
     pub fn create(id: u64, address: &str, data_dir: &Path) -> Result<RawNode, Error> {
         RawNode::with_settings(id, address, data_dir, Settings::default(), &LiveSettings::default())
     }
 
-    /// Does the same as [`RawNode::create`] with other settings than the default ones.
+    /// Creates a node like [`RawNode::create`], but with the given settings instead of the defaults.
     pub fn with_settings(
         id: u64,
         address: &str,
@@ -241,13 +336,13 @@ impl RawNode {
         })
     }
 
-    /// Binds a socket to `ip:port`, `[ip6]:port` or `@abstract-name`. The node listens on it after the start.
-    /// A further call replaces the address.
+    /// Binds a socket to `ip:port`, `[ip6]:port` or `@abstract-name`. The node listens on this socket once it
+    /// is started. Another call replaces the socket.
     pub fn set_bind_address(&self, address: &str) -> Result<(), Error> {
         let mut lifecycle = self.lifecycle.lock();
         let Stage::Created(socket) = &mut lifecycle.stage else { return Err(not_before_start()) };
         let parsed: BindAddress = address.parse().map_err(Error::failed)?;
-        // A previous socket is closed first, because it may have the same address.
+        // Close the previous socket first, because it may be bound to the same address.
         *socket = None;
         let bound = BoundSocket::bind(&parsed);
         let bound = bound.map_err(|e| {
@@ -261,8 +356,8 @@ impl RawNode {
         Ok(())
     }
 
-    /// Returns the address of [`RawNode::set_bind_address`], if one was set. For "@", it contains the name
-    /// that the kernel has chosen.
+    /// Returns the address that was passed to [`RawNode::set_bind_address`], if any. If that address was a
+    /// bare "@", the result contains the abstract socket name that the kernel chose.
     pub fn bind_address(&self) -> Option<String> {
         self.lifecycle.lock().bind_address.clone()
     }
@@ -273,7 +368,7 @@ impl RawNode {
         let mut lifecycle = self.lifecycle.lock();
         lifecycle.check_not_running()?;
         let parsed: BindAddress = address.parse().map_err(Error::failed)?;
-        // A previous socket is closed first, because it may have the same address.
+        // Close the previous socket first, because it may be bound to the same address.
         lifecycle.metrics = None;
         let bound = BoundSocket::bind(&parsed);
         let bound = bound.map_err(|e| {
@@ -284,8 +379,8 @@ impl RawNode {
         Ok(())
     }
 
-    /// Returns the addresses of the sockets for clients and for metrics, with ports that the kernel has
-    /// chosen. Must be called before the start.
+    /// Returns the TCP addresses of the socket for clients and of the socket for metrics, in this order. A
+    /// port 0 is replaced by the port that the kernel chose. Must be called before the start.
     pub fn bound_addresses(&self) -> [Option<SocketAddr>; 2] {
         let lifecycle = self.lifecycle.lock();
         let main = if let Stage::Created(socket) = &lifecycle.stage { socket.as_ref() } else { None };
@@ -295,7 +390,7 @@ impl RawNode {
         })
     }
 
-    /// Replaces the address of this server in its cluster. Takes effect at the start.
+    /// Replaces the address under which the cluster knows this server. Takes effect at the start.
     pub fn set_address(&mut self, address: &str) {
         self.address = address.to_owned();
     }
@@ -305,12 +400,13 @@ impl RawNode {
         self.id.0
     }
 
-    /// Replaces the id. Takes effect at the start.
+    /// Replaces the id of this server. Takes effect at the start.
     pub fn set_id(&mut self, id: u64) {
         self.id = ServerId(id);
     }
 
-    /// Sets what a start does if the directory has no log. Must be called before the start.
+    /// Sets whether and how the start bootstraps a cluster if the data directory has no log. Must be called
+    /// before the start.
     pub fn set_bootstrap(&self, bootstrap: Bootstrap) -> Result<(), Error> {
         self.before_start(|settings| {
             settings.bootstrap = bootstrap;
@@ -318,8 +414,11 @@ impl RawNode {
         })
     }
 
-    /// Lends the socket and the certificate to `work`, while the directory is locked. Connections that it
-    /// does not accept wait for the start.
+    /// Calls `work` with the bound socket and the TLS configuration, while holding the lock of the data
+    /// directory.
+    ///
+    /// This lets a server talk to its peers before its node starts. Incoming connections that `work` does not
+    /// accept remain in the socket's backlog until the start.
     pub fn before_start_with_socket<T>(
         &self,
         work: impl FnOnce(&BoundSocket, Option<Arc<Tls>>) -> T,
@@ -330,12 +429,13 @@ impl RawNode {
         Ok(work(socket, lifecycle.settings.tls.clone()))
     }
 
-    /// Returns the address of this server in its cluster.
+    /// Returns the address under which the cluster knows this server.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Returns the way to connect to other servers.
+    /// Returns the method by which this node connects to other servers, including TLS if a certificate is
+    /// set.
     pub fn connect(&self) -> Connect {
         self.lifecycle.lock().connect()
     }
@@ -346,8 +446,9 @@ impl RawNode {
         self.set_connect(connect_with(connect))
     }
 
-    /// Sets the way to connect to other servers, if the caller uses it as well. Must be called before the
-    /// start.
+    /// Sets the method by which this node connects to other servers. This variant of
+    /// [`RawNode::set_connect_func`] is for a caller that uses the same [`Connect`] itself. Must be called
+    /// before the start.
     pub fn set_connect(&self, connect: Connect) -> Result<(), Error> {
         let mut lifecycle = self.lifecycle.lock();
         lifecycle.check_not_running()?;
@@ -355,7 +456,7 @@ impl RawNode {
         Ok(())
     }
 
-    /// Encrypts all connections with the certificates and the key in these files, which [`Tls`] describes.
+    /// Enables TLS for all connections. [`Tls`] describes the contents of the `certificate` and `key` files.
     /// Must be called before the start.
     pub fn set_tls(&self, certificate: &Path, key: &Path) -> Result<(), Error> {
         self.before_start(|settings| {
@@ -364,8 +465,11 @@ impl RawNode {
         })
     }
 
-    /// Gives rights to clients whose certificate contains this DNS name and is signed by one of the node's.
-    /// Applies to connections that are opened later. Can be called at any time after [`RawNode::set_tls`].
+    /// Grants `rights` to each client whose certificate contains the DNS name `name` and is signed by one of
+    /// the node's certificates.
+    ///
+    /// The grant applies to connections that are opened later. Can be called at any time after
+    /// [`RawNode::set_tls`].
     pub fn set_tls_access(&self, name: &str, rights: impl Into<Rights>) -> Result<(), Error> {
         let lifecycle = self.lifecycle.lock();
         let tls = lifecycle.settings.tls.as_ref();
@@ -375,21 +479,22 @@ impl RawNode {
         Ok(())
     }
 
-    /// Sets the network latency between servers, from 1 to 3 600 000 ms. The election timeout is 15 times,
-    /// the heartbeat interval 1.5 times as long. Must be called before the start.
+    /// Sets the expected network latency between servers, from 1 to 3 600 000 ms. The election timeout
+    /// becomes 15 times the latency, and the heartbeat interval 1.5 times. Must be called before the start.
     pub fn set_network_latency_ms(&self, latency_ms: u64) -> Result<(), Error> {
         self.before_start(|settings| settings.set_network_latency_ms(latency_ms))
     }
 
-    /// Sets the failure domain: servers with the same number are likely to fail together. Can be called at
-    /// any time.
+    /// Sets the failure domain of this server. Servers with the same `code` are likely to fail together, so
+    /// role management spreads the voters over different domains. Can be called at any time.
     pub fn set_failure_domain(&self, code: u64) -> Result<(), Error> {
         self.metadata.lock().failure_domain = code;
         Ok(())
     }
 
-    /// Sets the number of log entries between two snapshots, and the number of entries that remain in the
-    /// log. `trailing` must be at least 4 and at least `threshold`. Must be called before the start.
+    /// Sets the number of log entries between two snapshots (`threshold`), and the number of entries before a
+    /// snapshot that remain in the log (`trailing`). `trailing` must be at least 4 and at least `threshold`.
+    /// Must be called before the start.
     pub fn set_snapshot_params(
         &self,
         threshold: u32,
@@ -399,8 +504,8 @@ impl RawNode {
         self.before_start(|settings| settings.set_snapshot_params(threshold, trailing, strategy))
     }
 
-    /// Checks a block size in bytes, a power of two from 512 to 256 KiB. It has no other effect. Must be
-    /// called before the start.
+    /// Checks that `size` is a power of two from 512 bytes to 256 KiB, and has no other effect. The method
+    /// exists for compatibility with C dqlite. Must be called before the start.
     pub fn set_block_size(&self, size: usize) -> Result<(), Error> {
         self.before_start(|settings| settings.set_block_size(size))
     }
@@ -413,16 +518,16 @@ impl RawNode {
         self.before_start(|settings| settings.set_segment_size(size))
     }
 
-    /// Sets how many old pages dumps and slow readers may keep, unless their database is larger, instead of
-    /// [`config::PINNED_PAGES_MAX`]. Applies to databases that are created later. For tests; the C API has no
-    /// such function.
+    /// Overrides [`config::PINNED_PAGES_MAX`], the number of replaced pages that dumps and slow readers may
+    /// keep in memory. A larger database may keep as many pages as it has. Applies to databases that are
+    /// created later. Only for tests; the C API has no such function.
     #[cfg(feature = "internals")]
     pub fn set_pinned_pages_max(&self, pages: u32) -> Result<(), Error> {
         self.vfs.set_pinned_pages_max(pages);
         Ok(())
     }
 
-    /// Returns the databases. For tests, which damage them.
+    /// Returns the VFS that holds the databases, so that tests can corrupt them.
     #[cfg(feature = "internals")]
     pub fn vfs(&self) -> &Vfs {
         &self.vfs
@@ -436,25 +541,26 @@ impl RawNode {
         Ok(())
     }
 
-    /// Sets the number of voters that role management aims at. Can be called at any time.
+    /// Sets the number of voters that role management tries to maintain. Can be called at any time.
     pub fn set_target_voters(&self, count: i32) -> Result<(), Error> {
         self.roles.set_target_voters(count);
         Ok(())
     }
 
-    /// Sets the number of stand-bys that role management aims at. Can be called at any time.
+    /// Sets the number of stand-bys that role management tries to maintain. Can be called at any time.
     pub fn set_target_standbys(&self, count: i32) -> Result<(), Error> {
         self.roles.set_target_standbys(count);
         Ok(())
     }
 
-    /// Sets the number of worker threads of the client runtime. Takes effect at the start.
+    /// Sets the number of worker threads that serve clients. Takes effect at the start.
     pub fn set_pool_thread_count(&self, count: u32) -> Result<(), Error> {
         self.lifecycle.lock().settings.client_threads = count;
         Ok(())
     }
 
-    /// Sets whether a start may set damaged files aside and continue without them. Takes effect at the start.
+    /// Sets whether a start may move damaged files aside and continue without them, instead of failing. Takes
+    /// effect at the start.
     pub fn set_auto_recovery(&self, enabled: bool) -> Result<(), Error> {
         let recovery = if enabled { AutoRecovery::On } else { AutoRecovery::Off };
         self.lifecycle.lock().settings.auto_recovery = recovery;
@@ -467,31 +573,33 @@ impl RawNode {
         Ok(())
     }
 
-    /// Sets how long a write waits for the transaction of another client, in milliseconds. Can be called at
+    /// Sets how many milliseconds a write waits for another client's transaction to finish. Can be called at
     /// any time.
     pub fn set_busy_timeout(&self, timeout_ms: u32) -> Result<(), Error> {
         self.timeouts.set_busy_ms(timeout_ms);
         Ok(())
     }
 
-    /// Sets after how many milliseconds without a request an open transaction is rolled back; 0 disables
-    /// this. Can be called at any time.
+    /// Sets how many milliseconds a client may stay idle in an open transaction before the node rolls the
+    /// transaction back. 0 means no limit. Can be called at any time.
     pub fn set_transaction_timeout(&self, timeout_ms: u32) -> Result<(), Error> {
         self.timeouts.set_transaction_ms(timeout_ms);
         Ok(())
     }
 
-    /// Sets after how many milliseconds a request is reported as slow; 0 disables this. Also sets whether
-    /// operators see the SQL text of requests, in these reports and in `dqlite_statements`. Can be called at
-    /// any time.
+    /// Sets the duration in milliseconds above which a request is reported as slow. 0 disables the reports.
+    ///
+    /// `shows_sql` sets whether operators see the SQL text of requests, both in these reports and in the
+    /// table `dqlite_statements`. Can be called at any time.
     pub fn set_slow_requests(&self, threshold_ms: u32, shows_sql: bool) -> Result<(), Error> {
         self.timeouts.set_slow_ms(threshold_ms);
         self.timeouts.set_hides_sql(!shows_sql);
         Ok(())
     }
 
-    /// Keeps databases in a file of the data directory instead of in memory, except for what transactions in
-    /// flight need. Must be called before the start.
+    /// Enables disk mode, for databases larger than memory. The node then keeps database pages in a scratch
+    /// file in the data directory, except for the pages that running transactions need. Must be called before
+    /// the start.
     pub fn enable_disk_mode(&self) -> Result<(), Error> {
         self.before_start(|settings| {
             settings.disk_mode = true;
@@ -499,7 +607,8 @@ impl RawNode {
         })
     }
 
-    /// Sets whether a silent leader is replaced before the election timeout. Must be called before the start.
+    /// Sets whether followers replace a silent leader before the election timeout has expired. Must be called
+    /// before the start.
     pub fn set_quick_failover(&self, enabled: bool) -> Result<(), Error> {
         self.before_start(|settings| {
             settings.quick_failover = enabled;
@@ -507,7 +616,8 @@ impl RawNode {
         })
     }
 
-    /// Sets whether page clients get read leases. Must be called before the start.
+    /// Sets whether the node grants read leases. A read lease promises a page client, which runs its own
+    /// SQLite, that a database will not change for a short time. Must be called before the start.
     pub fn set_read_leases(&self, enabled: bool) -> Result<(), Error> {
         self.before_start(|settings| {
             settings.read_leases = enabled;
@@ -515,7 +625,8 @@ impl RawNode {
         })
     }
 
-    /// Sets whether large transactions are written in pieces. Must be called before the start.
+    /// Sets whether a large transaction is staged, that is, replicated as several log entries. Must be called
+    /// before the start.
     pub fn set_staging(&self, enabled: bool) -> Result<(), Error> {
         self.before_start(|settings| {
             settings.staging = Some(enabled);
@@ -523,8 +634,8 @@ impl RawNode {
         })
     }
 
-    /// Sets the time within which the node reads its files again; zero turns that off. Must be called before
-    /// the start.
+    /// Sets the period of the scrub, which rereads the files of the data directory to detect corruption. Zero
+    /// disables the scrub. Must be called before the start.
     pub fn set_scrub_period(&self, period: Duration) -> Result<(), Error> {
         self.before_start(|settings| {
             settings.scrub_period = period;
@@ -532,29 +643,33 @@ impl RawNode {
         })
     }
 
-    /// Limits the memory that the work of all clients may take, in bytes; 0 means no limit. Must be called
-    /// before the start.
+    /// Limits the memory that all clients together can make the node allocate, in bytes. 0 means no limit.
+    /// Must be called before the start.
     pub fn set_memory_budget(&self, size: u64) -> Result<(), Error> {
         self.before_start(|settings| settings.set_memory_budget(size))
     }
 
-    /// Returns the place for addresses of other servers, which this node asks while it is a spare.
+    /// Returns the handle through which the caller passes the addresses of other servers to the node. The
+    /// node needs these addresses when its log cannot be relied on, for example while it is a spare and
+    /// receives no entries.
     pub fn hints(&self) -> Hints {
         self.hints.clone()
     }
 
-    /// Enables role management: whenever this node is the leader, it assigns roles to all servers. Can be
-    /// called at any time. [`RawNode::handover`] disables it.
+    /// Enables role management: whenever this node is the leader, it promotes and demotes servers to maintain
+    /// the target numbers of voters and stand-bys. Can be called at any time. [`RawNode::handover`] disables
+    /// role management.
     pub fn enable_role_management(&self) -> Result<(), Error> {
         self.roles.enable();
         Ok(())
     }
 
-    /// Transfers leadership and the role of this server to other servers, if there are any. Should be called
-    /// before [`RawNode::stop`]. Returns within [`config::HANDOVER_WAIT_MS`]; an error says what could not be
-    /// transferred.
+    /// Transfers this server's leadership and its role to other servers, if there are any. Call this before
+    /// [`RawNode::stop`], so that the stop does not disturb the cluster.
+    ///
+    /// Returns within [`config::HANDOVER_WAIT_MS`]. An error says which duty could not be transferred.
     pub fn handover(&self) -> Result<(), Error> {
-        // The lock is released before waiting, so that the node can be stopped meanwhile.
+        // Release the lock before waiting, so that another thread can stop the node during the handover.
         let end = match &self.lifecycle.lock().stage {
             Stage::Running(running) => running.hand_over(),
             Stage::Created(_) | Stage::Stopped => return Err(Error::misuse("the node is not running")),
@@ -567,7 +682,8 @@ impl RawNode {
             .map_err(Error::failed)
     }
 
-    /// Overwrites the configuration of the cluster in the log of this node, which must not be running.
+    /// Forces a new cluster configuration into the log of this node, to recover from the loss of a quorum.
+    /// The node must not be running.
     pub fn recover(&self, configuration: &Configuration) -> Result<(), Error> {
         let _signal = FileSizeSignalBlock::begin();
         let lifecycle = self.lifecycle.lock();
@@ -581,19 +697,21 @@ impl RawNode {
         Ok(())
     }
 
-    /// Returns the record of the id of the cluster that is on disk.
+    /// Reads the record of the cluster id from the data directory. Returns `None` if the directory has no
+    /// record.
     pub fn id_record(&self) -> Result<Option<IdRecord>, Error> {
         store::IdFile::read_in(self.directory.path()).map_err(Error::failed)
     }
 
-    /// Replaces that record in a directory without a log, which an earlier cluster may have left there.
+    /// Replaces the record of the cluster id, or removes the record for `None`. This is meant for a directory
+    /// without a log, in which an earlier cluster may have left its record.
     pub fn set_id_record(&self, record: Option<&IdRecord>) -> Result<(), Error> {
         let directory = self.directory.lock()?;
         let file = directory.id_file();
         record.map_or_else(|| file.remove(), |record| file.write(record)).map_err(Error::failed)
     }
 
-    /// Returns the index and term of the last log entry on disk. An error if the node was started.
+    /// Returns the index and term of the last log entry on disk. Fails if the node has been started.
     pub fn last_entry(&self) -> Result<(u64, u64), Error> {
         let _signal = FileSizeSignalBlock::begin();
         let lifecycle = self.lifecycle.lock();
@@ -604,16 +722,18 @@ impl RawNode {
         Ok((index.0, term.0))
     }
 
-    /// Locks and loads the directory, starts the threads, and returns when the node accepts connections.
-    /// Blocks, but may be called inside an async runtime, as may all other methods.
+    /// Locks and loads the data directory, starts the threads, and returns once the node accepts connections.
+    ///
+    /// This method blocks. Like all other methods, it may nevertheless be called from inside an async
+    /// runtime.
     pub fn start(&self) -> Result<(), Error> {
-        // All threads of the node inherit this.
+        // All threads of the node inherit this signal mask.
         let _signal = FileSizeSignalBlock::begin();
         let mut lifecycle = self.lifecycle.lock();
         let lifecycle = &mut *lifecycle;
         let socket = match &mut lifecycle.stage {
             Stage::Created(socket) => socket.take(),
-            // C returns this error because it locks the directory again.
+            // C dqlite returns this error for a second start, because it tries to lock the directory again.
             Stage::Running(_) => return Err(store::Error::Locked.into()),
             Stage::Stopped => {
                 return Err(Error::misuse("a node can be started only once: create a new one"));
@@ -642,7 +762,7 @@ impl RawNode {
         }
     }
 
-    /// Returns the problems that the start has found. Empty unless the node is running.
+    /// Returns the problems that were found during the start. The list is empty unless the node is running.
     pub fn warnings(&self) -> Vec<Warning> {
         match &self.lifecycle.lock().stage {
             Stage::Running(running) => running.warnings().to_vec(),
@@ -650,7 +770,8 @@ impl RawNode {
         }
     }
 
-    /// Writes the urgent ones to standard error, unless the program keeps a log, which has them.
+    /// Writes the urgent [warnings](RawNode::warnings) to standard error. Does nothing if logging is enabled
+    /// for warnings, because the log already contains them.
     pub fn tell_urgent_warnings(&self) {
         if !tracing::enabled!(tracing::Level::WARN) {
             let urgent = self.warnings().into_iter().filter(|warning| warning.is_urgent);
@@ -658,7 +779,8 @@ impl RawNode {
         }
     }
 
-    /// Returns an observer of the running node, or `None` if it is not running.
+    /// Returns a handle for watching the node's leader, roles and faults, or `None` if the node is not
+    /// running.
     pub fn observe(&self) -> Option<Observer> {
         match &self.lifecycle.lock().stage {
             Stage::Running(running) => Some(running.observe()),
@@ -666,9 +788,10 @@ impl RawNode {
         }
     }
 
-    /// Checks that this process has started the node, if any has. A process that was forked later has none of
-    /// its threads, and the locks that they held are never released. Every other method may block for ever
-    /// there.
+    /// Fails if the node was started by another process, of which the current process is a fork.
+    ///
+    /// A forked child has none of the node's threads, so the locks that these threads held at the fork are
+    /// never released. In such a child, every other method may block forever.
     pub fn check_process(&self) -> Result<(), Error> {
         match self.process.load(Ordering::Relaxed) {
             0 => Ok(()),
@@ -677,8 +800,8 @@ impl RawNode {
         }
     }
 
-    /// Closes all connections and the log, and ends the threads. After [`config::STOP_TIMEOUT_MS`], returns
-    /// an error that says what is still running.
+    /// Closes all connections and the log, and stops the threads. If this takes longer than
+    /// [`config::STOP_TIMEOUT_MS`], returns an error that says what is still running.
     pub fn stop(&self) -> Result<(), Error> {
         self.check_process()?;
         let mut lifecycle = self.lifecycle.lock();
@@ -701,11 +824,11 @@ impl RawNode {
 impl Drop for RawNode {
     fn drop(&mut self) {
         if self.check_process().is_err() {
-            // The threads do not exist in this process, so joining them would block for ever.
+            // This process is a fork and does not have the threads, so joining them would block forever.
             std::mem::forget(std::mem::replace(&mut self.lifecycle.get_mut().stage, Stage::Stopped));
             return;
         }
-        // Nobody can receive the error. A node that is not running returns one, too.
+        // `drop` cannot report an error. Besides, `stop` also fails if the node simply is not running.
         let _ = self.stop();
     }
 }
@@ -726,8 +849,11 @@ impl Lifecycle {
     }
 }
 
-/// Checks that the system provides random numbers, without which the hash tables of the standard library
-/// panic. If a sandbox or an old kernel lacks the system call, the standard library uses another source.
+/// Checks that the system provides random numbers, because the hash tables of the standard library panic
+/// without them.
+///
+/// It is no error if a sandbox forbids `getrandom` or an old kernel lacks it, because the standard library
+/// then uses another source.
 fn check_random_numbers() -> Result<(), Error> {
     use rustix::io::Errno;
     match rustix::rand::getrandom(&mut [0; 1], rustix::rand::GetRandomFlags::empty()) {

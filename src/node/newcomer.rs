@@ -1,6 +1,14 @@
-//! Server that has started beside a [foreign log](ForeignLog). No connection of another server reaches the
-//! Raft thread before that log is set aside, so two logs are never merged. That happens when a server
-//! connects whose cluster has this one, with its id and address.
+//! Keeps a node out of Raft until it has set aside a log that belongs to a cluster without this server.
+//!
+//! A data directory may contain a log in which no configuration has this server's id, for example after a
+//! first run under another id (a [`ForeignLog`]). The node then starts like a new, empty server. It must not
+//! append a leader's entries to the old files, because that would merge two unrelated logs. But it must not
+//! move the files at once either: the id may be a typing error, and the log may be the only copy of the data.
+//!
+//! So the task in this module intercepts all connections from other servers before they reach the Raft
+//! thread. It asks each connecting server for its configuration. Once a configuration contains this server,
+//! with its id and its address, a cluster has really added this server. The task then moves the old log into
+//! a subdirectory, and from then on forwards all connections to the Raft thread.
 
 use super::membership::probe::Probe;
 use super::raft_thread::inbound::Inbound;
@@ -8,7 +16,10 @@ use super::shared::Shared;
 use crate::store::ForeignLog;
 use tokio::sync::mpsc::{Receiver, Sender};
 
-/// Passes the `visitors` on to the Raft thread once the log is set aside, which `on_empty` is told first.
+/// Drops incoming server connections (`visitors`) until one comes from a cluster that has added this server.
+/// Then sets `log` aside, calls `on_empty`, and forwards that connection and all later ones to `raft`.
+///
+/// If the log cannot be set aside, the node halts.
 pub async fn await_cluster(
     shared: Shared,
     log: ForeignLog,

@@ -1,11 +1,17 @@
-//! Running node and its threads. It holds the lock of the data directory until it has stopped.
+//! Starts the threads and background tasks of a node, and owns them until the node stops.
 //!
-//! ```text
-//! dqlite/raft      consensus and application of committed entries (`driver`)
-//! dqlite/disk      log and metadata            dqlite/snap     snapshot files      (two of the store's four)
-//! dqlite/client-N  client connections, including their SQL statements
-//! dqlite/restore   installation of a leader's snapshot
-//! ```
+//! `RawNode::start` calls [`Running::start`], which connects all parts of the node in this order:
+//!
+//! 1. It creates the tokio runtime that serves clients (threads `dqlite/client-N`).
+//! 2. It locks and loads the data directory. The lock is held until the node has stopped.
+//! 3. It starts the four threads of the storage layer, which read and write the log and the snapshots.
+//! 4. It starts the thread `dqlite/raft`, which runs consensus and applies committed entries, and its helper
+//!    `dqlite/restore`, which processes snapshots received from a leader.
+//! 5. It spawns the background tasks, such as role management and the return of freed memory.
+//! 6. It begins to accept connections.
+//!
+//! Accepting comes last, so that no client is served by a node whose start may still fail. The [parent
+//! module](super) describes every thread, and [`stopping`](super::stopping) stops them.
 
 use super::exposure;
 use super::fault::Fence;
@@ -57,21 +63,23 @@ use tokio::runtime::{self, Runtime};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-/// Number of threads of a node that serve no clients: `disk`, `segments`, `snap`, `read`, `raft`, `restore`,
-/// one that stops the node, the client worker in reserve, and the thread that the client runtime always has
-/// beside its workers.
+/// Number of threads that a node needs besides its client workers: `disk`, `segments`, `snap`, `read`,
+/// `raft`, `restore`, the thread that stops the node, the client worker that is kept in reserve, and the
+/// blocking thread of [`occupy_thread`].
 const OWN_THREADS: usize = 9;
-/// Time after which the Raft thread's runtime ends an idle blocking thread, in seconds: practically never. If
-/// the system refuses a new thread, work can wait for an existing one; without any, the runtime would panic.
+/// Idle time in seconds after which the Raft thread's runtime would terminate a blocking thread: practically
+/// never. If the system refuses a new thread, tokio queues the work for an existing blocking thread, but
+/// panics if there is none.
 const RESTORE_THREAD_KEPT_S: u64 = u32::MAX as u64;
-/// Number of additional threads for blocking work: receiving snapshots, and connect functions of the host
-/// program.
+/// Number of additional threads for blocking work: receiving snapshots, and calling the host application's
+/// connect function.
 const BLOCKING_THREADS_MAX: usize = if crate::config::SHORT_ADDRESSES { 8 } else { 64 };
-/// Least log that a follower gets as a difference instead, in bytes. A difference ends the read transactions
-/// of the follower and replaces its log, which a short absence is not worth.
+/// Smallest lag, in bytes of log, at which a follower may catch up by difference (a snapshot transfer of only
+/// the differing pages) instead of receiving the entries. Such a transfer aborts the follower's read
+/// transactions and replaces its log, which is not worthwhile after a short absence.
 const DIFFERENCE_LOG_BYTES_MIN: u64 = 8 << 20;
 
-/// Threads of a running node. Must be stopped with [`Running::stop`] before it is dropped.
+/// Threads and tasks of a running node. Must be stopped with [`Running::stop`] before it is dropped.
 pub struct Running {
     statements: StatementsGuard,
     resources: Arc<Resources>,
@@ -82,8 +90,9 @@ pub struct Running {
     stop_timeout: Duration,
 }
 
-/// Guard that ends all statements and releases the client thread in reserve when it is dropped, also by a
-/// panic. It must be dropped before the client runtime, which would wait for that thread for ever.
+/// Guard that interrupts all statements and releases the reserve client thread when it is dropped, even
+/// during a panic. The guard must be dropped before the client runtime, which would otherwise wait for the
+/// reserve thread forever.
 struct StatementsGuard(Arc<Resources>);
 
 impl Drop for StatementsGuard {
@@ -93,7 +102,8 @@ impl Drop for StatementsGuard {
 }
 
 impl Running {
-    /// Starts the threads of `node`. Accepts clients only after everything that can fail has succeeded.
+    /// Loads the data directory and starts the threads of `node`. Accepts clients only after every step that
+    /// can fail has succeeded.
     pub fn start(
         node: &RawNode,
         settings: &Settings,
@@ -116,7 +126,8 @@ impl Running {
         let loading =
             Loading { node, settings, socket, connect: &connect, clients: &clients, records: &records };
         let Opened { mut directory, mut loaded, listener, warning } = loading.open()?;
-        // A server that keeps a list of its cluster has its id from the same directory.
+        // A server that stores a list of its cluster's servers reads its id from the same data directory, so
+        // its id cannot be a mistake. Only other servers are checked for a foreign log.
         let has_list = !node.hints.all_addresses().is_empty();
         let foreign = if has_list { None } else { directory.disown(node.id, &mut loaded)? };
         exposure::watch(&node.address, settings.tls.clone(), &directory, &clients, records.clone());
@@ -172,17 +183,18 @@ impl Running {
         Ok(Running { statements, resources, handover, observer, warnings, shutdown, stop_timeout })
     }
 
-    /// Returns the problems that the start has found.
+    /// Returns the problems that were found during the start.
     pub fn warnings(&self) -> &[Warning] {
         &self.warnings
     }
 
-    /// Returns an observer of the node.
+    /// Returns a handle for watching the node's leader, roles and faults.
     pub fn observe(&self) -> Observer {
         self.observer.clone()
     }
 
-    /// Starts a handover, which is cancelled when the node stops.
+    /// Spawns a task that hands this server's leadership and role over to other servers, and returns a handle
+    /// on which the caller can wait for the result. Stopping the node cancels the task.
     pub fn hand_over(&self) -> Arc<ThreadEnd<Result<(), String>>> {
         let (end, guard) = ThreadEnd::with_guard();
         let handover = self.handover.clone();
@@ -190,11 +202,12 @@ impl Running {
         end
     }
 
-    /// Lets page clients finish writing, and stops the node: see [`Shutdown`].
+    /// Gives page clients up to a third of the stop timeout to finish their write transactions, and then
+    /// stops the node. See [`Shutdown`].
     pub fn stop(self) -> Result<(), Error> {
         let mut pause = None;
         let mut timeout = self.stop_timeout;
-        // The node must stop even if this panics, as it does when the clock fails.
+        // The node must stop even if this step panics, as `Instant::now` does when the system clock fails.
         self.shutdown.fence.guard("of the caller", || {
             let begin = Instant::now();
             pause = Some(self.resources.leadership.page_locks.drain_blocking(timeout / 3));
@@ -207,7 +220,7 @@ impl Running {
     }
 }
 
-/// Checks that the system allows the threads of a node.
+/// Checks that the system allows as many additional threads as the node needs.
 fn check_threads(settings: &Settings) -> Result<(), Error> {
     let threads = settings.client_threads.clamp(1, CLIENT_THREADS_MAX) as usize + OWN_THREADS;
     threads::check_available(threads).map_err(|e| {
@@ -216,7 +229,7 @@ fn check_threads(settings: &Settings) -> Result<(), Error> {
     })
 }
 
-/// Creates the published state of the cluster, with the id that the directory has.
+/// Creates the node's [`Membership`], with the cluster id that is stored in `id_file`, if there is one.
 fn membership(node: &RawNode, id_file: Option<&store::IdFile>) -> Result<Arc<Membership>, Error> {
     let own = Peer { id: node.id, address: node.address.clone() };
     let membership = Membership::new(own).with_hints(node.hints());
@@ -224,7 +237,8 @@ fn membership(node: &RawNode, id_file: Option<&store::IdFile>) -> Result<Arc<Mem
     Ok(Arc::new(membership))
 }
 
-/// Answers HTTP requests, if there is a socket for them. The node is not ready before its Raft thread runs.
+/// Starts the HTTP endpoint for metrics and health checks, if a socket was bound for it. The endpoint reports
+/// "not ready" until the Raft thread runs.
 fn answer_http(clients: &Runtime, socket: Option<&BoundSocket>, monitor: Monitor) -> Result<(), Error> {
     if let Some(socket) = socket {
         let listener = listen(clients, socket)?;
@@ -257,7 +271,8 @@ fn add_tables(node: &RawNode, shared: &Shared) -> Monitor {
     Monitor { sources, tables: resources.tables().to_vec() }
 }
 
-/// Divides the memory budget, and starts the tasks that keep the memory of the process small.
+/// Divides the memory budget equally between buffers and SQLite's heap, and starts the tasks that keep the
+/// memory use of the process low.
 fn manage_memory(node: &RawNode, settings: &Settings, clients: &Runtime, shared: &Shared) {
     let Shared { resources, fence, .. } = shared;
     let half = settings.memory_budget.map(|budget| budget / 2);
@@ -265,7 +280,8 @@ fn manage_memory(node: &RawNode, settings: &Settings, clients: &Runtime, shared:
     if let Some(half) = half {
         crate::sqlite::limit_heap(half);
     }
-    // Without a budget, the overdraft must fit into the limit that SQLite has anyway.
+    // Without a budget, SQLite's own heap limit still applies. Stay a quarter below that limit, so that
+    // clients have room to overdraw the pool.
     let heap_limit = half.or_else(|| crate::sqlite::heap_limit().map(|limit| limit / 4 * 3));
     node.vfs.memory_budget().set_heap_limit(heap_limit.unwrap_or(u64::MAX));
     clients.spawn(super::memory_pressure::relieve(node.vfs.memory_budget().clone(), shared.records.clone()));
@@ -280,7 +296,8 @@ fn manage_memory(node: &RawNode, settings: &Settings, clients: &Runtime, shared:
     }
 }
 
-/// Starts the task that brings large transactions into the log. Its panic fences the node.
+/// Starts the task that stages large transactions, that is, proposes each of them as several log entries. If
+/// that task panics, the node halts.
 fn stage_transactions(node: &RawNode, clients: &Runtime, shared: &Shared) {
     node.vfs.transaction_limits().set_directory(node.directory.path().to_owned());
     let asker = shared.for_task();
@@ -295,7 +312,8 @@ fn stage_transactions(node: &RawNode, clients: &Runtime, shared: &Shared) {
     });
 }
 
-/// Starts the task for role management, and creates the handover that disables it.
+/// Starts the task for role management. Returns the [`Handover`], which shares that task's settings so that
+/// it can disable the task.
 fn manage_roles(node: &RawNode, clients: &Runtime, shared: Shared) -> Arc<Handover> {
     let settings = node.roles.clone();
     let poller = Poller::new(node.id, shared.connect.clone(), node.metadata.clone());
@@ -312,13 +330,14 @@ struct Queues {
     orders: mpsc::Receiver<Order>,
     log: LogSource,
     visitors: mpsc::Receiver<Inbound>,
-    /// Log that must be set aside before the first visitor.
+    /// Log of another cluster, which must be set aside before the first connection in `visitors` reaches the
+    /// Raft thread.
     foreign: Option<store::ForeignLog>,
     stop: oneshot::Receiver<()>,
 }
 
-/// Starts the disk threads. Returns the driver that owns them, and the spools, which store incoming snapshots
-/// in files.
+/// Starts the threads of the store, and builds the [`Driver`] of the Raft thread, which owns the store. Also
+/// returns the spools, which write incoming snapshots to temporary files.
 fn start_store(
     node: &RawNode,
     settings: &Settings,
@@ -333,7 +352,7 @@ fn start_store(
     let own = membership.own();
     let runtime = clients.handle();
     let (peer_reports, peers) = mpsc::unbounded_channel();
-    // Sending fails only after the Raft thread has ended, when the events have no effect.
+    // Sending fails only after the Raft thread has exited, when the events would have no effect anyway.
     let report_peer = Arc::new(move |event| peer_reports.send(event).unwrap_or(()));
     let founder = FounderCheck::new(
         own.clone(),
@@ -396,7 +415,7 @@ fn start_raft(
     let (ready, started) = oneshot::channel();
     let thread = std::thread::Builder::new().name("dqlite/raft".into()).spawn(move || {
         fence.guard("dqlite/raft", move || raft_thread(driver, loaded, &settings, ready));
-        // Clients must not wait for a thread that has ended, for whatever reason.
+        // Whatever made this thread exit, clients must not keep waiting for it.
         leadership.end();
     });
     let thread = thread.map_err(|e| Error::failed(format!("cannot start the raft thread: {e}")))?;
@@ -410,11 +429,13 @@ fn start_raft(
     }
 }
 
-/// Returns the callback of the store, and the queue in which it passes events to the Raft thread.
+/// Returns the callback through which the store reports its events, and the queue in which the Raft thread
+/// receives them. The callback sends the `held` messages that waited for a write, and wakes the Raft thread
+/// only if necessary.
 fn store_reports(held: Arc<HeldMessages<Held>>) -> (store::OnEvent, mpsc::UnboundedReceiver<store::Event>) {
     let (events, store_events) = mpsc::unbounded_channel();
-    // Sending fails only if the Raft thread has ended because of a fault. Without a fault, the Raft thread
-    // outlives the disk threads.
+    // Sending fails only if the Raft thread has exited because of a fault. Without a fault, the Raft thread
+    // outlives the store's threads.
     let report = Box::new(move |event: store::Event| {
         if held.report(&event, Held::send) {
             drop(events.send(event));
@@ -449,8 +470,9 @@ fn raft_thread(
     }
 }
 
-/// Creates the runtime of the Raft thread, and the thread that installs snapshots. The runtime keeps this
-/// second thread even when it is idle: see [`RESTORE_THREAD_KEPT_S`].
+/// Creates the single-threaded runtime of the Raft thread, and starts its blocking thread `dqlite/restore`,
+/// which processes snapshots. The runtime keeps that thread even when it is idle: see
+/// [`RESTORE_THREAD_KEPT_S`].
 fn raft_runtime() -> std::io::Result<Runtime> {
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
@@ -461,8 +483,8 @@ fn raft_runtime() -> std::io::Result<Runtime> {
     Ok(runtime)
 }
 
-/// Returns the seed for random election timeouts. Without random numbers from the system, this is the process
-/// id.
+/// Returns the seed for the random election timeouts. Falls back to the process id if the system provides no
+/// random numbers.
 fn seed() -> u64 {
     let mut seed = [0; 8];
     let filled = rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty());
@@ -484,7 +506,8 @@ fn core_options(node: &RawNode, settings: &Settings) -> Options {
     }
 }
 
-/// Creates the runtime for clients, with `threads` workers and another one in reserve.
+/// Creates the runtime that serves clients. It has `threads` workers, and one more that is kept in reserve in
+/// case all others are blocked in SQLite.
 fn client_runtime(threads: u32, group: &Arc<db::ProposalGroup>) -> std::io::Result<Runtime> {
     let number = AtomicUsize::new(0);
     let sleeping = group.clone();
@@ -502,8 +525,8 @@ fn client_runtime(threads: u32, group: &Arc<db::ProposalGroup>) -> std::io::Resu
         .build()
 }
 
-/// Keeps a blocking thread of the runtime busy until the result is dropped. If the system refuses a new
-/// thread, the runtime panics unless it already has a blocking thread.
+/// Occupies one blocking thread of the runtime until the returned sender is dropped. If the system refuses a
+/// new thread, tokio panics unless the runtime already has a blocking thread.
 fn occupy_thread(clients: &Runtime) -> oneshot::Sender<()> {
     let (release, released) = oneshot::channel();
     clients.spawn_blocking(move || drop(released.blocking_recv()));
@@ -571,7 +594,8 @@ async fn accept_clients(
     sessions.shutdown().await;
 }
 
-/// Serves a client if it completes the TLS handshake with an accepted certificate before the timeout.
+/// Serves a client once it has completed the TLS handshake in time and with an accepted certificate.
+/// Otherwise drops the connection.
 async fn serve_encrypted(handshake: Handshake, memory: RequestMemory, room: Room, gateway: Gateway) {
     if let Some((stream, grant)) = handshake.complete().await {
         gateway::serve_granted(Client::new(stream, memory), grant, room, gateway).await;

@@ -1,4 +1,9 @@
-//! Settings of a node, with the limits of the C API.
+//! Defines the options of a node, with their defaults and their valid ranges.
+//!
+//! [`Settings`] holds the options that are fixed when the node starts, such as Raft's timeouts and the
+//! snapshot policy. [`LiveSettings`] holds the initial values of the options that can also be changed while
+//! the node runs. The C API and the Rust API both use the checks in this module, so they accept the same
+//! values and report the same errors.
 
 use super::roles::manager::RoleSettings;
 use super::roles::rules::Metadata;
@@ -12,15 +17,17 @@ use crate::wire::role::Role;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Rule for the first configuration of a node whose directory has no log.
+/// Determines whether a node whose data directory has no log bootstraps a new cluster, and with which first
+/// configuration.
 #[derive(Debug, Clone, Default)]
 pub enum Bootstrap {
-    /// A node with a bootstrap id founds a cluster alone, as in C. Others wait for a leader.
+    /// A node with one of the [`config::BOOTSTRAP_IDS`] bootstraps a cluster in which it is the only server,
+    /// as in C dqlite. A node with any other id waits for a leader to contact it.
     #[default]
     ById,
-    /// The node waits for a leader, whatever its id.
+    /// The node waits for a leader to contact it, whatever its id.
     Never,
-    /// The node founds a cluster with this configuration. It must never have voted under its id.
+    /// The node bootstraps a cluster with this configuration. The server must never have voted under its id.
     With(Configuration),
 }
 
@@ -32,7 +39,8 @@ impl Bootstrap {
         Bootstrap::With(Configuration { servers: servers.collect() })
     }
 
-    /// Returns the first configuration of the server with this id and address, if it has one.
+    /// Returns the configuration with which the server with this id and address bootstraps, or `None` if the
+    /// server waits for a leader.
     pub(super) fn configuration(&self, id: ServerId, address: &str) -> Option<Configuration> {
         match self {
             Bootstrap::ById if config::BOOTSTRAP_IDS.contains(&id.0) => {
@@ -45,46 +53,52 @@ impl Bootstrap {
     }
 }
 
-/// Settings that take effect when the node starts.
+/// Options that are read once, when the node starts.
 #[derive(Clone)]
 pub struct Settings {
     /// Election timeout in milliseconds.
     pub election_timeout_ms: u64,
     /// Time between two heartbeats, in milliseconds.
     pub heartbeat_timeout_ms: u64,
-    /// Whether the application has derived these two from a network latency.
+    /// Whether the host application has set a network latency, from which the two timeouts above were
+    /// derived.
     pub has_network_latency: bool,
-    /// Whether a silent leader is replaced before the election timeout, unless there is a network latency.
+    /// Whether followers replace a silent leader before the election timeout. Ignored if
+    /// `has_network_latency` is set.
     pub quick_failover: bool,
-    /// Whether the first campaign comes after [`config::START_CAMPAIGN_DELAY_MS`], with quick retries.
+    /// Whether the node campaigns [`config::START_CAMPAIGN_DELAY_MS`] after its start, with quick retries,
+    /// instead of waiting for an election timeout.
     pub campaigns_at_start: bool,
     /// Number of log entries between two snapshots.
     pub snapshot_threshold: u64,
     /// Number of log entries that remain before a snapshot, for followers that are behind.
     pub snapshot_trailing: u64,
-    /// Rule for the number of trailing entries.
+    /// Rule that determines how many entries before a snapshot remain in the log.
     pub trailing_strategy: TrailingStrategy,
-    /// Number of worker threads of the client runtime.
+    /// Number of worker threads that serve clients.
     pub client_threads: u32,
-    /// Size of an open segment in bytes.
+    /// Size of a new log segment file, in bytes.
     pub segment_size: usize,
     /// Longest time for which [`super::RawNode::stop`] waits.
     pub stop_timeout: Duration,
-    /// Whether a start may set damaged files aside.
+    /// Whether a start may move damaged files aside and continue without them.
     pub auto_recovery: AutoRecovery,
-    /// Time within which the scrub finds a damaged file; zero turns it off.
+    /// Time within which the scrub, which rereads the stored files, finds a damaged file. Zero disables the
+    /// scrub.
     pub scrub_period: Duration,
-    /// Whether large transactions are written in pieces, if the application has said so.
+    /// Whether large transactions are staged, that is, replicated as several log entries. With `None`, they
+    /// are staged only if there is a memory budget.
     pub staging: Option<bool>,
-    /// Whether pages that no transaction in flight needs are in a file instead of in memory.
+    /// Whether pages that no running transaction needs are kept in a scratch file instead of in memory.
     pub disk_mode: bool,
-    /// Whether page clients get read leases.
+    /// Whether the node grants read leases, which let page clients read from their caches without asking the
+    /// leader.
     pub read_leases: bool,
-    /// Memory that the work of all clients may take, in bytes.
+    /// Limit on the memory that all clients together can make the node allocate, in bytes.
     pub memory_budget: Option<u64>,
-    /// Certificate of the node; `None` if it does not encrypt.
+    /// Certificates and key of the node, or `None` if the node does not use TLS.
     pub tls: Option<Arc<Tls>>,
-    /// Rule for the first configuration.
+    /// Whether and how the node bootstraps a cluster if its directory has no log.
     pub bootstrap: Bootstrap,
 }
 
@@ -114,26 +128,27 @@ impl Default for Settings {
     }
 }
 
-/// First values of the settings that the C API can also change while the node runs.
+/// Initial values of the options that the C API can also change while the node runs.
 #[derive(Debug, Clone)]
 pub struct LiveSettings {
-    /// Whether the node assigns roles while it is the leader.
+    /// Whether the node promotes and demotes servers while it is the leader.
     pub manages_roles: bool,
-    /// Number of voters that role management aims at.
+    /// Number of voters that role management tries to maintain.
     pub voters: u32,
-    /// Number of stand-bys that role management aims at.
+    /// Number of stand-bys that role management tries to maintain.
     pub standbys: u32,
-    /// Failure domain and weight.
+    /// Failure domain and weight, by which role management ranks this server.
     pub metadata: Metadata,
     /// Whether snapshots are compressed.
     pub compression: bool,
-    /// Time for which a write waits for the transaction of another client.
+    /// Time for which a write waits for another client's transaction to finish.
     pub busy_timeout_ms: u32,
-    /// Time without a request after which an open transaction is rolled back; 0 means no limit.
+    /// Time for which a client may stay idle in an open transaction before the transaction is rolled back. 0
+    /// means no limit.
     pub transaction_timeout_ms: u32,
-    /// Time after which a request is reported as slow; 0 means never.
+    /// Duration above which a request is reported as slow. 0 disables the reports.
     pub slow_request_ms: u32,
-    /// Whether operators must not see the SQL text of requests.
+    /// Whether the SQL text of requests is hidden from operators.
     pub hides_sql: bool,
 }
 
@@ -154,7 +169,7 @@ impl Default for LiveSettings {
 }
 
 impl LiveSettings {
-    /// Returns the values that sessions read.
+    /// Converts the timeouts and `hides_sql` to the shared form that sessions read.
     pub(super) fn timeouts(&self) -> Timeouts {
         let timeouts = Timeouts::default();
         timeouts.set_busy_ms(self.busy_timeout_ms);
@@ -164,7 +179,7 @@ impl LiveSettings {
         timeouts
     }
 
-    /// Returns the values that role management reads.
+    /// Converts the role options to the shared form that role management reads.
     pub(super) fn roles(&self) -> RoleSettings {
         let roles = RoleSettings::default();
         if self.manages_roles {
@@ -204,14 +219,15 @@ fn default_client_threads() -> u32 {
 }
 
 impl Settings {
-    /// Checks fields that were set without the methods below.
+    /// Validates the snapshot parameters and the memory budget, which callers may have assigned directly
+    /// instead of through the setters.
     pub(super) fn check(&self) -> Result<(), Error> {
         check_snapshot_params(self.snapshot_threshold, self.snapshot_trailing)?;
         check_memory_budget(self.memory_budget.unwrap_or(0))
     }
 
-    /// Derives both timeouts from the network latency between servers: the heartbeat interval is 1.5 times
-    /// and the election timeout 15 times as long.
+    /// Derives Raft's timeouts from the network latency between servers: the heartbeat interval is 1.5 times
+    /// the latency, and the election timeout 15 times.
     pub fn set_network_latency_ms(&mut self, latency_ms: u64) -> Result<(), Error> {
         if !(1..=config::NETWORK_LATENCY_MAX_MS).contains(&latency_ms) {
             return Err(Error::misuse(format!(
@@ -225,18 +241,21 @@ impl Settings {
         Ok(())
     }
 
-    /// Whether large transactions are written in pieces. A memory budget counts on that, and C has none.
+    /// Whether large transactions are staged. By default they are staged only if there is a memory budget,
+    /// because the budget relies on staging. C dqlite has no budget and cannot read staged transactions.
     pub(super) fn has_staging(&self) -> bool {
         self.staging.unwrap_or(self.memory_budget.is_some())
     }
 
-    /// Returns the shortest silence after which a leader counts as vanished, if quick failover applies.
+    /// Returns the shortest silence in milliseconds after which followers suspect that the leader has failed,
+    /// or `None` if quick failover is off.
     pub(super) fn quick_timeout_ms(&self) -> Option<u64> {
         (self.quick_failover && !self.has_network_latency).then_some(config::QUICK_TIMEOUT_MS)
     }
 
-    /// Sets when snapshots are taken, and how many entries remain in the log. `trailing` must be at least 4
-    /// and at least `threshold`; otherwise nothing changes.
+    /// Sets the number of log entries between two snapshots (`threshold`), and the number of entries before a
+    /// snapshot that remain in the log (`trailing`). Fails and changes nothing unless `trailing` is at least
+    /// 4 and at least `threshold`.
     pub fn set_snapshot_params(
         &mut self,
         threshold: u32,
@@ -250,15 +269,16 @@ impl Settings {
         Ok(())
     }
 
-    /// Sets the memory budget in bytes, at least [`config::MEMORY_BUDGET_MIN`]. 0 means none.
+    /// Sets the memory budget in bytes, which must be at least [`config::MEMORY_BUDGET_MIN`]. 0 means no
+    /// budget.
     pub fn set_memory_budget(&mut self, size: u64) -> Result<(), Error> {
         check_memory_budget(size)?;
         self.memory_budget = (size > 0).then_some(size);
         Ok(())
     }
 
-    /// Checks a block size in bytes, which must be a power of two from 512 to 256 KiB. It has no other
-    /// effect: C uses it for direct I/O, and this library always writes blocks of 4096 bytes.
+    /// Checks that `size` is a power of two from 512 bytes to 256 KiB, and has no other effect. C dqlite uses
+    /// the block size for direct I/O, but this library always writes blocks of 4096 bytes.
     pub fn set_block_size(&mut self, size: usize) -> Result<(), Error> {
         if !size.is_power_of_two() || !(512..=256 << 10).contains(&size) {
             return Err(Error::failed(format!(

@@ -1,4 +1,9 @@
-//! Parts of a running node with which its tasks work.
+//! Bundles the handles that the background tasks of a running node need.
+//!
+//! A node runs several background tasks, for example to assign roles or to agree on the cluster's id. They
+//! all need the same few things: the databases, the current Raft configuration and leader, a queue to the
+//! Raft thread, and a way to connect to other servers. [`Shared`] holds these handles, is cheap to clone, and
+//! is passed to each task when it is spawned.
 
 use super::fault::Fence;
 use super::membership::Membership;
@@ -13,37 +18,38 @@ use crate::net::connect::Connect;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Parts of a running node with which its tasks work.
+/// Handles to the parts of a running node, for its background tasks.
 #[derive(Clone)]
 pub struct Shared {
-    /// Databases and leadership.
+    /// The databases, and whether this node is the leader.
     pub resources: Arc<Resources>,
-    /// Id, configuration and leader of the cluster.
+    /// Cluster id, configuration and leader of the cluster.
     pub membership: Arc<Membership>,
-    /// Records for the tables about the node.
+    /// Data from which the node's status tables are computed, including its journal of events.
     pub records: Arc<Records>,
-    /// Fence that records a fault.
+    /// Records a fault that halts the node.
     pub fence: Arc<Fence>,
-    /// Orders to the Raft thread.
+    /// Queue for asking the Raft thread to change the configuration or to transfer the leadership.
     pub orders: Orders,
-    /// Access to committed log entries.
+    /// Reads committed log entries through the Raft thread.
     pub log: LogReader,
-    /// Way to connect to other servers.
+    /// Method of connecting to other servers.
     pub connect: Connect,
 }
 
 impl Shared {
-    /// Returns a copy for a task with a limit of its own: see [`Connect::one_at_a_time`].
+    /// Returns a clone for a new task. The clone has its own limit of one running call per address of the
+    /// host application's connect function: see [`Connect::one_at_a_time`].
     pub fn for_task(&self) -> Shared {
         Shared { connect: self.connect.clone().one_at_a_time(), ..self.clone() }
     }
 
-    /// Connects to a server as a client, unless it belongs to another cluster.
+    /// Opens a client connection to the server at `address`. Fails if that server has a different cluster id.
     pub async fn call(&self, address: &str, deadline: Instant) -> Result<Caller, CallError> {
         connect_within(self.membership.lineage(), &self.connect, address, deadline).await
     }
 
-    /// Returns the identity that this node would send now.
+    /// Returns the description of itself that this node would currently send in response to IDENTIFY.
     pub fn identity(&self) -> Identity {
         Identity::of(&self.membership, &self.records)
     }

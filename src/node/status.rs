@@ -1,7 +1,10 @@
-//! State of a running node, as the application may observe it: leader, roles, faults and space on the disk.
+//! Lets the program that embeds a node watch the node's state: the current leader, the servers and their
+//! roles, a nearly full disk, and a fault that has halted the node.
 //!
-//! There is no queue of events. An observer compares the state with the one that it saw last, so a slow
-//! observer delays nothing, uses no memory, and never acts on an old state.
+//! An [`Observer`] waits until something changes, and then returns the current [`Status`]. There is
+//! deliberately no queue of events. The caller compares each status with the previous status that it saw. So
+//! a slow caller never delays the node, builds up no backlog in memory, and never acts on an outdated event.
+//! In return, the caller may miss a state that lasted only briefly.
 
 use super::membership::View;
 use super::report::Records;
@@ -13,17 +16,17 @@ use tokio::sync::watch;
 /// State of a node at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Status {
-    /// Leader, if this node knows one. It may be this node.
+    /// Current leader, if this node knows one. The leader may be this node.
     pub leader: Option<Peer>,
     /// Servers of the configuration, with their roles.
     pub servers: Vec<Server>,
-    /// Whether only the reserved space on the disk is left, so that writes are refused.
+    /// Whether the disk has only its reserved space left, so that writes are refused.
     pub is_space_low: bool,
-    /// Reason why the node has stopped working, if it has.
+    /// Reason why the node has halted, or `None` while it works.
     pub fault: Option<String>,
 }
 
-/// Observer of a running node. It does not keep the node running.
+/// Handle for watching the state of a running node. The handle does not keep the node running.
 #[derive(Clone)]
 pub struct Observer {
     cluster: watch::Receiver<View>,
@@ -33,7 +36,7 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Creates an observer of the node that consists of these parts.
+    /// Creates an observer of the node to which `shared` belongs.
     pub(super) fn new(shared: &Shared) -> Observer {
         Observer {
             cluster: shared.membership.subscribe(),
@@ -43,7 +46,8 @@ impl Observer {
         }
     }
 
-    /// Returns the current state. After the node has stopped, this is its last state.
+    /// Returns the current state, and marks it as seen for [`Observer::changed`]. After the node has stopped,
+    /// returns its last state.
     pub fn status(&mut self) -> Status {
         let View { configuration, leader, .. } = self.cluster.borrow_and_update().clone();
         Status {
@@ -54,24 +58,26 @@ impl Observer {
         }
     }
 
-    /// Returns why the node is not ready, if there is a reason. A change wakes no observer.
+    /// Returns why the node is not ready to serve, or `None` if it is ready. A change of this result does not
+    /// wake [`Observer::changed`].
     pub fn why_not_ready(&self) -> Option<String> {
         let fault = self.fault.borrow().clone();
         fault.or_else(|| self.records.why_not_ready())
     }
 
-    /// Reports a damaged file beside those of the node, with the result of writing it again.
+    /// Reports damage to a file that the caller keeps in the data directory, so that the node's status tables
+    /// show it. `written` is the result of the caller's attempt to rewrite the file.
     pub fn note_rewritten(&self, reason: String, written: Result<(), impl ToString>) {
         self.records.note_rewritten(reason, written.map_err(|error| error.to_string()));
     }
 
-    /// Whether the start has found a cluster that never had another server than this one.
+    /// Whether, when the node started, its cluster had never had any server but this one.
     pub fn has_started_alone(&self) -> bool {
         self.cluster.borrow().has_started_alone
     }
 
     /// Waits for a change since the last call of [`Observer::status`]. Returns false if the node has stopped.
-    /// May be cancelled. Works in every async runtime.
+    /// This method is cancel safe, and works in any async runtime.
     pub async fn changed(&mut self) -> bool {
         let changed = tokio::select! {
             changed = self.cluster.changed() => changed,

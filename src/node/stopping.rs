@@ -1,13 +1,18 @@
-//! Shutdown of a running node.
+//! Stops the threads of a running node in order, without letting the caller hang.
 //!
-//! It runs on its own thread, because a caller inside another async runtime must not block on this one. Some
-//! operations cannot be interrupted: a connect function of the application, a single instruction of SQLite,
-//! and a system call on a disk that does not respond. So the caller waits for a limited time, and the error
-//! says what is still running.
+//! A stop closes the client sessions, then lets the Raft thread close the log, and finally shuts down the
+//! tokio runtime that served the clients. Three kinds of operation cannot be interrupted and could delay
+//! these steps indefinitely: a connect function supplied by the program that embeds the node, a single
+//! instruction of SQLite's virtual machine, and a system call on a disk that does not respond. Also, tokio
+//! does not allow a caller inside another async runtime to block on ours.
 //!
-//! The thread owns everything that the remaining operations need, and frees it when they end. The directory
-//! is unlocked as soon as the log is closed. A statement that does not end cannot delay this, because the
-//! Raft thread accepts no transactions any more.
+//! So the steps run on a thread of their own, `dqlite/stop`, and the caller waits for that thread with a
+//! timeout (10 s by default). After the timeout, the caller gets an error that says what is still running.
+//!
+//! It is safe to leave the thread behind, because it owns everything that the remaining operations need, and
+//! frees it when they finish. The data directory is unlocked as soon as the log is closed. A statement that
+//! never finishes does not delay the unlocking: the Raft thread accepts no more transactions, so the
+//! statement cannot reach the log.
 
 use super::fault::Fence;
 use super::threads::{self, ThreadOutcome};
@@ -19,13 +24,14 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
-/// Task that accepts clients.
+/// Handles of the task that accepts connections and owns the client sessions.
 pub struct Accepting {
-    /// Signal to close all sessions.
+    /// Tells the task to stop accepting and to close all sessions.
     pub stop: oneshot::Sender<()>,
-    /// Channel that is closed at the end of the task.
+    /// Channel that disconnects when the task finishes. Unlike `task`, it can be waited for with a timeout
+    /// outside a runtime.
     pub ended: Receiver<()>,
-    /// Handle of the task.
+    /// Join handle of the task, which shows whether the task has panicked.
     pub task: tokio::task::JoinHandle<()>,
 }
 
@@ -33,32 +39,34 @@ pub struct Accepting {
 pub struct Shutdown {
     /// Task that owns the sessions.
     pub accepting: Accepting,
-    /// Signal for the Raft thread to close the log.
+    /// Tells the Raft thread to close the log and exit.
     pub stop_raft: oneshot::Sender<()>,
-    /// Raft thread.
+    /// Join handle of the Raft thread.
     pub raft: JoinHandle<()>,
-    /// Signal for the thread that `clients` has in addition to its workers.
+    /// Dropping this sender releases the blocking thread that `clients` keeps besides its workers.
     pub spare_thread: oneshot::Sender<()>,
-    /// Runtime of the sessions and of the connections to other servers.
+    /// Runtime that serves the sessions and opens connections to other servers.
     pub clients: Runtime,
-    /// Reason why the node was fenced, if it was.
+    /// Holds the reason why the node has halted, if it has.
     pub fence: Arc<Fence>,
 }
 
-/// Runtime of the clients during a start. If that fails, it is ended within a time limit, because a connect
-/// function of the application may wait until the start has returned.
+/// Owns the client runtime while a node starts.
+///
+/// If the start fails, dropping this value shuts the runtime down with a timeout. A plain drop could
+/// deadlock, because the host application's connect function may block until the start has returned.
 pub struct Starting {
     clients: Option<Runtime>,
     timeout: Duration,
 }
 
 impl Starting {
-    /// Takes the runtime.
+    /// Takes ownership of the runtime. `timeout` limits the shutdown after a failed start.
     pub fn new(clients: Runtime, timeout: Duration) -> Starting {
         Starting { clients: Some(clients), timeout }
     }
 
-    /// Returns the runtime of a node that has started.
+    /// Releases the runtime after a successful start.
     pub fn into_runtime(mut self) -> Runtime {
         self.clients.take().expect("only the end of the value takes it")
     }
@@ -80,7 +88,7 @@ impl Drop for Starting {
     }
 }
 
-/// Progress of a shutdown.
+/// Progress of a shutdown, from which the caller learns what is stuck when the timeout expires.
 #[derive(Default)]
 struct Progress {
     sessions_remain: AtomicBool,
@@ -88,7 +96,7 @@ struct Progress {
 }
 
 impl Progress {
-    /// Returns the operation that the shutdown is waiting for.
+    /// Describes the operation for which the shutdown is waiting.
     fn pending_operation(&self) -> &'static str {
         if !self.log_is_closed.load(Ordering::Relaxed) {
             "the disk does not respond, and the directory stays locked until the log is closed"
@@ -101,8 +109,8 @@ impl Progress {
 }
 
 impl Shutdown {
-    /// Stops everything, sessions first. Waits for at most `timeout`; the error says what is still running,
-    /// or why the node was fenced.
+    /// Stops the node, beginning with the sessions, and waits for at most `timeout`. An error says what is
+    /// still running, or why the node had already halted by itself.
     pub fn execute(self, timeout: Duration) -> Result<(), String> {
         let progress = Arc::new(Progress::default());
         let fence = self.fence.clone();
@@ -119,8 +127,9 @@ impl Shutdown {
         fence.reason().map_or(Ok(()), |reason| Err(format!("the node had stopped by itself: {reason}")))
     }
 
-    /// Stops the parts one after the other. Does not wait longer than `sessions_timeout` for sessions,
-    /// because their statements cannot reach the log any more.
+    /// Stops the parts one after the other. Waits at most `sessions_timeout` for the sessions, and then
+    /// closes the log anyway. That is safe, because their statements cannot reach the log once the Raft
+    /// thread has stopped.
     fn run(self, sessions_timeout: Duration, progress: &Progress) {
         // After a fault, the receivers of both signals may not exist any more.
         let _ = self.accepting.stop.send(());

@@ -1,4 +1,16 @@
-//! Threads, which the system may refuse because of a limit for the user, the container or the memory.
+//! Starts and awaits threads without panicking or hanging when the system refuses a thread.
+//!
+//! Creating a thread can fail because of a limit on the user (`ulimit -u`), on the container or on memory. A
+//! tokio runtime that gets no thread panics, or hangs when it is dropped. A node is a library inside another
+//! program, so it must return an error instead. This module has the helpers that the node's start and stop
+//! need for that:
+//!
+//! * [`check_available`] tests, before any runtime is created, that enough threads can be started.
+//! * [`run_outside_runtime`] moves blocking work to a new thread if the caller is an async task.
+//! * [`run_with_timeout`] runs work on a new thread and waits for a limited time, using [`ThreadEnd`]. If the
+//!   thread is refused, the work runs on the caller's thread.
+//!
+//! The [parent module](super) lists all threads of a node.
 
 use parking_lot::{Condvar, Mutex};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -7,13 +19,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io, thread};
 
-/// Number of checks whether ended threads have left the process. The kernel needs microseconds.
+/// Largest number of checks whether the kernel has removed the exited test threads. The kernel needs only
+/// microseconds.
 const THREAD_EXIT_CHECKS: u32 = 100;
-/// Interval of these checks in milliseconds.
+/// Interval between these checks, in milliseconds.
 const THREAD_EXIT_CHECK_MS: u64 = 1;
 
-/// Checks that `count` more threads can run at the same time, by starting them. Must be called before an
-/// async runtime is created: without a thread, a runtime panics, or hangs when it is dropped.
+/// Checks that `count` more threads can run at the same time, by starting that many and joining them. Must be
+/// called before an async runtime is created, because a runtime that gets no thread panics, or hangs when it
+/// is dropped.
 pub fn check_available(count: usize) -> io::Result<()> {
     let gate = Arc::new(Mutex::new(()));
     let closed = gate.lock();
@@ -39,8 +53,9 @@ pub fn check_available(count: usize) -> io::Result<()> {
     spawned
 }
 
-/// Runs `body`, which blocks, and returns its result. If the caller is a task of an async runtime, runs it on
-/// a new thread: inside a runtime, tokio refuses to wait for its channels and to drop another runtime.
+/// Runs the blocking function `body` and returns its result. If the caller is inside a tokio runtime, `body`
+/// runs on a new thread named `name`, because tokio does not allow blocking on its channels or dropping
+/// another runtime there.
 pub fn run_outside_runtime<T: Send>(name: &str, body: impl FnOnce() -> T + Send) -> io::Result<T> {
     if tokio::runtime::Handle::try_current().is_err() {
         return Ok(body());
@@ -62,20 +77,24 @@ pub enum ThreadOutcome {
     Running,
 }
 
-/// End of a thread or task, with its result, for a thread that waits for it with a timeout. It replaces a
-/// channel of the standard library, which allocates memory for each thread that has ever waited. Memory
-/// checkers report this as a leak for threads of the application.
+/// Signal that a thread or task has finished, with an optional result, for which another thread can wait with
+/// a timeout.
+///
+/// A channel of the standard library would also work, but it allocates memory for each thread that has ever
+/// waited on it. Memory checkers report that memory as a leak if the waiting thread belongs to the host
+/// application.
 pub struct ThreadEnd<T = ()> {
     has_ended: Mutex<bool>,
     changed: Condvar,
     result: Mutex<Option<T>>,
 }
 
-/// Guard that a thread owns. Sends the signal when it is dropped, also by a panic.
+/// Sending half of a [`ThreadEnd`], owned by the thread or task. Dropping the guard sends the signal, even
+/// during a panic.
 pub struct ThreadEndGuard<T = ()>(Arc<ThreadEnd<T>>);
 
 impl<T> ThreadEndGuard<T> {
-    /// Reports the end with a result.
+    /// Stores `result` and sends the signal.
     pub fn finish(self, result: T) {
         *self.0.result.lock() = Some(result);
     }
@@ -109,8 +128,9 @@ impl<T> ThreadEnd<T> {
         catch_unwind(AssertUnwindSafe(wait)).unwrap_or_else(|_| self.wait_without_clock(timeout))
     }
 
-    /// Waits by counting sleeps. The standard library panics when the clock fails, and the caller of a stop
-    /// must not return while the node still runs.
+    /// Waits for the signal by counting sleeps of 1 ms. This is the fallback for a failing system clock,
+    /// which makes timed waits of the standard library panic. The caller of a stop must not return early
+    /// while the node still runs.
     fn wait_without_clock(&self, timeout: Duration) -> bool {
         (0..=timeout.as_millis()).any(|_| {
             thread::sleep(Duration::from_millis(1));
@@ -118,7 +138,8 @@ impl<T> ThreadEnd<T> {
         })
     }
 
-    /// Takes the result. There is none if the guard was only dropped.
+    /// Takes the result. Returns `None` if the guard was dropped without a call of
+    /// [`ThreadEndGuard::finish`].
     pub fn take_result(&self) -> Option<T> {
         self.result.lock().take()
     }

@@ -1,5 +1,14 @@
-//! Task that carries the questions of readers to the leader, on one connection for all databases. Without
-//! readers it has no connection and no timer.
+//! Sends ReadIndex requests to the leader on behalf of the queries that this node answers locally.
+//!
+//! Before a follower answers a query from its own copy of a database, it must learn how far the leader has
+//! applied the log. Otherwise the query could miss committed writes. [`LocalCopy`](crate::db::LocalCopy)
+//! decides when such a request is due, and wakes the waiting queries when the copy has caught up. The
+//! background task in this module does the network part: it sends each request, and passes the response back
+//! to `LocalCopy`.
+//!
+//! One connection to the leader serves all queries of all databases. The task closes the connection after
+//! `IDLE_TIME` without a request, so a node without such queries has neither a connection nor a timer for
+//! them.
 
 use crate::db::{FOLLOWER_READ_TIMEOUT, Question};
 use crate::net::caller::CallError;
@@ -13,20 +22,21 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Time for which readers wait for another leader when the last one does not answer. A transfer of the
-/// leadership takes less, and should not drive them to other nodes.
+/// Time for which queries wait for a new leader when the last known leader does not respond. A leadership
+/// transfer takes less time than this, and should not make clients switch to other nodes.
 const NEXT_LEADER_WAIT: Duration = Duration::from_millis(250);
-/// Time without a question after which the connection to the leader is closed.
+/// Time without a request after which the connection to the leader is closed.
 const IDLE_TIME: Duration = Duration::from_secs(10);
 
-/// Task that asks the leader.
+/// Background task that sends the ReadIndex requests of this node to the leader.
 pub struct Asker {
-    /// Parts of the node.
+    /// Handles to the rest of the node.
     pub shared: Shared,
 }
 
 impl Asker {
-    /// Runs until the node stops.
+    /// Sends each request when it is due, and starts over whenever the leader changes. Runs until the node
+    /// stops.
     pub async fn run(self) {
         let copy = &self.shared.resources.copy;
         let mut view = self.shared.membership.subscribe();
@@ -42,7 +52,7 @@ impl Asker {
                     if why != failure::COPY_UNCONFIRMED {
                         copy.refuse(why);
                     }
-                    // The pause also limits the connections to a leader that cannot answer.
+                    // This pause also limits the rate of new connections to a leader that cannot respond.
                     sleep(NEXT_LEADER_WAIT).await;
                     copy.refuse(why);
                 }
@@ -54,7 +64,8 @@ impl Asker {
         }
     }
 
-    /// Asks a leader until no question is due for a while, or returns the reason why that is impossible.
+    /// Sends requests to `leader` until none has been due for `IDLE_TIME`. If this node is the leader itself,
+    /// answers one request locally instead. An error is the failure that the waiting queries should get.
     async fn ask(&self, leader: Option<&Peer>) -> Result<(), Failure> {
         let leader = leader.ok_or(failure::COPY_UNCONFIRMED)?;
         if leader.id == self.shared.membership.own_id() {
@@ -81,6 +92,8 @@ impl Asker {
         })
     }
 
+    /// Exchanges requests and responses with a remote leader on one connection. Requests are pipelined, and
+    /// the responses arrive in the same order.
     async fn converse(&self, leader: &Peer) -> Result<(), CallError> {
         let copy = &self.shared.resources.copy;
         let mut caller = self.shared.call(&leader.address, Instant::now() + FOLLOWER_READ_TIMEOUT).await?;

@@ -1,4 +1,15 @@
-//! Part of the Raft thread that tells readers how far the log is applied, and keeps this for the next start.
+//! Reports how far this node has applied the Raft log to the queries that it answers locally, and saves that
+//! position for the next start.
+//!
+//! A query on a follower waits until the follower has applied the log up to a certain index. Only the Raft
+//! thread knows the applied index. So that thread calls [`Publisher`] after each event, which passes the
+//! index to the waiting queries through [`LocalCopy`].
+//!
+//! Raft does not persist the commit index. After a restart, a node's databases have only the state of its
+//! last snapshot until a leader says which entries are committed, so a query that tolerates stale data could
+//! see an older state than before the restart. Therefore the publisher also has the applied position written
+//! to disk, at most every 500 ms and when the node stops. After the next start, the node applies its log up
+//! to that position before it answers a query, and needs no leader to do so.
 
 use crate::db::LocalCopy;
 use crate::node::raft_thread::applier::Applier;
@@ -8,15 +19,17 @@ use crate::raft::{Index, Raft, Role, Term, Time};
 use crate::store::Committed;
 use std::sync::Arc;
 
-/// Shortest time between two positions that are stored, in milliseconds.
+/// Shortest interval between two writes of the applied position to disk, in milliseconds.
 const STORE_PERIOD_MS: u64 = 500;
 
-/// Publisher of the applied position.
+/// Passes the applied position from the Raft thread to [`LocalCopy`], and decides when to save it.
 pub struct Publisher {
     copy: Arc<LocalCopy>,
-    /// Last index that was published, and whether leaders sent entries to this server then.
+    /// Applied index that was last published, and whether this server was then a voter or stand-by, and so
+    /// received log entries.
     published: (Index, bool),
-    /// Index of the position on the disk. The first entry is committed anyway.
+    /// Index of the position that is saved on disk. It starts at 1, because the first entry is always
+    /// committed.
     stored: Index,
     next_store: Time,
 }
@@ -27,14 +40,16 @@ impl Publisher {
         Publisher { copy, published: (Index(0), false), stored: Index(1), next_store: Time(0) }
     }
 
-    /// Must be called when the replica has started, with the position that the disk has.
+    /// Publishes the initial state. Must be called once the replica has started. `stored` is the position
+    /// that an earlier run saved on disk, and is ignored unless the log has a matching entry.
     pub fn start(&mut self, replica: &Replica<Applier>, stored: Option<(Index, Term)>) {
         let core = replica.core();
         let status = core.status();
         let stored = stored.filter(|(index, term)| core.term_at(*index) == Some(*term));
         self.stored = stored.map_or(self.stored, |(index, _)| index);
         match stored {
-            // It commits its whole log in a moment, so its readers need only wait. No entry has term 0.
+            // A sole voter is about to commit its whole log, so its queries only need to wait for the last
+            // index. Term 0 matches no entry, so this position does not commit anything by itself.
             _ if is_sole_voter(core) => self.copy.set_recovered(position(status.last_index, Term(0))),
             Some((index, term)) => self.copy.set_recovered(position(index, term)),
             None => {}
@@ -42,7 +57,8 @@ impl Publisher {
         self.publish(replica);
     }
 
-    /// Must be called after each event of the replica.
+    /// Publishes the applied position if it has changed. Must be called after each event that the replica
+    /// handles.
     pub fn publish(&mut self, replica: &Replica<Applier>) {
         let core = replica.core();
         let applied = replica.applied();
@@ -53,7 +69,9 @@ impl Publisher {
         }
     }
 
-    /// Returns the position to store, if it is time for another one.
+    /// Returns the position that the caller should save on disk, if the position has advanced and
+    /// `STORE_PERIOD_MS` has passed since the last save. The position never exceeds the durable part of the
+    /// log.
     pub fn take_to_store(&mut self, replica: &Replica<Applier>, now: Time) -> Option<Committed> {
         if now < self.next_store {
             return None;
@@ -64,15 +82,18 @@ impl Publisher {
         Some(newer)
     }
 
-    /// Whether a position waits until it is time to store another one.
+    /// Whether the position has advanced since the last save, so that [`Publisher::take_to_store`] must be
+    /// called again later.
     pub fn has_unstored(&self, replica: &Replica<Applier>) -> bool {
         replica.applied().min(replica.core().status().persisted_index) > self.stored
     }
 
-    /// Refuses all further readers. Returns the position to store before the log is closed.
+    /// Makes all further local queries fail. Returns the position that the caller should save before it
+    /// closes the log.
     pub fn close(&mut self, replica: &Replica<Applier>) -> Option<Committed> {
         self.copy.close();
-        // A stop writes the entries that wait for the disk, but a failure or a full disk may prevent that.
+        // Stay within the durable part of the log. A stop does write the entries that are still queued for
+        // the disk, but a failure or a full disk may prevent that.
         self.take_newer(replica.core(), replica.applied().min(replica.core().status().persisted_index))
     }
 

@@ -1,4 +1,10 @@
-//! Cluster for tests of the tasks that change it.
+//! Fakes a cluster for the unit tests of role management and of the handover that precedes a stop.
+//!
+//! The code under test promotes and demotes servers and transfers the leadership. [`Cluster`] runs no Raft:
+//! it carries out each such request at once, and records it as a line of text such as "server 2: voter",
+//! which the test compares with the expected steps. The code under test runs on server 1. The other servers
+//! are stubs that answer a few protocol requests, and a test can make one of them appear offline or refuse
+//! its role change.
 
 use super::{NodeWithoutRaft, max_wait, next_frame, peer, set_leader};
 use crate::net::connect::{Connect, Connector};
@@ -24,16 +30,16 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
-/// Cluster that makes every change at once, and records it. Server 1 is a [`NodeWithoutRaft`]. The others
-/// answer requests.
+/// Fake cluster that makes every requested change at once, and records it. Server 1 is a [`NodeWithoutRaft`].
+/// The other servers are stubs that answer DESCRIBE, CLUSTER and ASSIGN.
 pub struct Cluster {
-    /// Objects that the sessions and tasks of server 1 share.
+    /// Handles that the sessions and tasks of server 1 share.
     pub gateway: Gateway,
-    /// Server that accepts connections and closes them, or 0.
+    /// Id of the server that appears offline, by closing each connection at its first request. 0 means none.
     offline: AtomicU64,
-    /// Server that is offline in its place after the next change of a role, or 0.
+    /// Id that replaces `offline` at the next role change. 0 means no replacement.
     offline_next: AtomicU64,
-    /// Server whose role cannot be changed, or 0.
+    /// Id of the server whose role changes are refused. 0 means none.
     refused: u64,
     steps: Mutex<VecDeque<String>>,
     changed: Notify,
@@ -41,7 +47,9 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Creates a cluster in which the servers 1, 2, ... have these roles, and `leader` leads.
+    /// Creates a cluster in which the servers 1, 2, ... have the given roles, and the server `leader` leads.
+    /// The server `offline` does not respond, and role changes of the server `refused` fail. Pass 0 for no
+    /// such server.
     pub fn new(roles: &[Role], leader: u64, offline: u64, refused: u64) -> Arc<Cluster> {
         let NodeWithoutRaft { gateway, orders, .. } = NodeWithoutRaft::new(roles);
         set_leader(&gateway, leader);
@@ -56,18 +64,19 @@ impl Cluster {
         cluster
     }
 
-    /// Returns the parts of server 1 for a task.
+    /// Returns the handles that a background task of server 1 needs.
     pub fn shared(self: &Arc<Cluster>) -> Shared {
         let Gateway { resources, membership, records, orders, log, .. } = self.gateway.clone();
         Shared { resources, membership, records, fence: Arc::default(), orders, log, connect: self.connect() }
     }
 
-    /// Returns the way to connect to the other servers.
+    /// Returns a connect method that leads to the stubs of the other servers.
     pub fn connect(self: &Arc<Cluster>) -> Connect {
         Connect::Custom(Arc::new(OtherServers(self.clone())))
     }
 
-    /// Lets this server fail, and the one that is offline return, with the next change of a role.
+    /// Arranges that, at the next role change, the server `id` goes offline and the server that is currently
+    /// offline returns.
     pub fn fail_with_next_change(&self, id: u64) {
         self.offline_next.store(id, Ordering::Relaxed);
     }
@@ -77,7 +86,7 @@ impl Cluster {
         self.steps.lock().drain(..).collect()
     }
 
-    /// Waits for the next change.
+    /// Waits for the next recorded change, and removes and returns it.
     pub async fn next_step(&self) -> String {
         let next = async {
             loop {
@@ -111,7 +120,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Carries out the orders of server 1, like its Raft thread.
+    /// Carries out the configuration changes and leadership transfers of server 1, in place of its Raft
+    /// thread.
     async fn carry_out(self: Arc<Cluster>, mut orders: mpsc::Receiver<Order>) {
         while let Some(Order { kind, done }) = orders.recv().await {
             let result = match kind {
@@ -124,12 +134,12 @@ impl Cluster {
                     Ok(())
                 }
             };
-            // The sender may have given up.
+            // The requester may have stopped waiting.
             let _ = done.send(result);
         }
     }
 
-    /// Appends the response of another server, or nothing if it is offline.
+    /// Appends the response of the stub at `address` to `out`. Appends nothing if that server is offline.
     fn answer(&self, address: &str, request: Request, out: &mut BytesMut) {
         match request {
             _ if address == peer(self.offline.load(Ordering::Relaxed)).address => {}

@@ -1,5 +1,12 @@
-//! Parts of a node for unit tests. The test takes the place of the Raft thread. Clients and other servers are
-//! connected by socket pairs, without addresses, and a single thread runs everything.
+//! Provides test doubles with which unit tests exercise parts of a node without starting a whole node.
+//!
+//! The main one is [`NodeWithoutRaft`]. It runs real client sessions on real SQLite databases, but has no
+//! Raft thread: every transaction is committed at once, and the test itself decides who leads and answers
+//! requests for configuration changes. [`TestClient`] sends protocol requests to such a node. All connections
+//! are Unix socket pairs, and one thread runs everything, so the tests need no network addresses.
+//!
+//! The submodules add a fake cluster around that node (`cluster`), a real Raft event loop with a data
+//! directory (`raft_thread`), and a helper that waits for a condition (`wait`).
 
 mod cluster;
 mod raft_thread;
@@ -37,8 +44,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// Lets this time pass for all timers, without waiting. Tests must not pause the time during input and
-/// output: tokio then advances it although data has arrived, so that timeouts end too early.
+/// Advances tokio's clock by `time` without really waiting. Tests must not keep the clock paused during I/O,
+/// because tokio then advances the clock even though data has arrived, and timeouts expire too early.
 pub async fn pass(time: Duration) {
     tokio::time::pause();
     tokio::time::sleep(time).await;
@@ -46,13 +53,13 @@ pub async fn pass(time: Duration) {
     tokio::time::resume();
 }
 
-/// Server 1 of a cluster, without a Raft thread.
+/// Server 1 of a cluster, with real sessions and databases but without a Raft thread.
 pub struct NodeWithoutRaft {
-    /// Objects that sessions and tasks of the node share.
+    /// Handles that the sessions and tasks of the node share.
     pub gateway: Gateway,
-    /// Orders for the Raft thread.
+    /// Receives the configuration changes and leadership transfers that the Raft thread would get.
     pub orders: mpsc::Receiver<Order>,
-    /// Connections of other servers for the Raft thread.
+    /// Receives the connections from other servers that the Raft thread would get.
     pub inbound: mpsc::Receiver<Inbound>,
 }
 
@@ -83,17 +90,18 @@ impl NodeWithoutRaft {
         NodeWithoutRaft { gateway, orders: orders_in, inbound: inbound_in }
     }
 
-    /// See [`set_leader`].
+    /// Makes the server `id` the leader. See [`set_leader`].
     pub fn set_leader(&self, id: u64) {
         set_leader(&self.gateway, id);
     }
 
-    /// Starts a session and returns its client, which has sent the protocol version.
+    /// Starts a session with all access rights, and returns its client, which has already sent the protocol
+    /// version.
     pub async fn connect(&self, room: Room) -> TestClient {
         self.connect_as(Access::Admin, room).await
     }
 
-    /// Does the same for a client with these rights.
+    /// Starts a session like [`NodeWithoutRaft::connect`], but with the given access rights.
     pub async fn connect_as(&self, access: Access, room: Room) -> TestClient {
         let (ours, theirs) = stream_pair();
         let client = Client::new(ours, RequestMemory::new(Arc::default())).with_rights(access.into());
@@ -102,7 +110,7 @@ impl NodeWithoutRaft {
         TestClient { stream: theirs, received: ReadBuffer::new() }
     }
 
-    /// Starts a session with an open database.
+    /// Starts a session, opens the database "test" in it, and returns the client.
     pub async fn open(&self) -> TestClient {
         let mut client = self.connect(Room::Ample).await;
         assert!(matches!(client.call(open()).await, Ok(Response::Db { .. })));
@@ -110,7 +118,8 @@ impl NodeWithoutRaft {
     }
 }
 
-/// Publishes a new leader. Server 1 is the one to which `gateway` belongs.
+/// Publishes that the server `id` is the leader. `gateway` belongs to server 1, which starts or stops leading
+/// accordingly.
 pub fn set_leader(gateway: &Gateway, id: u64) {
     gateway.membership.set_leader(Some(peer(id)));
     let leadership = &gateway.resources.leadership;
@@ -122,10 +131,10 @@ pub fn set_leader(gateway: &Gateway, id: u64) {
     }
 }
 
-/// Publishes every transaction and confirms every read.
+/// Takes the place of the Raft thread: commits every transaction and confirms every read at once.
 async fn commit_all(mut requests: mpsc::UnboundedReceiver<db::SessionRequest>) {
     while let Some(request) = requests.recv().await {
-        // A session that has ended needs no answer.
+        // Sending fails if the session has closed, which then needs no reply.
         let _ = match request {
             db::SessionRequest::Propose(proposal) => {
                 proposal.database.publish(proposal.transaction).unwrap();
@@ -137,7 +146,7 @@ async fn commit_all(mut requests: mpsc::UnboundedReceiver<db::SessionRequest>) {
     }
 }
 
-/// Client of a session.
+/// Client end of a session, which speaks the wire protocol.
 pub struct TestClient {
     /// Socket of the client.
     pub stream: Stream,
@@ -202,7 +211,7 @@ async fn next_frame(stream: &Stream, received: &mut ReadBuffer) -> Option<(Heade
     }
 }
 
-/// Returns the id and address of a server.
+/// Returns the server with this id. Its address is `s1` for id 1, and so on.
 pub fn peer(id: u64) -> Peer {
     Peer { id: ServerId(id), address: format!("s{id}") }
 }
@@ -224,7 +233,7 @@ pub fn stream_pair() -> (Stream, Stream) {
     (attach(one), attach(other))
 }
 
-/// Storage that accepts no snapshots.
+/// Snapshot storage that refuses every incoming snapshot.
 pub struct NoSpools;
 
 impl SpoolSource for NoSpools {

@@ -1,4 +1,9 @@
-//! Parts of a Raft thread with a real data directory.
+//! Builds the event loop of the Raft thread in isolation, for unit tests.
+//!
+//! [`raft_thread`] creates a real [`Driver`], the type that runs that loop, for a cluster with a single
+//! server and with a real data directory. No listener or background task is started. Instead, the test gets
+//! the sending ends of the loop's queues in [`Controls`], so it can inject events such as a disk failure or a
+//! stop and check how the loop reacts.
 
 use super::{configuration, peer};
 use crate::config::{CHECKPOINT_THRESHOLD_FRAMES, LOG_MEMORY_BYTES, SEGMENT_SIZE_MIN};
@@ -22,15 +27,15 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-/// Senders of the events of a Raft thread.
+/// Handles with which a test sends events to the Raft thread and inspects the node.
 pub struct Controls {
-    /// Parts of the node that database connections use.
+    /// The databases, and the state that database connections share.
     pub resources: Arc<Resources>,
-    /// Fence that records a fault.
+    /// Records the fault with which the Raft thread halts, if it does.
     pub fence: Arc<Fence>,
-    /// Reports of the store.
+    /// Injects events as if the store had reported them.
     pub store_events: mpsc::UnboundedSender<store::Event>,
-    /// Orders to the Raft thread.
+    /// Sends configuration changes and leadership transfers to the Raft thread.
     pub orders: Orders,
     /// Stops the Raft thread.
     pub stop: oneshot::Sender<()>,
@@ -46,8 +51,8 @@ impl Controls {
     }
 }
 
-/// Creates the driver of the only server of a cluster, with the data directory `path`, and the state that the
-/// directory contains.
+/// Bootstraps a single-server cluster in the data directory `path`. Returns the driver, the loaded state to
+/// pass to [`Driver::start`], and the controls for the test.
 pub fn raft_thread(path: &Path) -> (Driver, Loaded<Snapshot>, Controls) {
     let mut directory = Directory::open(path).unwrap().lock().unwrap();
     directory.bootstrap(&configuration(&[Role::Voter])).unwrap();
@@ -105,7 +110,7 @@ pub fn raft_thread(path: &Path) -> (Driver, Loaded<Snapshot>, Controls) {
     (driver, loaded, Controls { resources, fence, store_events, orders, stop, _peer_events, _inbound })
 }
 
-/// Returns the settings of the core of server 1, with short timeouts.
+/// Returns Raft options for server 1, with short timeouts.
 pub fn core_options() -> Options {
     Options {
         id: peer(1).id,
