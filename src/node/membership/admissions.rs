@@ -1,9 +1,24 @@
-//! Whose messages this node reads: the id of its cluster, the addresses from which it accepts other servers
-//! beside those of the configuration, and whether it may take part itself. The Raft thread applies these
-//! decisions, and the tasks of [`super::id_task`] and [`super::moves`] make them.
+//! Decides whether a node may read the Raft messages of a server that connects to it.
 //!
-//! A server tells the id of its cluster when it connects, and a connection with another id is closed unread.
-//! If either side has none, as C, the lists of servers decide.
+//! Raft trusts every message. But the sender may belong to another cluster that reuses an address, or may be
+//! a clone: a second node that runs on a copy of a member's data directory. Reading its messages could mix
+//! two logs or count one vote twice. So [`Decisions::gate`] sorts each new connection into one of three
+//! classes:
+//!
+//! * **Refuse.** A connecting server sends its *cluster id*, the random number that identifies its cluster.
+//!   If the id differs from this node's, the connection is closed unread.
+//! * **Read.** The server has the id and address that the Raft configuration lists, or has passed a check
+//!   before.
+//! * **Check.** The server uses another address, or is not in the configuration. Its connection waits while a
+//!   background task ([`super::moves`]) contacts the addresses involved. The pending question is called an
+//!   *address claim*, and a positive result an *admission*.
+//!
+//! A server outside the configuration may be a leader whose addition this node has missed, so a node without
+//! a leader usually reads its messages unchecked. If either side has no cluster id, a check compares the two
+//! servers' member lists instead. C dqlite, Canonical's original implementation, never has a cluster id.
+//!
+//! [`Decisions`] also says whether this node may take part in Raft at all, since it may be a clone itself.
+//! The tasks of [`super::id_task`] and [`super::moves`] make the decisions, and the Raft thread applies them.
 
 use std::time::Duration;
 
@@ -18,80 +33,88 @@ use crate::cluster_id::record::{IdRecord, between_servers};
 use crate::config::INBOUND_CONNECTIONS_MAX;
 use crate::raft::{Configuration, Peer, ServerId};
 
-/// Time for which a claim is checked, and for which its connection waits for the result.
+/// Time for which an address claim is checked, and for which its connection waits for the result.
 pub const CLAIM_LIFETIME: Duration = Duration::from_secs(5);
-/// Number of claims that are checked at a time. Anybody can make them.
+/// Largest number of pending address claims. The limit is needed because anybody who can connect can make a
+/// claim.
 const CLAIMS_MAX: usize = 32;
 
-/// Right of this node to take part in its cluster.
+/// Whether this node may take part in its cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Standing {
-    /// The node takes part.
+    /// The node takes part normally.
     #[default]
     Cleared,
-    /// The node has a new address, and neither reads messages nor campaigns while it looks for an original.
+    /// The node is on hold: it has a new address and may be a clone. It neither reads messages nor campaigns
+    /// while it checks whether its original still runs.
     Held,
-    /// Another node is this server. The text is for the operator.
+    /// The node is a clone, because another node runs as this server. The text explains that to the operator.
     Copy(String),
 }
 
-/// Reason why a server is accepted at an address that the configuration does not have.
+/// Reason why a server is accepted at an address that the configuration does not list for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ground {
-    /// The server has moved there. Messages go there, and no other address is accepted for it.
+    /// The server has changed its address. Messages are sent to the new address, and no other address is
+    /// accepted for the server.
     Moved,
-    /// Both addresses lead to the same node.
+    /// The listed address and the new address lead to the same node.
     Alias,
-    /// Nothing speaks against it, but it does not say who it is. Lasts until its connection ends.
+    /// No evidence speaks against the server, but its identity is not confirmed, for example because it runs
+    /// C dqlite. The admission lasts until the server's connection closes.
     Unverified,
 }
 
-/// Server at an address that the configuration does not have.
+/// Permission for a server to use an address that the configuration does not list for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Admission {
-    /// Id, and the accepted address.
+    /// Id of the server, and the accepted address.
     pub server: Peer,
-    /// Address in the configuration, if that has the server. The admission ends when it changes.
+    /// Address that the configuration lists for the server, or `None` if the configuration lacks the server.
+    /// The admission ends when this changes.
     pub listed: Option<String>,
     /// Reason for the admission.
     pub ground: Ground,
 }
 
-/// All decisions of a node.
+/// Everything that determines whose messages a node reads.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Decisions {
-    /// Right of the node itself.
+    /// Whether this node may take part itself.
     pub standing: Standing,
-    /// Whether this node is held, and its list may be that of another cluster. It then names no servers to
-    /// its clients, which would go on to the cluster from which it was copied.
+    /// Whether this node is on hold and may be a clone that was made for a separate cluster. The node then
+    /// names no servers to its clients, which would otherwise go on to the cluster from which it was cloned.
     pub may_be_outside: bool,
-    /// Address at which this held node has last seen its cluster run outside of its list.
+    /// Address at which this node, while on hold, last saw its cluster running although none of the running
+    /// servers is on the list that the host application has supplied.
     pub seen_outside_at: Option<String>,
-    /// Whether this node has started as the only voter that is left of a cluster, as after a recovery.
+    /// Whether this node started as the only voter of a cluster that has had other servers, for example after
+    /// a forced recovery.
     pub has_started_as_last_voter: bool,
-    /// Other servers, the oldest admission first.
+    /// Admissions of other servers, oldest first.
     pub admitted: Vec<Admission>,
-    /// Voters that must not help to commit their own new addresses.
+    /// Voters at new addresses whose messages are ignored while the leader commits their address change. Each
+    /// may be an outdated clone, so it must not help to commit its own change.
     pub barred: Vec<Peer>,
-    /// Record of the id of the cluster, as it is on the disk.
+    /// This node's record of the cluster id, as stored on disk.
     pub record: Option<IdRecord>,
-    /// Defect that the simulator has planted.
+    /// Deliberate bug that the simulator has switched on.
     pub defect: Option<IdentityDefect>,
 }
 
-/// Server that has opened a connection, with the id of its cluster if it has told one.
+/// A server that has opened a connection to this node, as it describes itself.
 #[derive(Debug, Clone, Copy)]
 pub struct Visitor<'a> {
-    /// Id and address.
+    /// Id and address that the server has sent.
     pub server: &'a Peer,
-    /// Its record.
+    /// The server's record of its cluster id, if it has sent one.
     pub record: Option<&'a IdRecord>,
 }
 
-/// Decision about a connection, before any of its messages is read.
+/// Decision about a new connection, made before any of its messages is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Gate {
-    /// Its messages are read.
+    /// The connection's messages are read.
     Read,
     /// The connection waits while [`super::moves`] checks its server.
     Check,
@@ -99,16 +122,18 @@ pub enum Gate {
     Refuse,
 }
 
-/// Statement that a server runs at an address.
+/// Unconfirmed statement that a server runs at a certain address.
 #[derive(Debug, Clone)]
 pub struct AddressClaim {
-    /// Id and address.
+    /// Id of the server, and the claimed address.
     pub server: Peer,
-    /// Whether a connection with this id and address waits.
+    /// Whether a connection with this id and address waits for the result. Otherwise the claim is only
+    /// hearsay.
     pub has_connection: bool,
 }
 
-/// Decisions, and the claims that wait for one, with the times at which they were made.
+/// Shared state that holds a node's [`Decisions`] and its pending address claims, each with the time at which
+/// it was last made.
 #[derive(Default)]
 pub struct Admissions {
     decisions: watch::Sender<Decisions>,
@@ -116,27 +141,33 @@ pub struct Admissions {
     new_claim: Notify,
 }
 
-/// Whether an address is a placeholder such as the "1" of LXD, which its connect function translates.
+/// Whether `address` is no network address but a placeholder, which the host application's connect function
+/// translates. LXD uses the placeholder "1".
 pub fn is_placeholder(address: &str) -> bool {
     !address.starts_with('@') && !address.contains([':', '.'])
 }
 
 impl Decisions {
-    /// Returns the servers that have moved.
+    /// Returns the admissions of the servers that have changed their address.
     pub fn moved(&self) -> impl Iterator<Item = &Admission> {
         self.admitted.iter().filter(|admission| admission.ground == Ground::Moved)
     }
 
-    /// Returns the address to which messages for a server go.
+    /// Returns the address to which messages for the server `id` are sent: its admitted new address, or else
+    /// the address in `configuration`. Returns `None` if `configuration` lacks the server.
     pub fn address_of<'a>(&'a self, id: ServerId, configuration: &'a Configuration) -> Option<&'a str> {
         let listed = &configuration.get(id)?.address;
         let is_current = |one: &&Admission| one.server.id == id && one.listed.as_ref() == Some(listed);
         Some(self.moved().find(is_current).map_or(listed, |moved| &moved.server.address))
     }
 
-    /// Decides about a connection to the node `own`. A server outside the configuration may lead a later one,
-    /// or another cluster. So it is checked while there is a leader, and if only one side has an id. The last
-    /// voter always checks: the servers that it has left behind may return.
+    /// Decides about a new connection from `visitor` to this node, `own`.
+    ///
+    /// A server outside the configuration may be the leader of a newer configuration, or may belong to
+    /// another cluster. Such a server is checked if this node has a leader, or if at least one side has a
+    /// cluster id but the ids do not show that the cluster is the same. A node whose configuration has at
+    /// most one server skips this check, unless the node started as the last voter of its cluster. The last
+    /// voter always checks, because the servers that a recovery has left out may return.
     pub fn gate(
         &self,
         own: &Peer,
@@ -157,8 +188,8 @@ impl Decisions {
         if self.admit(visitor.server, configuration, doubts_strangers) { Gate::Read } else { Gate::Check }
     }
 
-    /// Whether the messages of a server may be read. Those of a server outside the configuration may, unless
-    /// the node `doubts_strangers` that it has not checked.
+    /// Whether messages from the server `from` may be read. With `doubts_strangers`, a server outside
+    /// `configuration` needs an admission; otherwise it needs none.
     pub fn admit(&self, from: &Peer, configuration: &Configuration, doubts_strangers: bool) -> bool {
         if self.standing != Standing::Cleared || self.barred.contains(from) {
             return false;
@@ -171,7 +202,8 @@ impl Decisions {
         }
     }
 
-    /// Accepts a server. If it has moved, this ends its other admissions.
+    /// Adds an admission. An address change ([`Ground::Moved`]) replaces all other admissions of that server.
+    /// If the list is full, the oldest admission is dropped, preferably one that is not an address change.
     pub fn accept(&mut self, server: Peer, ground: Ground, configuration: &Configuration) {
         let listed = configuration.get(server.id).map(|listed| listed.address.clone());
         let is_replaced = |old: &Peer| *old == server || ground == Ground::Moved && old.id == server.id;
@@ -185,12 +217,12 @@ impl Decisions {
         }
     }
 
-    /// Ends the admission of a server that has never said who it is.
+    /// Removes the admission of `server` if its ground is [`Ground::Unverified`].
     pub fn revoke_unverified(&mut self, server: &Peer) {
         self.admitted.retain(|old| old.server != *server || old.ground != Ground::Unverified);
     }
 
-    /// Ends the admissions of the servers that have another address in a new configuration.
+    /// Removes the admissions of the servers whose listed address has changed in the new `configuration`.
     pub fn follow(&mut self, configuration: &Configuration) {
         let listed = |id| configuration.get(id).map(|server| &server.address);
         self.admitted.retain(|admission| admission.listed.as_ref() == listed(admission.server.id));
@@ -198,7 +230,7 @@ impl Decisions {
 }
 
 impl Admissions {
-    /// Returns the decisions, which cannot change while the result exists.
+    /// Returns the current decisions. The result holds a read lock, which blocks all changes.
     pub fn decisions(&self) -> watch::Ref<'_, Decisions> {
         self.decisions.borrow()
     }
@@ -208,7 +240,7 @@ impl Admissions {
         self.decisions.subscribe()
     }
 
-    /// Changes the decisions.
+    /// Applies `change` to the decisions, and notifies the subscribers if that has changed anything.
     pub fn decide(&self, change: impl FnOnce(&mut Decisions)) {
         self.decisions.send_if_modified(|decisions| {
             let before = decisions.clone();
@@ -217,7 +249,8 @@ impl Admissions {
         });
     }
 
-    /// Lets this node take part, unless it is known to be a copy.
+    /// Ends the hold on this node, so that it takes part in its cluster. Has no effect on a node that is
+    /// known to be a clone.
     pub fn clear(&self) {
         self.decide(|decisions| {
             if decisions.standing == Standing::Held {
@@ -227,8 +260,10 @@ impl Admissions {
         });
     }
 
-    /// Notes a claim. If there are too many, that of a member replaces the oldest one, and that of another
-    /// server is not noted. Returns whether it was.
+    /// Queues an address claim, or renews an equal claim. Returns whether the claim is queued.
+    ///
+    /// If the queue is full, the claim of a server in the configuration (`is_member`) replaces the oldest
+    /// claim, and any other claim is dropped.
     pub fn claim(&self, server: Peer, has_connection: bool, is_member: bool) -> bool {
         let mut claims = self.claims.lock();
         claims.retain(|(_, made_at)| made_at.elapsed() < CLAIM_LIFETIME);
@@ -248,7 +283,7 @@ impl Admissions {
         true
     }
 
-    /// Returns the claims that wait.
+    /// Returns the pending claims, after removing the expired ones.
     pub fn claims(&self) -> Vec<AddressClaim> {
         let mut claims = self.claims.lock();
         claims.retain(|(_, made_at)| made_at.elapsed() < CLAIM_LIFETIME);
@@ -260,7 +295,7 @@ impl Admissions {
         self.claims.lock().retain(|(claim, _)| claim.server != *server);
     }
 
-    /// Waits for a new claim. May be cancelled.
+    /// Waits until a new claim is queued. This method is cancel safe.
     pub async fn claimed(&self) {
         self.new_claim.notified().await;
     }

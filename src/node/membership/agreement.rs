@@ -1,28 +1,65 @@
-//! Rules by which the servers of a cluster agree on its id. They depend on nothing but the answers of one
-//! round of questions; [`super::id_task`] asks and stores.
+//! Decides how the servers of a cluster agree on a single *cluster id*, the random number that identifies
+//! their cluster.
 //!
-//! ```text
-//! none ──▶ proposed in term T ──a majority has stored it, and the leader still leads in T──▶ settled
-//! ```
+//! Servers and clients refuse a peer that has a different cluster id, so that a reused address or disk cannot
+//! mix two clusters. Therefore all servers of one cluster must get the same id, despite crashes and
+//! elections. The obvious place for the id is the Raft log. But a cluster may contain servers that run C
+//! dqlite (Canonical's original implementation) or version 0.1.0 of this library, and their snapshots would
+//! drop the id. So each server keeps the id in a file of its own, and the servers agree on it outside the
+//! log.
 //!
-//! The id is not in the log, because a snapshot of C or of 0.1.0 would drop it there. Each
-//! server has it in a file, and copies it from its leader.
+//! This module has the rules, as pure functions of the replies to one round of polling. [`super::id_task`]
+//! polls the servers and writes the file.
 //!
-//! **No crash or election gives a cluster two ids.** This is Paxos for one value, with terms as its ballots.
-//! A leader proposes only after a majority of the voters has told it their records. It takes a settled id if
-//! it hears of one, else the proposal of the highest term, and draws only if there is neither. It settles
-//! when a majority has its proposal on disk, and a read has confirmed afterwards that it still leads. So
-//! every later leader is elected after that majority had the id, hears of it from one of them, and proposes
-//! no other. A server of C or of 0.1.0 is never counted: it may have a file that it does not
-//! read. Until most voters run 0.1.1 or later, the leader only has a proposal of term 0, which any other
-//! replaces.
+//! # The protocol
 //!
-//! **No server is refused by its own cluster.** The argument needs majorities that overlap. They need not, if
-//! servers are replaced under 0.1.0, which passes no id on. A majority may then settle a second
-//! id while all holders of the first are down or still run that release. So a settled id lists the servers
-//! that were not seen with it as *unheard*. For these, an older id counts as unknown, and they take the newer
-//! one when they meet it. A recovery does the same for its survivors. The list only shrinks, and is empty
-//! from the start in a cluster that has just been founded.
+//! The protocol is Paxos for a single value, with Raft terms as ballot numbers. Each server stores a *record*
+//! that contains an id, a term, and one of two states: *proposed*, or *settled*, which means chosen.
+//!
+//! 1. A leader without a settled id asks the other servers for their records. If any record is settled, the
+//!    leader adopts it.
+//! 2. Otherwise the leader waits for replies from a majority of the voters. It takes the proposed id with the
+//!    highest term, and draws a random id only if there is no proposal. It stores that id as a proposal of
+//!    its own term.
+//! 3. Followers poll their leader and copy its record.
+//! 4. When a majority of the voters has stored the proposal, the leader confirms that it still leads, in the
+//!    same way as for a linearizable read. Then it marks its record as settled, and the followers copy that
+//!    too.
+//!
+//! # Example
+//!
+//! S1, S2 and S3 are voters without records.
+//!
+//! 1. S1 leads in term 5. It hears from S2 that S2 has no record, draws the id X, and stores (X, term 5,
+//!    proposed).
+//! 2. S2 copies that record. S1 sees that two of three voters have it, confirms its leadership, and settles
+//!    X. Then S1 crashes, before another server learns that X is settled.
+//! 3. S3, which has no record, is elected in term 6. It needs replies from a majority, so it must hear from
+//!    S2, and finds X there. It proposes X again in term 6 and settles X.
+//!
+//! Had S3 drawn a new id instead, S1 would be refused by its own cluster when it returns.
+//!
+//! # Why a cluster never gets two ids
+//!
+//! A leader settles an id only if it still led after a majority had stored the proposal. So every later
+//! leader is elected after that majority had the id. The majority that a later leader polls includes one of
+//! these voters, so the later leader learns the id and proposes no other.
+//!
+//! A server that runs C dqlite or 0.1.0 never counts towards a majority, because it may have a record on disk
+//! that it does not read. Until a majority of the voters runs 0.1.1 or later, the leader has only a proposal
+//! of term 0, which any other proposal replaces.
+//!
+//! # Why no server is refused by its own cluster
+//!
+//! The argument above needs majorities that overlap. They may not overlap if servers are replaced while the
+//! cluster runs 0.1.0, which does not pass the id on. A majority may then settle a second id while all
+//! servers with the first id are down or still run 0.1.0.
+//!
+//! So a settled record also lists the servers that have not yet been seen with its id (`IdRecord::unheard`).
+//! If a listed server has an older id, it is not refused but treated like a server without an id, and it
+//! adopts the newer id when it learns of it. A forced recovery from a lost quorum gives the cluster a new id,
+//! and lists the surviving servers in the same way. The list only shrinks. In a cluster that has just been
+//! bootstrapped, it is empty from the start.
 
 use super::admissions::Decisions;
 use super::identity::Identity;
@@ -32,49 +69,57 @@ use crate::cluster_id::record::IdRecord;
 use crate::cluster_id::{ClusterId, Kinship};
 use crate::raft::{Configuration, Peer, Server};
 
-/// Age of a cluster, as far as this node has seen it since its start.
+/// Whether a cluster is new, as far as this node has seen since its start. A new cluster cannot have had an
+/// earlier cluster id.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Origin {
-    /// The cluster may have had an id before.
+    /// The cluster may have had a cluster id before.
     #[default]
     Existing,
-    /// This node has founded the cluster together with the others.
+    /// This node has just bootstrapped the cluster together with the other servers.
     Founded,
-    /// This node is a [founder](super::founder) that has written nothing, and may yet rejoin another cluster.
+    /// This node has [bootstrapped alone](super::founder) and has written nothing since. It may still turn
+    /// out to belong to an existing cluster, so it settles no id.
     Blank,
 }
 
-/// Change of the record of a node.
+/// Action that a node must take on its record of the cluster id after a round of polling.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IdStep {
-    /// Nothing changes.
+    /// Keep the current record.
     Keep,
     /// Store this record.
     Store(IdRecord),
-    /// Store this record if a read confirms that the node still leads in the term of the record.
+    /// Store this settled record, but only after confirming that the node still leads in the record's term.
     Settle(IdRecord),
 }
 
-/// Everything that a node knows about the id of its cluster.
+/// A node's own state, from which the rules decide whom it polls and what it stores.
 pub struct Agreement<'a> {
-    /// The node itself, before it has asked the others.
+    /// Identity of the node, including its record, taken before the round of polling.
     pub node: &'a Identity,
-    /// Its leader.
+    /// The node's leader, if it knows one.
     pub leader: Option<&'a Peer>,
-    /// Its decisions about addresses.
+    /// The node's admissions, which give the current addresses of the other servers.
     pub decisions: &'a Decisions,
-    /// Age of its cluster.
+    /// Whether the node's cluster is new.
     pub origin: Origin,
 }
 
 impl Agreement<'_> {
-    /// Whether no round is needed, unless another server says so.
+    /// Whether the node can stop polling until another server prompts it. That is so if its id is settled and
+    /// every server has been seen with that id, or if the node is [`Origin::Blank`] and has its provisional
+    /// record.
     pub fn is_complete(&self) -> bool {
         let Some(record) = &self.node.record else { return false };
         self.origin == Origin::Blank || record.is_settled && record.unheard.is_empty()
     }
 
-    /// Returns the addresses to ask. A spare knows no leader, and looks for one.
+    /// Returns the addresses to poll in this round.
+    ///
+    /// A leader polls all other servers, and a follower polls its leader. A voter without a leader waits for
+    /// the election. Any other server without a leader, such as a spare, polls all servers to find the
+    /// leader. Every node also polls the servers that have not yet been seen with its id.
     pub fn addresses(&self) -> Vec<String> {
         let own = &self.node.own;
         let mut addresses: Vec<&str> = match self.leader {
@@ -87,7 +132,8 @@ impl Agreement<'_> {
         addresses.into_iter().filter(|address| *address != own.address).map(String::from).collect()
     }
 
-    /// Decides after a round. `fresh` is a random id, in case one is needed.
+    /// Decides what to store, given the replies to a round. `fresh` is a random id, which is used only if the
+    /// node must draw one.
     pub fn decide(&self, answers: &Answers, fresh: ClusterId) -> IdStep {
         let own = self.node.record.as_ref();
         let offered: Vec<&IdRecord> = self.sources(answers).filter_map(|node| node.record.as_ref()).collect();
@@ -104,7 +150,8 @@ impl Agreement<'_> {
         if own == Some(&record) { IdStep::Keep } else { IdStep::Store(record) }
     }
 
-    /// Decides on a leader that knows no settled id.
+    /// Decides for a leader that knows no settled id: makes a proposal, waits, or settles its proposal.
+    /// `offered` holds the records of the other servers.
     fn lead(&self, offered: &[&IdRecord], answers: &Answers, fresh: ClusterId) -> IdStep {
         let own = self.node.record.as_ref();
         let term = self.node.term.0;
@@ -126,7 +173,8 @@ impl Agreement<'_> {
             Some(highest) if !self.decisions.has(IdentityDefect::IdDrawnTwice) => highest.lineage.id,
             _ => fresh,
         };
-        // A server without a list has lost its directory, and with it what it had stored.
+        // A server without a configuration may have lost its data directory, and with it a record that it had
+        // stored. So its reply does not count.
         let is_informed = self.has_majority(answers, |node| !node.cluster.servers.is_empty());
         if is_informed && self.origin != Origin::Blank {
             IdStep::Store(IdRecord::proposed(id, term))
@@ -137,11 +185,14 @@ impl Agreement<'_> {
         }
     }
 
-    /// Returns the `newest` settled record with all that this node and the others add to it.
+    /// Returns the settled record `newest`, merged with what this node and the polled servers know. The merge
+    /// adds their former cluster ids, and removes from `unheard` each server that is known to have no earlier
+    /// id.
     fn completed(&self, newest: &IdRecord, answers: &Answers) -> IdRecord {
         let mut record = newest.clone();
         if let Some(own) = IdRecord::settled(self.node.record.as_ref()) {
-            // Keeps the order of the former ids, so that equal knowledge causes no write.
+            // Start from the node's own record, which keeps the order of the former ids. So the file is not
+            // rewritten if nothing was learned.
             if own.lineage.id == newest.lineage.id {
                 record = own.clone();
             }
@@ -162,7 +213,8 @@ impl Agreement<'_> {
         record
     }
 
-    /// Returns the nodes whose records count: for a leader its servers, and for the others their leader.
+    /// Returns the polled nodes whose records this node may adopt. For a leader, these are the servers of its
+    /// configuration. For any other node, only its leader counts.
     fn sources<'a>(&'a self, answers: &'a Answers) -> impl Iterator<Item = &'a Identity> {
         nodes(answers).filter(move |node| match self.leader {
             _ if self.node.kinship(node) == Kinship::Different => false,
@@ -173,7 +225,8 @@ impl Agreement<'_> {
         })
     }
 
-    /// Whether a node has an id of a later term, and a list without this one, as after a recovery.
+    /// Whether `other` has an id that was settled in a later term than this node's current term, and a
+    /// configuration without this node. That is the case after a forced recovery that has left this node out.
     fn is_left_out_by(&self, other: &Identity) -> bool {
         let is_later = IdRecord::settled(other.record.as_ref()).is_some_and(|id| id.term > self.node.term.0);
         is_later && !other.cluster.contains(self.node.own.id)
@@ -191,7 +244,8 @@ impl Agreement<'_> {
         self.decisions.address_of(server.id, self.cluster()).unwrap_or(&server.address)
     }
 
-    /// Returns the node of a server, if it has answered and its release knows ids of clusters.
+    /// Returns the identity of `server`, if the right node has replied at its address and runs a release that
+    /// supports cluster ids.
     fn member<'a>(&self, server: &Server, answers: &'a Answers) -> Option<&'a Identity> {
         match answers.get(self.address_of(server))? {
             Answer::Node(node) if node.knows_ids && node.is_server(server.id, self.node) => Some(node),
@@ -199,6 +253,7 @@ impl Agreement<'_> {
         }
     }
 
+    /// Whether a majority of the voters satisfies `counts`. This node itself always counts.
     fn has_majority(&self, answers: &Answers, counts: impl Fn(&Identity) -> bool) -> bool {
         let is_counted = |voter: &&Server| {
             voter.id == self.node.own.id || self.member(voter, answers).is_some_and(&counts)
@@ -211,7 +266,8 @@ fn nodes(answers: &Answers) -> impl Iterator<Item = &Identity> {
     answers.values().filter_map(Answer::node)
 }
 
-/// Whether a node is known to have no other id than that of `record`, and to get none from an earlier time.
+/// Whether `node` is known to have no other id than that of `record`, and cannot get an earlier id from its
+/// directory. Either the node has the same id, or it has neither a record nor a configuration and so is new.
 fn lacks_other_id(node: &Identity, record: &IdRecord) -> bool {
     match &node.record {
         Some(theirs) => theirs.lineage.id == record.lineage.id,

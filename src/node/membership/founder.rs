@@ -1,26 +1,58 @@
-//! Protection against split brain: two clusters under one name. A founder whose directory was lost founds its
-//! cluster again, because nothing in an empty directory names the others. So the others must find it:
+//! Prevents a split brain when the server that bootstrapped a cluster restarts with an empty data directory.
 //!
-//! * Every voter keeps a connection to the server with a bootstrap id, and opens it again as soon as that
-//!   server listens ([`to_keep`]).
-//! * A founder that never had another server is on *probation* for a moment after each start: clients wait
-//!   before they open a database or change the cluster.
-//! * Whenever a server connects to it, the founder asks that server for its configuration, as a client does.
-//!   A message alone proves nothing, because anybody can send one. A founder that others have joined asks
-//!   the servers that it knows to be outsiders, and reads their messages only afterwards.
+//! With the C API, a server that has one of two reserved ids (`BOOTSTRAP_IDS`) and finds an empty directory
+//! creates a new cluster with itself as the only voter. We call it the *bootstrap node*. If that server later
+//! loses its disk, it bootstraps again, because nothing in an empty directory names the other servers. It
+//! then leads an empty cluster while its real cluster continues without it, and clients may write to either
+//! cluster.
 //!
-//! If that configuration contains the founder, it serves no more. With nothing written it rejoins, see
-//! [`amnesia`](crate::raft::amnesia). Otherwise the node is fenced, and the file [`CLAIM_MARK`] refuses
-//! further starts: a service manager would start it again, perhaps while the others cannot reach it.
+//! The bootstrap node cannot find the other servers, so they must find it:
 //!
-//! The id of the cluster does not help here: it was lost with the directory. A founder settles a new one only
-//! when it has written something, so that it can take that of the others if it rejoins. With a settled id it
-//! goes on if it has only got the address of a server of another cluster ([`FounderCheck::is_meant`]).
+//! * Every voter keeps a connection to the server with a bootstrap id, and reconnects as soon as that server
+//!   listens again ([`to_keep`]).
+//! * A bootstrap node that has never had another server in its cluster begins each start with a short *grace
+//!   period*. During that period, clients must wait before they open a database or change the configuration.
+//! * Whenever a server connects, such a bootstrap node connects back as a client and asks that server for its
+//!   configuration. An incoming message alone would prove nothing, because anybody can send one.
 //!
-//! This relies on time and on servers that run. `member::founding` relies on neither.
+//! If that configuration contains the bootstrap node, the node stops serving its own cluster. If it has
+//! written nothing yet, it rejoins its real cluster, and does not vote until it has caught up (see
+//! [`amnesia`](crate::raft::amnesia)). Otherwise there are two histories, which only an operator can
+//! reconcile, so the node halts. It also writes the marker file [`CLAIM_MARK`], which makes further starts
+//! fail. Without that file, a service manager would restart the node, perhaps at a time when the other
+//! servers cannot reach it.
 //!
-//! Probation lasts 400 ms after the first start, 1.4 s with TLS, and 150 ms after later starts. Voters of C
-//! or of early 0.1.0 connect only once a second, so they may miss it.
+//! # Example
+//!
+//! S1, with id 1, bootstrapped a cluster, and S2 and S3 joined. The log has 500 entries when the disk of S1
+//! is replaced.
+//!
+//! 1. At 0 ms, S1 starts, writes its bootstrap configuration as entry 1, and elects itself. A client connects
+//!    and waits, because the grace period lasts until 400 ms.
+//! 2. At 50 ms, S2 reconnects to S1. S1 asks S2 for its configuration, and gets S1, S2 and S3.
+//! 3. S1 has only entry 1, so it steps down and receives the 500 entries from the real leader. The client has
+//!    written nothing to the wrong cluster.
+//!
+//! If S2 and S3 are unreachable instead, the grace period ends, and S1 commits the client's write as entry 2.
+//! When S2 connects later, S1 halts and writes the marker file, so the split brain is at least detected.
+//!
+//! # Limits
+//!
+//! This protection relies on timing, and on the other voters being up. Servers that are given the addresses
+//! of all members bootstrap through `member::founding` instead, which relies on neither.
+//!
+//! The grace period lasts 400 ms while the node has written nothing (1.4 s with TLS), and 150 ms otherwise.
+//! Voters that run C dqlite (Canonical's original implementation) or an early 0.1.0 reconnect only once a
+//! second, so they may miss it.
+//!
+//! New servers may already have joined the wrong cluster. So a leader whose cluster has grown also asks each
+//! connecting server that it knows was never a member, and reads that server's messages only afterwards.
+//!
+//! The *cluster id*, the random number by which servers otherwise recognise a foreign cluster, does not help
+//! here, because it was lost with the directory. A bootstrap node makes its new cluster id final only after
+//! its first write, so that it can adopt the old id if it rejoins. Once its id is final, the node keeps
+//! running if it has merely inherited the address of a server of another cluster
+//! ([`FounderCheck::is_meant`]).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -42,57 +74,65 @@ use crate::raft::{Configuration, Peer, ServerId};
 use crate::store::{CLAIM_MARK, write_mark};
 use crate::trace;
 
-/// Probation of a founder that has written nothing: eight attempts of the others to connect. Each new cluster
-/// pays this once.
+/// Grace period of a bootstrap node that has written nothing. The other voters make eight connection attempts
+/// in this time. Each new cluster pays this delay once.
 const PROBATION: Duration = Duration::from_millis(400);
-/// Probation of a founder with data. It is shorter, because a single server pays it at every start.
+/// Grace period of a bootstrap node that has data. It is shorter, because a single-server cluster pays it at
+/// every start.
 const SHORT_PROBATION: Duration = Duration::from_millis(150);
-/// Longest time by which unanswered questions prolong the probation.
+/// Longest time by which the grace period is extended while a server has not replied yet.
 const PROLONGATION_MAX: Duration = Duration::from_secs(3);
 
-/// Number of servers that are asked at the same time. Strangers can name any number of addresses.
+/// Largest number of servers that are asked at the same time. The limit is needed because anybody who
+/// connects can name any address.
 const QUESTIONS_MAX: usize = 8;
-/// Number of attempts to ask one server, which may be starting, and the delay between them.
+/// Number of attempts to ask one server, which may still be starting. `ATTEMPT_DELAY` is the pause between
+/// two attempts.
 const ATTEMPTS: u32 = 3;
 const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
-/// Number of addresses that a text names at most.
+/// Largest number of addresses in the text of the marker file.
 const ADDRESSES_NAMED_MAX: usize = 16;
 
-/// Returns the server to which the server `own` keeps a connection: the founder, if `own` is another voter.
-/// Other servers may have an old configuration, whose founder has left long ago.
+/// Returns the server with a bootstrap id to which the server `own` must keep a connection open.
+///
+/// Returns `None` unless `own` is a voter. Other servers may have an outdated configuration, whose bootstrap
+/// node left the cluster long ago.
 pub fn to_keep(configuration: &Configuration, own: ServerId) -> Option<Peer> {
     let mut others = configuration.servers.iter().filter(|server| server.id != own);
     let founder = others.find(|server| BOOTSTRAP_IDS.contains(&server.id.0))?;
     configuration.is_voter(own).then(|| Peer { id: founder.id, address: founder.address.clone() })
 }
 
-/// Another cluster that counts this server as a member.
+/// Evidence that another cluster counts this server as a member.
 #[derive(Debug)]
 pub struct ClusterClaim {
-    /// Id of this server in that cluster.
+    /// Id that this server has in the other cluster.
     pub id: ServerId,
-    /// Addresses of the servers of that cluster.
+    /// Addresses of the other cluster's servers.
     addresses: Vec<String>,
-    /// Server that has connected.
+    /// The server of the other cluster that has connected to this node.
     claimant: Peer,
-    /// Its record of the id of that cluster.
+    /// The cluster id record that `claimant` has sent, if any.
     record: Option<IdRecord>,
 }
 
-/// Result of a question.
+/// Result of asking a connecting server for its configuration.
 pub struct Finding {
-    /// ClusterClaim of the cluster of the server that was asked.
+    /// The claim of that server's cluster, or `None` if that cluster does not list this server or the server
+    /// did not reply.
     pub claim: Option<ClusterClaim>,
-    /// Connection of that server, if it has waited for the result.
+    /// The connection from that server, if it was held back until this result.
     pub held: Option<Inbound>,
 }
 
-/// Probation of a founder, and its questions to the servers that connect. Belongs to the Raft thread.
+/// Runs the grace period of a bootstrap node, and asks connecting servers for their configurations. The Raft
+/// thread owns this value.
 pub struct FounderCheck {
     own: Peer,
     directory: PathBuf,
     connect: Connect,
-    /// Runtime of the questions. A connect function of the application may block for long.
+    /// Runtime on which the servers are asked. It is not the Raft thread's runtime, because the host
+    /// application's connect function may block for a long time.
     runtime: Handle,
     membership: Arc<Membership>,
     probation_end: Option<Instant>,
@@ -100,7 +140,8 @@ pub struct FounderCheck {
 }
 
 impl FounderCheck {
-    /// Creates the check of the server `own`, which does nothing yet.
+    /// Creates the check for the server `own`. The check is idle until [`FounderCheck::begin`] or
+    /// [`FounderCheck::ask`] is called.
     pub fn new(
         own: Peer,
         directory: &Path,
@@ -113,20 +154,23 @@ impl FounderCheck {
         FounderCheck { own, directory, connect, runtime, membership, probation_end: None, questions }
     }
 
-    /// Fails with the reason if another cluster has claimed this server since its last recovery.
+    /// Fails with the text of the marker file if that file exists, that is, if another cluster has claimed
+    /// this server. A forced recovery removes the file.
     pub fn check_mark(&self) -> Result<(), String> {
         fs::read_to_string(self.directory.join(CLAIM_MARK)).map_or(Ok(()), |text| Err(text.trim_end().into()))
     }
 
-    /// Begins the probation.
+    /// Starts the grace period. `has_written` says whether the log has any entry after the bootstrap
+    /// configuration.
     pub fn begin(&mut self, has_written: bool) {
-        // No other machine reaches an abstract socket, or a placeholder such as the "1" of LXD.
+        // No grace period is needed for an abstract socket, or for a placeholder such as LXD's "1", because
+        // no other machine can reach such an address.
         if self.own.address.starts_with('@') || is_placeholder(&self.own.address) {
             return;
         }
         let duration = match self.connect {
             _ if has_written => SHORT_PROBATION,
-            // After an encrypted connection was closed, the others wait before they connect again.
+            // After a TLS connection was closed, the other servers back off before they reconnect.
             Connect::Tls(..) => PROBATION + Duration::from_millis(PEER_RECONNECT_MAX_MS),
             _ => PROBATION,
         };
@@ -134,8 +178,12 @@ impl FounderCheck {
         self.membership.set_probation(true);
     }
 
-    /// Asks the server of a new connection whether its cluster has this server. Returns the connection,
-    /// unless it `must_wait` for the result.
+    /// Starts to ask the server behind a new connection whether its cluster lists this server.
+    /// [`FounderCheck::next`] returns the result.
+    ///
+    /// If `must_wait` is set, the connection is held back and returned with the result. Otherwise it is
+    /// returned at once. The connection is also returned at once, and nobody is asked, if `QUESTIONS_MAX`
+    /// requests are running or the server states this node's own address.
     pub fn ask(&mut self, inbound: Inbound, must_wait: bool) -> Option<Inbound> {
         if self.questions.len() >= QUESTIONS_MAX || inbound.peer.address == self.own.address {
             return Some(inbound);
@@ -152,8 +200,11 @@ impl FounderCheck {
         self.probation_end.is_some() || !self.questions.is_empty()
     }
 
-    /// Waits for the next result, and ends the probation when it is due. So the probation lasts until the
-    /// caller has handled a claim. May be cancelled.
+    /// Waits for the next result of [`FounderCheck::ask`], and meanwhile ends the grace period when it is
+    /// due. This method is cancel safe.
+    ///
+    /// The grace period ends only inside this method, so it cannot end between the arrival of a claim and the
+    /// caller's reaction to that claim.
     pub async fn next(&mut self) -> Finding {
         loop {
             let prolongation = if self.questions.is_empty() { Duration::ZERO } else { PROLONGATION_MAX };
@@ -174,8 +225,10 @@ impl FounderCheck {
         }
     }
 
-    /// Whether a claim may be about this server. If the ids of the clusters differ, it must name the id of
-    /// this server, and that must be at the address at which it has founded its cluster.
+    /// Whether `claim` may really be about this server, and not about an earlier owner of its address.
+    ///
+    /// Every claim counts unless the two clusters have different cluster ids. If they do, the claim counts
+    /// only if it names this server's id, and this server still runs at the address at which it bootstrapped.
     pub fn is_meant(&self, claim: &ClusterClaim) -> bool {
         let visitor = Visitor { server: &claim.claimant, record: claim.record.as_ref() };
         let configuration = self.membership.configuration();
@@ -183,7 +236,12 @@ impl FounderCheck {
         self.membership.refusal(visitor).is_none() || claim.id == self.own.id && has_stayed
     }
 
-    /// Returns why this server stops, and refuses further starts unless it is new and meant to be alone.
+    /// Returns the text that explains why this server halts because of `claim`, and usually writes the marker
+    /// file that prevents further starts.
+    ///
+    /// No marker is written if the server has no history of its own and was given a server list that names
+    /// only itself. Such a server is meant to be alone, and has only been started at an address that is in
+    /// use.
     pub fn give_up(&self, claim: &ClusterClaim, has_own_history: bool) -> String {
         let list = self.membership.hints().named().cluster;
         if has_own_history || list.is_empty() || list.iter().any(|address| *address != self.own.address) {
@@ -199,8 +257,8 @@ impl FounderCheck {
         )
     }
 
-    /// Writes the file that refuses further starts, and returns its text. Waits for the disk, so the node
-    /// must have stopped serving.
+    /// Writes the marker file that prevents further starts, and returns its text. This blocks on the disk, so
+    /// the node must already have stopped serving.
     fn record(&self, claim: &ClusterClaim) -> String {
         let directory = self.directory.display();
         let mark = self.directory.join(CLAIM_MARK);
@@ -224,7 +282,8 @@ impl FounderCheck {
             text += &format!(". The server at {address} has joined this one: rename its directory, too");
         }
         write_mark(&self.directory, CLAIM_MARK, &text);
-        // Most programs of the C API keep no log, and would learn the reason only when they stop the node.
+        // Most users of the C API have logging off, and would otherwise learn the reason only when they stop
+        // the node.
         if !tracing::enabled!(tracing::Level::ERROR) {
             trace::tell(&text);
         }
@@ -232,19 +291,22 @@ impl FounderCheck {
     }
 }
 
-/// Returns the claim of the cluster of the `claimant`, if it has the address or the id of `own`.
+/// Asks the server `claimant` for its configuration. Returns a claim if that configuration contains the
+/// address or the id of `own`.
 async fn ask(connect: Connect, claimant: Peer, record: Option<IdRecord>, own: Peer) -> Option<ClusterClaim> {
     let Peer { id: other, address } = claimant.clone();
     for _ in 0..ATTEMPTS {
         let members = async { Probe::open(&connect, &address).await?.servers().await };
         match members.await.map(|list| list.servers) {
-            // A server that was added with a wrong id gets our own configuration, which lacks it.
+            // The configuration lacks the claimant's own id. That happens if the claimant was added to our
+            // cluster with a wrong id, and so has received our own configuration.
             Ok(members) if members.iter().all(|member| member.id != other) => return None,
             Ok(members) => {
                 let by_address = members.iter().find(|member| member.address == own.address);
                 let id = by_address.or_else(|| members.iter().find(|member| member.id == own.id))?.id;
                 let addresses: Vec<String> = members.into_iter().map(|member| member.address).collect();
-                // The address may lead to this server itself, or to another founder that is alone.
+                // A configuration with a single server is no claim: the address may lead to this server
+                // itself, or to another bootstrap node that is alone.
                 return (addresses.len() > 1).then_some(ClusterClaim { id, addresses, claimant, record });
             }
             Err(error) => tracing::debug!(address, %error, "a server that has connected does not answer"),

@@ -1,5 +1,16 @@
-//! Task that gets the id of the cluster for its node, by the rules of [`super::agreement`], and stores it. It
-//! runs on the client runtime, and asks nobody once all servers are known to have the id.
+//! Obtains the *cluster id*, the random number that identifies a cluster, and keeps it in the node's data
+//! directory.
+//!
+//! Servers and clients use the cluster id to refuse peers from other clusters, so all servers of a cluster
+//! need the same id. The id is not in the Raft log. Instead, the leader proposes an id and the other servers
+//! copy it from the leader, by the rules in [`super::agreement`]. The background task in this module does the
+//! I/O for these rules. In each round it polls the relevant servers, passes their replies to the rules, and
+//! writes the result to the file `cluster-id`. It publishes a result to the rest of the node only once the
+//! result is durable.
+//!
+//! Rounds that change nothing are repeated with exponential backoff. They stop when every server is known to
+//! have the id, and resume if another server shows that it knows more. The task also rewrites the file if the
+//! file is lost or damaged while the node runs.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,45 +24,49 @@ use crate::cluster_id::record::IdRecord;
 use crate::node::shared::Shared;
 use crate::store::{ID_FILE, IdFile, draw_cluster_id};
 
-/// Backoff between rounds that change nothing. A server of C never gets the id.
+/// Initial backoff between rounds that change nothing. It grows up to `BACKOFF_MAX`, because a server that
+/// runs C dqlite never gets the id, so that the rounds may go on forever.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Shortest backoff beside servers that know no ids, which make the rounds go on. A change of the leader may
-/// mean that one of them stops, and a process with go-dqlite panics if it gets a connection then.
+/// Initial backoff if some server does not support cluster ids, which keeps the rounds going.
+///
+/// A change of the leader triggers a round, but may mean that such a server is shutting down. A process that
+/// uses go-dqlite panics if it gets a connection at that moment, so the round is delayed.
 const MIXED_BACKOFF_MIN: Duration = Duration::from_secs(1);
-/// Time limit for confirming the leadership.
+/// Timeout for confirming that this node still leads.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Task that keeps the id of the cluster.
+/// Background task that obtains and stores the cluster id.
 pub struct IdTask {
-    /// Parts of the node.
+    /// Handles to the rest of the node.
     pub shared: Shared,
-    /// File of the record.
+    /// The file `cluster-id` in the data directory.
     pub file: IdFile,
-    /// Time within which damage to the file is found; zero turns that off.
+    /// Time within which damage to the file is found. Zero disables that check.
     pub scrub_period: Duration,
 }
 
-/// Memory of the task between its rounds.
+/// State that the task keeps between rounds.
 struct Memory {
-    /// Whether this node has started or stored something since another one has answered. The next ones that
-    /// it asks then ask back.
+    /// Whether this node has started, or has stored a new record, since another node last replied to it. Its
+    /// next requests then name this node, which prompts the recipients to poll in turn.
     has_news: bool,
-    /// Whether another server may know more.
+    /// Whether the next round must poll even if this node's record is complete, because another server may
+    /// know more.
     is_prompted: bool,
-    /// Whether the last round has met a server that knows no ids.
+    /// Whether the last round has met a server that does not support cluster ids.
     is_mixed: bool,
 }
 
 impl IdTask {
     /// Runs until the node stops.
     pub async fn run(self) {
-        // Both write the file, so they take turns.
+        // Both loops write the file, so a mutex serialises them.
         let writing = Mutex::new(());
         tokio::join!(self.agree(&writing), self.scrub(&writing));
     }
 
-    /// Writes the file again whenever it has lost the record.
+    /// Checks the file twice per scrub period, and rewrites it if it does not contain the current record.
     async fn scrub(&self, writing: &Mutex<()>) {
         while !self.scrub_period.is_zero() {
             sleep(self.scrub_period / 2).await;
@@ -65,6 +80,8 @@ impl IdTask {
         }
     }
 
+    /// Runs rounds forever. The next round starts at once after a new record was stored, and otherwise after
+    /// a prompt, a membership change or the backoff.
     async fn agree(&self, writing: &Mutex<()>) {
         let mut changes = self.shared.membership.changes();
         let mut memory = Memory { has_news: true, is_prompted: false, is_mixed: false };
@@ -105,13 +122,13 @@ impl IdTask {
                 () = is_due => {}
             }
             if memory.is_prompted {
-                // Anybody can prompt.
+                // Anybody who can connect can prompt a round, so limit the rate.
                 sleep(BACKOFF_MIN).await;
             }
         }
     }
 
-    /// Asks the others if that is needed, and stores the result.
+    /// Polls the other servers if that is needed, and stores the record that the rules choose.
     async fn round(&self, memory: &mut Memory) -> Result<Progress, String> {
         let node = self.shared.identity();
         let leader = self.shared.membership.known_leader();
@@ -125,7 +142,8 @@ impl IdTask {
         let addresses = agreement.addresses().into_iter().collect();
         let answers = probe_all(&self.shared.connect, addresses, memory.has_news.then_some(&node.own)).await;
         memory.has_news &= answers.values().all(|answer| answer.node().is_none());
-        // A server with an earlier id asks nobody by itself.
+        // A server with an outdated id considers its record complete, and does not poll unless it is
+        // prompted.
         memory.has_news |= answers.values().filter_map(Answer::node).any(|other| node.supersedes(other));
         memory.is_mixed = answers.values().any(|answer| match answer {
             Answer::Node(node) => !node.knows_ids,
@@ -142,13 +160,13 @@ impl IdTask {
         }
     }
 
-    /// Whether this node has led in `term` at some moment since the call.
+    /// Whether this node was the leader of `term` at some moment after this call began.
     async fn leads_in(&self, term: u64) -> bool {
         let confirmed = timeout(CONFIRM_TIMEOUT, self.shared.resources.confirm_read()).await;
         matches!(confirmed, Ok(Ok(()))) && self.shared.membership.leading_term.load(Ordering::SeqCst) == term
     }
 
-    /// Publishes a record when it is durable.
+    /// Writes `record` durably, and only then publishes it. `old` is the previous record.
     async fn store(&self, record: IdRecord, old: Option<&IdRecord>) -> Result<Progress, String> {
         let file = self.file.clone();
         let writing = tokio::task::spawn_blocking(move || file.write(&record).map(|()| record));
@@ -167,8 +185,8 @@ impl IdTask {
 enum Progress {
     /// No round is needed until something changes.
     Idle,
-    /// Other servers must do something first.
+    /// The node waits for other servers, so the round must be repeated after the backoff.
     Waiting,
-    /// The record has changed.
+    /// A new record was stored.
     Stored,
 }

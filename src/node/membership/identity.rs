@@ -1,12 +1,31 @@
-//! Identity of a running node, which it sends as the answer to IDENTIFY, in files:
+//! Defines how a running node describes itself to other servers.
+//!
+//! Raft's messages do not say enough to tell whether the node at some address is the expected member, a clone
+//! that runs on a copy of that member's disk, or a server of another cluster. So a server can send the
+//! request IDENTIFY to any address, and the node there replies with its [`Identity`]: its server id and
+//! address, its Raft state, the servers of its cluster, and its *cluster id*, the random number that
+//! identifies that cluster. This module builds, encodes, decodes and compares such identities.
+//!
+//! # Encoding
+//!
+//! The reply is a FILES response, the client protocol's list of named byte strings, with up to three entries:
 //!
 //! ```text
-//! identity   u64 id, u64 term, u64 flags, text address, the servers as a configuration in the log
-//!            flags: 1 takes part in its cluster, 2 leads, 4 hears a leader, 8 knows ids of clusters,
-//!            16 answers roll calls, 32 has amnesia
-//! cluster    text: its record of the id of the cluster, if it has one
-//! room       u64 number of pages of the largest transaction for which its disk has room, if it runs
+//! identity   u64 server id, u64 term, u64 flags, text address,
+//!            then the servers, encoded like a configuration in the log
+//! cluster    text: the node's record of the cluster id (only if the node has a record)
+//! room       u64 number of pages of the largest transaction that fits on the node's disk
+//!            (only if the node is running)
 //! ```
+//!
+//! | flag | meaning |
+//! |---|---|
+//! | 1 | the node takes part in its cluster, and is not waiting to find out whether it is a clone |
+//! | 2 | the node is the leader |
+//! | 4 | the node is the leader, or has recently heard from the leader |
+//! | 8 | the node's release supports cluster ids |
+//! | 16 | the node's release reports flag 32, and supports the recovery in `src/raft/roll_call.rs` |
+//! | 32 | the node has *amnesia*: it may have forgotten votes or entries, and so does not vote |
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -24,34 +43,37 @@ const IDENTITY_FILE: &[u8] = b"identity";
 const CLUSTER_FILE: &[u8] = b"cluster";
 const ROOM_FILE: &[u8] = b"room";
 
-/// Shortest silence after which a leader is not heard, in milliseconds. The view of a node may be that old.
+/// Lower bound on the silence after which a node reports that it does not hear its leader, in milliseconds.
+/// The bound allows for the age of the Raft thread's published view, from which the silence is computed.
 const SILENCE_MIN_MS: u64 = 1000;
 
-/// Description that a node gives of itself.
+/// A node's description of itself, as sent in response to IDENTIFY.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Id and address with which it runs. The id is 0 if it has found out that it is a copy.
+    /// Id and address with which the node runs. The id is 0 if the node has found out that it is a clone.
     pub own: Peer,
-    /// Its current term.
+    /// The node's current Raft term.
     pub term: Term,
-    /// Whether it takes part in its cluster: it has not moved, or it has found no original.
+    /// Whether the node takes part in its cluster. Either it has not changed its address, or it has checked
+    /// that it is not a clone.
     pub is_cleared: bool,
-    /// Whether it leads.
+    /// Whether the node is the leader.
     pub leads: bool,
-    /// Whether it leads, or has heard a leader within an election timeout.
+    /// Whether the node is the leader, or has heard from its leader within an election timeout.
     pub hears_leader: bool,
-    /// Servers of its cluster; empty if it knows none.
+    /// Servers of the node's cluster. Empty if the node knows none.
     pub cluster: Configuration,
-    /// Whether its release knows ids of clusters. Otherwise its directory may have one that it does not tell.
+    /// Whether the node's release supports cluster ids. If not, the node's directory may still contain an id,
+    /// which the node does not report.
     pub knows_ids: bool,
-    /// Whether it has amnesia; `None` from releases that neither tell that nor answer roll calls.
+    /// Whether the node has amnesia. `None` for releases that neither report amnesia nor answer roll calls.
     pub has_amnesia: Option<bool>,
-    /// Its record of the id of its cluster.
+    /// The node's record of its cluster id.
     pub record: Option<IdRecord>,
 }
 
 impl Identity {
-    /// Returns the identity of this node.
+    /// Returns the current identity of this running node.
     pub fn of(membership: &Membership, records: &Records) -> Identity {
         let view = records.view();
         let standing = membership.admissions.decisions().standing.clone();
@@ -72,7 +94,7 @@ impl Identity {
         }
     }
 
-    /// Returns the identity of a node that has not started.
+    /// Returns the identity of a node that has not started yet, and so has no Raft state.
     pub fn at_rest(own: Peer, cluster: Configuration, record: Option<IdRecord>) -> Identity {
         Identity {
             own,
@@ -87,7 +109,8 @@ impl Identity {
         }
     }
 
-    /// Appends the response of a node whose disk has room for a transaction of so many pages.
+    /// Appends the response to IDENTIFY to `out`. `room_pages` is the size of the largest transaction that
+    /// fits on the node's disk.
     pub fn encode(&self, out: &mut BytesMut, room_pages: Option<u64>) {
         let mut identity = BytesMut::new();
         identity.put_u64_le(self.own.id.0);
@@ -113,7 +136,7 @@ impl Identity {
         }
     }
 
-    /// Decodes the files of the response.
+    /// Decodes the named entries of a response to IDENTIFY. Returns `None` if they are malformed.
     pub fn decode(files: &[(Bytes, Bytes)]) -> Option<Identity> {
         let open = |name| files.iter().find(|file| file.0 == name).map(|file| Reader::new(file.1.clone()));
         let mut reader = open(IDENTITY_FILE)?;
@@ -138,51 +161,54 @@ impl Identity {
         })
     }
 
-    /// Whether its cluster has this server at this address.
+    /// Whether this node's configuration contains `server`, with the same id and address.
     pub fn lists(&self, server: &Peer) -> bool {
         self.cluster.get(server.id).is_some_and(|listed| listed.address == server.address)
     }
 
-    /// Returns the server with its record.
+    /// Returns this node's id, address and cluster id record, in the form that [`between_servers`] takes.
     pub fn holder(&self) -> Holder<'_> {
         holder(&self.own, self.record.as_ref())
     }
 
-    /// Whether the ids say that another node belongs to the cluster of this one.
+    /// Compares the cluster ids of this node and `other`.
     pub fn kinship(&self, other: &Identity) -> Kinship {
         between_servers(self.holder(), other.holder())
     }
 
-    /// Whether another node belongs to the cluster of this one, by the ids or else by the lists.
+    /// Whether `other` belongs to this node's cluster. The cluster ids decide if they can, and otherwise the
+    /// server lists do.
     pub fn is_related(&self, other: &Identity) -> bool {
         self.kinship(other).is_same_or(|| self.agrees_with(&other.cluster))
     }
 
-    /// Whether another node has an earlier id of the cluster of this one, which it should give up.
+    /// Whether `other` has an outdated id of this node's cluster, and should adopt this node's id.
     pub fn supersedes(&self, other: &Identity) -> bool {
         let both = IdRecord::settled(self.record.as_ref()).zip(IdRecord::settled(other.record.as_ref()));
         self.kinship(other) == Kinship::Unknown
             && both.is_some_and(|(ours, theirs)| ours.is_newer_than(theirs))
     }
 
-    /// Guesses whether a list is that of the cluster of this node.
+    /// Guesses whether `list` describes this node's cluster, from the servers that both lists share.
     pub fn agrees_with(&self, list: &Configuration) -> bool {
         lists_agree(self.cluster.ids_and_addresses(), list.ids_and_addresses())
     }
 
-    /// Whether this node is the server `id` of the cluster of `asker`. One that knows no cluster is believed.
+    /// Whether this node is the server `id` of the cluster to which `asker` belongs. If this node knows no
+    /// cluster at all, a matching server id is enough.
     pub fn is_server(&self, id: ServerId, asker: &Identity) -> bool {
         let guess = || self.cluster.servers.is_empty() || asker.agrees_with(&self.cluster);
         self.own.id == id && self.kinship(asker).is_same_or(guess)
     }
 }
 
-/// Decodes the room on the disk from the files of the response.
+/// Returns the entry `room` of a response to IDENTIFY: the number of pages of the largest transaction that
+/// fits on the node's disk.
 pub fn decode_room_pages(files: &[(Bytes, Bytes)]) -> Option<u64> {
     Reader::new(files.iter().find(|file| file.0 == ROOM_FILE)?.1.clone()).u64().ok()
 }
 
-/// Returns a server with its record, as [`between_servers`] takes it.
+/// Combines a server and its cluster id record into the form that [`between_servers`] takes.
 pub fn holder<'a>(server: &'a Peer, record: Option<&'a IdRecord>) -> Holder<'a> {
     ((server.id.0, &server.address), record)
 }

@@ -1,9 +1,18 @@
-//! Lookout of a server that hears no leader: it asks the other servers every second, as a client does.
+//! Finds the leader for a server that receives no Raft messages, by polling the other servers every second.
 //!
-//! Leaders send nothing to spares. Without asking, a spare knows neither whether its cluster works nor which
-//! servers it has, and a voter that was demoted while it was down does not know that it is a spare. The
-//! answers serve the report of the node only: readiness, and the tables by which clients find the leader. The
-//! answers to LEADER and CLUSTER are those of C. This is a task on the client runtime.
+//! A *spare* is a member of the cluster that neither votes nor replicates the log, so the leader sends it
+//! nothing. By itself, a spare knows neither whether its cluster works nor which servers the cluster has. And
+//! a voter that was demoted while it was down does not even know that it is a spare. Such a server could not
+//! answer a readiness check, or tell a client where the leader is.
+//!
+//! So whenever this node hears no leader, the background task [`Lookout`] asks the other servers, as a client
+//! does, until it finds a leader whose configuration contains this server. The result is used only for the
+//! node's readiness check and for its status tables, from which clients can learn the leader. It never
+//! affects Raft. Nor does it affect the replies to the protocol requests LEADER and CLUSTER, which must stay
+//! as in C dqlite, Canonical's original implementation.
+//!
+//! The module also defines [`Hints`], through which the code that starts a node passes in server addresses
+//! that it knows from outside the Raft log.
 
 use super::identity::Identity;
 use super::probe::Probe;
@@ -19,45 +28,50 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Time between two looks, which is that of the health checks of a leader.
+/// Interval between two polls. It equals the interval of the leader's health checks.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Silence of a leader after which a server looks, in milliseconds. Longer if the election timeout is.
+/// Silence of the leader after which a server starts to poll, in milliseconds. If the election timeout is
+/// longer, the election timeout applies.
 const SILENCE_MS: u64 = 2000;
 
-/// Addresses that the application has named. A server that has moved looks for its cluster there.
+/// Addresses that the host application has supplied. A server that has changed its address looks for its
+/// cluster there.
 #[derive(Debug, Clone, Default)]
 pub struct Named {
-    /// List of all servers of the cluster, if the application has one.
+    /// Addresses of all servers of the cluster, as given with `--cluster`. Empty if the host application has
+    /// no such list.
     pub cluster: Vec<String>,
-    /// Other addresses, which may be those of servers that are long gone.
+    /// Further addresses, whose servers may have left the cluster long ago.
     pub others: Vec<String>,
 }
 
-/// Servers that the program has learned outside of the log, for instance when it joined.
+/// Server addresses that are known from outside the Raft log, for example from joining the cluster. The
+/// `member` layer writes them, and the node reads them. Clones share their content.
 #[derive(Clone, Default)]
 pub struct Hints {
-    /// Addresses from the last list of a leader.
+    /// Addresses in the list that a leader has last sent during this run.
     addresses: watch::Sender<Vec<String>>,
-    /// Last list of servers, which may be that of an earlier start.
+    /// Latest known list of servers, which may have been stored by an earlier run.
     known: watch::Sender<Configuration>,
     named: watch::Sender<Named>,
 }
 
 impl Hints {
-    /// Returns all addresses that the program has told.
+    /// Returns the addresses from all sources. The result may contain duplicates.
     pub fn all_addresses(&self) -> Vec<String> {
         let Named { cluster, others } = self.named.borrow().clone();
         let known = self.known.borrow().servers.iter().map(|server| server.address.clone()).collect();
         [self.addresses.borrow().clone(), known, cluster, others].concat()
     }
 
-    /// Replaces the servers by the list of a leader.
+    /// Replaces the known servers by a list that a leader has just sent.
     pub fn set(&self, servers: &[Server]) {
         self.addresses.send_replace(servers.iter().map(|server| server.address.clone()).collect());
         self.remember(servers);
     }
 
-    /// Replaces the servers by a stored list. Omits those without an id, and what no configuration can have.
+    /// Replaces the known servers by a list from the disk. Omits servers without an id, and entries that
+    /// would make a configuration invalid: duplicates, and addresses with a NUL byte.
     pub fn remember(&self, servers: &[Server]) {
         let mut known = Configuration::default();
         for server in servers.iter().filter(|server| server.id.0 != 0 && !server.address.contains('\0')) {
@@ -68,31 +82,34 @@ impl Hints {
         self.known.send_replace(known);
     }
 
-    /// Sets the addresses that the application has named.
+    /// Sets the addresses that the host application has supplied.
     pub fn set_named(&self, named: Named) {
         self.named.send_replace(named);
     }
 
-    /// Returns the addresses that the application has named.
+    /// Returns the addresses that the host application has supplied.
     pub fn named(&self) -> Named {
         self.named.borrow().clone()
     }
 
-    /// Returns the last list of servers, and a receiver of later ones.
+    /// Returns a receiver that holds the latest known list of servers, and is notified of later lists.
     pub fn known(&self) -> watch::Receiver<Configuration> {
         self.known.subscribe()
     }
 }
 
-/// Task that looks for the leader.
+/// Background task that polls the other servers for the leader.
 pub struct Lookout {
-    /// Parts of the node.
+    /// Handles to the rest of the node.
     pub shared: Shared,
 }
 
 impl Lookout {
-    /// Runs until the node stops. Unless somebody can ask for readiness, it begins with the first hints: a
-    /// program that manages its cluster by itself gets no connections that it has no use for.
+    /// Polls whenever this node hears no leader. Runs until the node stops.
+    ///
+    /// `has_monitor` says that the node has an HTTP endpoint for readiness checks. Without such an endpoint,
+    /// polling starts only after the first call of [`Hints::set`]. So a host application that manages its
+    /// cluster by itself sees no connections for which it has no use.
     pub async fn run(self, has_monitor: bool) {
         let mut hints = self.shared.membership.hints.addresses.subscribe();
         // `self` owns the sender, so waiting cannot fail.
@@ -111,7 +128,10 @@ impl Lookout {
             && view.hears_leader(Time(clock_ms()), SILENCE_MS.max(view.election_timeout_ms))
     }
 
-    /// Asks the last leader, and then all known servers. Returns `None` unless this server is a spare.
+    /// Asks the previous leader, and then all known servers, for the leader and its configuration.
+    ///
+    /// Returns `None` if the leader does not list this server as a spare. If no leader is found, returns the
+    /// previous result without its leader.
     async fn look(&self) -> Option<Sighting> {
         let own = self.shared.membership.own_id();
         let last = self.shared.records.sighting();
@@ -154,8 +174,8 @@ impl Lookout {
     }
 }
 
-/// Asks a server, and the leader that it names. Returns a leader that names itself, lists the server `own`
-/// and has no other cluster, with its list.
+/// Asks the server at `address` for the leader, and follows one redirection. Returns the leader and its
+/// servers if the leader names itself, lists the server `own`, and does not have a different cluster id.
 async fn find_leader(connect: Connect, mut address: String, own: Identity) -> Option<(Peer, Vec<Server>)> {
     for _ in 0..2 {
         let mut probe = Probe::open(&connect, &address).await.ok()?;

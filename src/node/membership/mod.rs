@@ -1,18 +1,31 @@
-//! The cluster of a node: its id, its servers and its leader, and who belongs to it.
+//! Tracks which cluster a node belongs to, which servers that cluster has, and at which addresses they run.
 //!
-//! | module | question |
+//! Raft assumes that each server id stands for exactly one data directory in exactly one cluster. Operators
+//! break this assumption: they reuse addresses for another cluster, clone disks, replace disks with empty
+//! ones, and move servers to new addresses. Unnoticed, such mistakes could merge two logs or let one server
+//! vote twice. The submodules detect them before a message reaches the Raft state machine:
+//!
+//! | module | job |
 //! |---|---|
-//! | [`agreement`], [`id_task`] | which id does the cluster have? |
-//! | [`admissions`] | whose messages are read? |
-//! | [`moves`] | has a server moved, or is it a copy? |
-//! | [`founder`] | has this server founded its cluster a second time? |
-//! | [`lookout`] | who leads, if no leader sends to this server? |
-//! | [`probe`], [`identity`] | who runs at an address? All of the above ask this way |
+//! | [`agreement`], [`id_task`] | agree on the *cluster id*, a random number that identifies the cluster |
+//! | [`admissions`] | decides whether the messages of a connecting server may be read |
+//! | [`moves`] | tells a server that has changed its address from a clone of its disk |
+//! | [`founder`] | stops a server with an emptied disk from bootstrapping its cluster a second time |
+//! | [`lookout`] | finds the leader for a server that gets no Raft messages |
+//! | [`space`] | asks the voters whether their disks have room for a large transaction |
+//! | [`probe`], [`identity`] | ask the node at an address who it is, for all of the modules above |
+//! | [`planted`] | has deliberate bugs which simulation tests must find |
 //!
-//! The Raft thread publishes configuration and leader in [`Membership`], and sessions send them to clients.
-//! A server that has moved has its old address in the configuration until a leader changes
-//! it, but clients need the new one. This server knows two current addresses: its own, and that of the
-//! leader, which the leader sends when it connects. They replace those in the configuration.
+//! The rules in `agreement`, `admissions` and `moves::rules` are pure functions, so simulation tests run the
+//! same code as a real node.
+//!
+//! This file defines [`Membership`], the state that the submodules share. The thread that runs Raft publishes
+//! the current configuration and leader there, and the tasks that serve clients read both.
+//!
+//! After a server has changed its address, the configuration has the old address until a leader commits the
+//! change, but clients need the new address. A node knows two addresses to be current: its own, and the
+//! leader's, which the leader sends when it connects. [`Membership::servers`] substitutes these two for the
+//! addresses in the configuration.
 
 pub mod admissions;
 pub mod agreement;
@@ -37,25 +50,29 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
-/// Time in which a leader reaches a server that has told its new address.
+/// Time within which a leader is expected to contact a server that has announced its new address.
 const ARRIVAL: Duration = Duration::from_secs(3);
 
-/// Published state of the cluster. The Raft thread updates it, and all sessions read it.
+/// A node's knowledge of its cluster. The Raft thread and the tasks of this module update it, and all
+/// sessions read it.
 pub struct Membership {
     own: Peer,
     view: watch::Sender<View>,
-    /// Whether clients wait because this server may belong to another cluster: see [`founder`].
+    /// Whether the startup grace period of a bootstrap node is running. Clients then wait, because this
+    /// server may belong to another cluster: see [`founder`].
     is_on_probation: watch::Sender<bool>,
     hints: Hints,
-    /// Servers that are accepted at other addresses than those of the configuration.
+    /// Decisions on which servers are accepted at which addresses, and on whether this node may take part
+    /// itself.
     pub admissions: Admissions,
-    /// Prompts the [`id_task`] to ask the other servers.
+    /// Wakes the [`id_task`], so that it polls the other servers.
     id_news: Notify,
-    /// Last term in which this node has become the leader.
+    /// Latest term in which this node became the leader.
     leading_term: AtomicU64,
 }
 
-/// Receiver of all changes of a [`Membership`] that concern addresses.
+/// Subscription to the changes of a [`Membership`]: of its [`View`], of the server list in its [`Hints`], and
+/// of its [`Decisions`].
 pub struct Changes {
     view: watch::Receiver<View>,
     known: watch::Receiver<Configuration>,
@@ -63,7 +80,7 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// Waits for a change since the last call. The membership must outlive the call.
+    /// Waits until something has changed since the last call. The [`Membership`] must outlive the call.
     pub async fn next(&mut self) {
         let _ = tokio::select! {
             changed = self.view.changed() => changed,
@@ -73,26 +90,27 @@ impl Changes {
     }
 }
 
-/// Configuration and leader, as the Raft thread has published them.
+/// Configuration and leader as the Raft thread last published them, and facts about the node's start.
 #[derive(Debug, Clone, Default)]
 pub struct View {
     /// Current configuration.
     pub configuration: Configuration,
     /// Leader with its current address, if this server knows one.
     pub leader: Option<Peer>,
-    /// Whether the start has found a cluster that never had another server than this one.
+    /// Whether, when the node started, its cluster had never had any server but this one.
     pub has_started_alone: bool,
-    /// Age of the cluster.
+    /// Whether the cluster is new, or may have had a cluster id before.
     pub origin: Origin,
-    /// Whether the start has found a cluster that was just founded, or has written nothing.
+    /// Whether `origin` has been anything but [`Origin::Existing`] since the start, that is, whether the node
+    /// started in a new cluster.
     has_started_new: bool,
-    /// Time at which this server has begun to take part at a new address.
+    /// Time at which this server began to take part in its cluster at a new address.
     pub arrived_at: Option<Instant>,
 }
 
 impl View {
-    /// Replaces the address of a server in `servers` by its current one. Ignores an address that the
-    /// configuration already contains, because clients expect each address only once.
+    /// Gives the server `current.id` in `servers` the address `current.address`. Does nothing if the
+    /// configuration already contains that address, because clients expect each address only once.
     fn correct(&self, current: &Peer, servers: &mut [Server]) {
         if self.configuration.by_address(&current.address).is_some() {
             return;
@@ -117,22 +135,23 @@ impl Membership {
         }
     }
 
-    /// Returns the record of the id of the cluster.
+    /// Returns this node's record of the cluster id, whether the id is only proposed or already agreed.
     pub fn record(&self) -> Option<IdRecord> {
         self.admissions.decisions().record.clone()
     }
 
-    /// Returns the ids of the cluster for clients, once they are settled.
+    /// Returns the cluster id with the cluster's former ids, or `None` until the servers have agreed on the
+    /// id.
     pub fn lineage(&self) -> Option<Lineage> {
         IdRecord::settled(self.admissions.decisions().record.as_ref()).map(|record| record.lineage.clone())
     }
 
-    /// Publishes the record that is on the disk.
+    /// Publishes the record of the cluster id. The record must already be on disk.
     pub fn set_record(&self, record: Option<IdRecord>) {
         self.admissions.decide(|decisions| decisions.record = record);
     }
 
-    /// Publishes the age of the cluster.
+    /// Publishes whether the cluster is new, or may have had a cluster id before.
     pub fn set_origin(&self, origin: Origin) {
         self.view.send_modify(|view| {
             view.origin = origin;
@@ -140,8 +159,10 @@ impl Membership {
         });
     }
 
-    /// Whether this node leads a cluster that cannot have had an id before this start. A founder that was
-    /// alone may have rejoined an older cluster since.
+    /// Whether this node leads a cluster that cannot have had a cluster id before this node started.
+    ///
+    /// A node that bootstrapped alone counts only while it is still alone, because it may since have rejoined
+    /// an older cluster.
     pub fn leads_new_cluster(&self) -> bool {
         let view = self.view.borrow();
         let is_alone = view.configuration.servers.len() == 1;
@@ -149,22 +170,23 @@ impl Membership {
             && (view.origin == Origin::Founded || view.has_started_new && is_alone)
     }
 
-    /// Notes that another server may know more about the id of the cluster.
+    /// Wakes the [`id_task`], because another server may know more about the cluster id.
     pub fn note_id_news(&self) {
         self.id_news.notify_one();
     }
 
-    /// Publishes that this node has become the leader, before it answers any request in that term.
+    /// Publishes that this node has become the leader of `term`. Must be called before the node answers any
+    /// request in that term.
     pub fn set_leading_term(&self, term: Term) {
         self.leading_term.store(term.0, Ordering::SeqCst);
     }
 
-    /// Adds what the program knows about the servers.
+    /// Attaches the handle through which the code that runs the node supplies server addresses.
     pub fn with_hints(self, hints: Hints) -> Membership {
         Membership { hints, ..self }
     }
 
-    /// Returns what the program knows about the servers.
+    /// Returns the server addresses that are known from outside the Raft log.
     pub fn hints(&self) -> &Hints {
         &self.hints
     }
@@ -179,7 +201,10 @@ impl Membership {
         self.view.borrow().configuration.clone()
     }
 
-    /// Returns the newest list of servers. That of a spare is the program's, if it has one.
+    /// Returns the most up-to-date list of servers that this node has.
+    ///
+    /// A voter or stand-by receives the log, so its configuration is current. Any other server uses the list
+    /// in its [`Hints`] instead, if that list contains this server.
     pub fn last_known(&self) -> Configuration {
         let configuration = self.configuration();
         let known = self.hints.known().borrow().clone();
@@ -187,8 +212,11 @@ impl Membership {
         if is_informed || !known.contains(self.own.id) { configuration } else { known }
     }
 
-    /// Returns the other addresses that this server has in its lists, that of the newest list first. The
-    /// address of a server that is alone concerns nobody.
+    /// Returns the addresses, other than its current one, under which this server appears in its own server
+    /// lists. The address from [`Membership::last_known`] comes first. A non-empty result means that the
+    /// server has changed its address, or is a clone.
+    ///
+    /// The result is empty for the only server of a cluster, because no other server depends on its address.
     pub fn former_addresses(&self) -> Vec<String> {
         let newest = self.last_known();
         let own = &self.own;
@@ -200,7 +228,8 @@ impl Membership {
         listed.filter(|address| *address != own.address && !is_placeholder(address)).collect()
     }
 
-    /// Keeps this server from taking part if it has moved, until it is known to be no copy.
+    /// Puts this node on hold ([`Standing::Held`]) if it runs at another address than its cluster has for it.
+    /// The node then takes no part in Raft until [`moves`] has found that it is not a clone.
     pub fn hold_if_moved(&self) {
         let is_listed = self.last_known().get(self.own.id).is_some_and(|own| own.address == self.own.address);
         if !is_listed && !self.former_addresses().is_empty() {
@@ -212,32 +241,34 @@ impl Membership {
         }
     }
 
-    /// Publishes that this server, which has moved, takes part from now on.
+    /// Records that this server has been cleared to take part at its new address.
     pub fn set_arrived(&self) {
         self.view.send_modify(|view| view.arrived_at = Some(Instant::now()));
     }
 
-    /// Whether this server has moved and may be a copy, or its leader has had no time to reach it. Readers
-    /// would get old data from it for seconds, while other servers have the new.
+    /// Whether this server has a new address and either is still on hold, or was cleared so recently that the
+    /// leader has had no time to reach it. Such a server should not serve reads, because its data may be
+    /// seconds older than that of the other servers.
     pub fn is_arriving(&self) -> bool {
         let is_held = self.admissions.decisions().standing == Standing::Held;
         let view = self.view.borrow();
         is_held || view.leader.is_none() && view.arrived_at.is_some_and(|at| at.elapsed() < ARRIVAL)
     }
 
-    /// Whether a message of this server may be passed to the Raft core.
+    /// Whether a message from the server `from` may be passed to the Raft core.
     pub fn admits(&self, from: &Peer) -> bool {
         self.admissions.decisions().admit(from, &self.view.borrow().configuration, false)
     }
 
-    /// Decides about a connection.
+    /// Applies [`Decisions::gate`] to a new connection, with the current configuration and leader.
     fn gate(&self, visitor: Visitor) -> Gate {
         let decisions = self.admissions.decisions();
         let view = self.view.borrow();
         decisions.gate(&self.own, visitor, &view.configuration, view.leader.is_some())
     }
 
-    /// Returns why a connection is refused, if its server belongs to another cluster.
+    /// Returns the reason to refuse a connection if the connecting server has a different cluster id. If the
+    /// ids differ but the server may just have an outdated id, wakes the [`id_task`] instead.
     pub fn refusal(&self, visitor: Visitor) -> Option<String> {
         let theirs = visitor.record?.lineage.id;
         let ours = self.lineage()?.id;
@@ -252,8 +283,9 @@ impl Membership {
         None
     }
 
-    /// Waits until the server of a connection turns out to belong to another cluster, because this node has
-    /// got its id. Returns the reason.
+    /// Waits until the server behind an open connection turns out to belong to another cluster, and returns
+    /// the reason. That can happen later than at connection time, because this node may learn its own cluster
+    /// id only afterwards.
     pub async fn await_refusal(&self, visitor: Visitor<'_>) -> String {
         let mut decisions = self.admissions.subscribe();
         loop {
@@ -265,7 +297,8 @@ impl Membership {
         }
     }
 
-    /// Waits until the messages of a new connection may be read. Returns false if they may not.
+    /// Waits until the messages of a new connection may be read. Returns false if that is not decided within
+    /// [`CLAIM_LIFETIME`].
     pub async fn await_admission(&self, visitor: Visitor<'_>) -> bool {
         let mut changes = self.changes();
         let admitted = async {
@@ -276,11 +309,14 @@ impl Membership {
         tokio::time::timeout(CLAIM_LIFETIME, admitted).await.is_ok()
     }
 
+    /// Whether the connection may be read now. If its server must be checked first, queues an address claim
+    /// for [`moves`].
     fn admits_or_claims(&self, visitor: Visitor) -> bool {
         let from = visitor.server;
         match self.gate(visitor) {
             Gate::Refuse => false,
-            // Its first message is refused with a reason.
+            // The connection has this server's own id. Let it pass, so that its first message is refused with
+            // an explanation.
             Gate::Check if from.id == self.own.id => true,
             Gate::Check => {
                 let is_member = self.role_of(from.id).is_some();
@@ -290,7 +326,8 @@ impl Membership {
         }
     }
 
-    /// Notes that a server is said to run at an address, which is checked unless it is known.
+    /// Records that a server is said to run at a certain address. If that address is news, queues an address
+    /// claim, so that [`moves`] checks it.
     pub fn note_sighting(&self, server: Peer) {
         let decisions = self.admissions.decisions();
         let view = self.view.borrow();
@@ -303,7 +340,7 @@ impl Membership {
         }
     }
 
-    /// Returns a receiver of the changes that concern addresses.
+    /// Subscribes to all changes that can affect the addresses or the admission of servers.
     pub fn changes(&self) -> Changes {
         Changes { view: self.subscribe(), known: self.hints.known(), decisions: self.admissions.subscribe() }
     }
@@ -314,7 +351,8 @@ impl Membership {
     }
 
     /// Returns the servers of the current configuration, in its order, with their current addresses as far as
-    /// this server knows them. Returns none while they may be those of another cluster.
+    /// this server knows them. Returns no servers while this node may be a clone that was made for another
+    /// cluster: see [`Decisions::may_be_outside`].
     pub fn servers(&self) -> Vec<Server> {
         if self.admissions.decisions().may_be_outside {
             return Vec::new();
@@ -327,8 +365,8 @@ impl Membership {
         servers
     }
 
-    /// Returns the leader with its current address, if this server knows it and is a voter. Other servers
-    /// return `None`, as in C.
+    /// Returns the leader to name to clients, with its current address. As in C dqlite, only a voter names a
+    /// leader; stand-bys and spares return `None`.
     pub fn leader(&self) -> Option<Peer> {
         let view = self.view.borrow();
         view.configuration.get(self.own.id).filter(|own| own.role == Role::Voter)?;
@@ -340,13 +378,15 @@ impl Membership {
         self.view.borrow().configuration.get(id).map(|server| server.role)
     }
 
-    /// Returns the leader if this server knows it, whatever its own role. Leaders do not contact spares.
+    /// Returns the leader if this server knows it, whatever this server's role. A spare usually knows none,
+    /// because leaders do not contact spares.
     pub fn known_leader(&self) -> Option<Peer> {
         self.view.borrow().leader.clone()
     }
 
-    /// Returns a warning if the configuration in the directory contains this server with another address, or
-    /// not at all. This is no error, because the server may have moved or been removed.
+    /// Returns a warning if the configuration that was loaded from the data directory has this server at
+    /// another address, or does not have it at all. Neither is an error, because the server may have changed
+    /// its address or been removed.
     pub fn warning(&self, Configuration { servers }: &Configuration) -> Option<Warning> {
         let Peer { id, address } = &self.own;
         match servers.iter().find(|server| server.id == *id) {
@@ -375,9 +415,12 @@ impl Membership {
         }
     }
 
-    /// Checks that a snapshot concerns this server, because it replaces all data and its sender may have told
-    /// no id. This is the case if our configuration contains the sender, or `theirs` contains this server. A
-    /// server without a configuration accepts any valid snapshot, because it is about to join a cluster.
+    /// Checks that a snapshot from the server `from`, whose configuration is `theirs`, comes from this node's
+    /// cluster.
+    ///
+    /// A snapshot replaces all data, and its sender may not have sent a cluster id. The snapshot is accepted
+    /// if this node's configuration contains the sender, or if `theirs` contains this server. A server
+    /// without a configuration accepts any valid snapshot, because it is about to join a cluster.
     pub fn check_snapshot(&self, from: ServerId, theirs: &Configuration) -> Result<(), String> {
         let ours = &self.view.borrow().configuration;
         theirs.check()?;
@@ -388,7 +431,7 @@ impl Membership {
         Err(format!("a snapshot of another cluster: it has no server {own}, and ours has no server {from}"))
     }
 
-    /// Publishes a new configuration.
+    /// Publishes a new configuration, and drops the admissions that it makes obsolete.
     pub fn set_configuration(&self, configuration: Configuration) {
         self.view.send_modify(|view| view.configuration = configuration.clone());
         self.admissions.decide(|decisions| decisions.follow(&configuration));
@@ -399,24 +442,25 @@ impl Membership {
         self.view.send_modify(|view| view.leader = leader);
     }
 
-    /// Publishes that the start has found a cluster that never had another server.
+    /// Publishes that, when the node started, its cluster had never had any other server.
     pub fn set_started_alone(&self) {
         self.view.send_modify(|view| view.has_started_alone = true);
     }
 
-    /// Begins or ends the probation of a founder.
+    /// Starts or ends the startup grace period of a bootstrap node, during which clients wait. See
+    /// [`founder`].
     pub fn set_probation(&self, is_on_probation: bool) {
         self.is_on_probation.send_replace(is_on_probation);
     }
 
-    /// Waits for the end of the probation of a founder, which has a time limit. Returns at once on all other
-    /// servers.
+    /// Waits for the end of the startup grace period of a bootstrap node, which has a time limit. Returns at
+    /// once on all other servers.
     pub async fn probation_ended(&self) {
-        // This fails only if the sender was dropped, which lives as long as `self`.
+        // Waiting fails only if the sender was dropped, and `self` owns the sender.
         let _ = self.is_on_probation.subscribe().wait_for(|is_on_probation| !is_on_probation).await;
     }
 
-    /// Returns a receiver that is notified of every change.
+    /// Returns a receiver that is notified whenever the [`View`] changes.
     pub fn subscribe(&self) -> watch::Receiver<View> {
         self.view.subscribe()
     }

@@ -1,5 +1,14 @@
-//! Questions to the node at an address: who it is, whom it follows, and which servers it has. They are asked
-//! as a client does, in the runtime of the caller.
+//! Asks the node at a given address who it is, which leader it follows, and which servers its cluster has.
+//!
+//! Several checks need this information independently of Raft: for example, whether a server at a new address
+//! runs on a copy of the disk of a server that is still up, or whether a leader exists from which a damaged
+//! node could catch up. The functions here connect as an ordinary client, and run on the caller's async
+//! runtime.
+//!
+//! [`probe`] and [`probe_all`] ask for a node's identity, and also classify failures as an [`Answer`]. The
+//! classes matter for safety. A refused connection shows that no node runs at an address. But a timeout does
+//! not, because the node may only be paused or cut off by the network. [`Probe`] is an open connection, for
+//! callers that send individual requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,31 +31,36 @@ use crate::wire::moves::MoveAction;
 use crate::wire::request::{Request, Server};
 use crate::wire::response::Response;
 
-/// Time limit for connecting, which allows for one lost packet. Each round waits this long for a machine that
-/// is gone.
+/// Timeout for connecting, which is long enough for the retransmission of one lost packet. Every round of
+/// polling waits this long for a machine that is gone.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Time limit for the answer on an open connection. A busy node must not count as stalled.
+/// Timeout for the reply on an open connection. It is generous, because a busy node must not count as
+/// stalled.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Number of addresses that are asked at the same time.
+/// Largest number of addresses that [`probe_all`] asks at the same time.
 const PROBES_MAX: usize = 32;
 
-/// Result of a question.
+/// Result of asking who runs at an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// A node of this library runs there.
+    /// A node of this library runs there, and has identified itself.
     Node(Identity),
-    /// A node of C or of early 0.1.0 runs there, which has these servers and does not tell its id.
+    /// A node of C dqlite or of an early 0.1.0 runs there. Such a node lists its cluster's servers, but
+    /// cannot say which of them it is.
     Anonymous(Configuration),
-    /// A process has accepted the connection and does not answer. It may be a node that is paused or starts.
+    /// A process has accepted the connection, but does not reply. It may be a node that is paused or still
+    /// starting. This is also the result if the asking node lacks the resources to connect.
     Stalled,
-    /// The address cannot be reached. The machine may be gone, or be cut off and run its node.
+    /// The address cannot be reached, or does not speak the protocol. The machine may be gone, or may be cut
+    /// off while its node still runs.
     Silent,
-    /// No node runs there.
+    /// No member of any cluster runs there: the connection was refused, or the node there is a halted clone
+    /// or still waits to join a cluster.
     Vacant,
 }
 
 impl Answer {
-    /// Returns the node, if it has said who it is.
+    /// Returns the identity of the node, if it has sent one.
     pub fn node(&self) -> Option<&Identity> {
         match self {
             Answer::Node(node) => Some(node),
@@ -55,10 +69,10 @@ impl Answer {
     }
 }
 
-/// Answers by address.
+/// Result for each polled address.
 pub type Answers = BTreeMap<String, Answer>;
 
-/// Asks at all addresses, and tells each node about the server `sighted`.
+/// Calls [`probe`] for all `addresses` concurrently.
 pub async fn probe_all(connect: &Connect, addresses: BTreeSet<String>, sighted: Option<&Peer>) -> Answers {
     let mut waiting = addresses.into_iter();
     let mut probes = JoinSet::new();
@@ -74,9 +88,11 @@ pub async fn probe_all(connect: &Connect, addresses: BTreeSet<String>, sighted: 
     }
 }
 
-/// Asks at one address.
+/// Asks who runs at `address`. If `sighted` is given, the request also tells the node there at which address
+/// that server runs.
 pub async fn probe(connect: &Connect, address: &str, sighted: Option<&Peer>) -> Answer {
-    // A paused node accepts the connection and not the handshake of TLS, so these are separate steps.
+    // A paused node accepts the TCP connection, but does not complete the TLS handshake. The two steps are
+    // separate here, so that such a node counts as stalled and not as unreachable.
     let (plain, tls) = match connect {
         Connect::Tls(plain, tls) => (&**plain, Some(tls)),
         plain => (plain, None),
@@ -99,18 +115,20 @@ pub async fn probe(connect: &Connect, address: &str, sighted: Option<&Peer>) -> 
     match timeout_at(deadline, asking).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(CallError::Timeout)) | Err(_) => Answer::Stalled,
-        // Another program, a node with another certificate, or a proxy that reaches nothing.
+        // The address has another program, a node with another certificate, or a proxy that reaches nothing.
         Ok(Err(_)) => Answer::Silent,
     }
 }
 
+/// Classifies a failure to connect. `is_built_in` is false if the host application's connect function was
+/// used.
 fn not_connected(error: ConnectError, is_built_in: bool) -> Answer {
     match CallError::from(error) {
         error if error.is_own_shortage() && !is_unroutable(&error) => Answer::Stalled,
         CallError::Connect(ConnectError::Io(error)) => match error.kind() {
             io::ErrorKind::ConnectionRefused => Answer::Vacant,
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Answer::Silent,
-            // A function of the application does not tell why it has failed.
+            // The host application's connect function does not report why it has failed.
             _ if !is_built_in => Answer::Vacant,
             _ => Answer::Silent,
         },
@@ -118,12 +136,14 @@ fn not_connected(error: ConnectError, is_built_in: bool) -> Answer {
     }
 }
 
-/// Whether this machine has no address from which to connect, as to IPv6 after a move to IPv4.
+/// Whether this machine has no local address from which to reach the target, for example an IPv6 target after
+/// the machine has changed to IPv4.
 fn is_unroutable(error: &CallError) -> bool {
     matches!(error, CallError::Connect(ConnectError::Io(e)) if e.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
-/// Connects to a server for requests that must not reach another cluster than `own`, if that has an id.
+/// Opens a client connection to `address`. If the caller's cluster has the id `own`, fails if the server
+/// there has a different cluster id, so that no request reaches another cluster.
 pub async fn connect_within(
     own: Option<Lineage>,
     connect: &Connect,
@@ -141,40 +161,45 @@ pub async fn connect_within(
     }
 }
 
-/// Connection on which a node is asked.
+/// Client connection on which a node is asked about itself and its cluster.
 pub struct Probe(Caller);
 
 impl Probe {
-    /// Connects. All questions together have the time in which a leader must answer.
+    /// Connects to `address`. Connecting and all requests together must finish within
+    /// [`LEADER_ANSWER_TIMEOUT_MS`].
     pub async fn open(connect: &Connect, address: &str) -> Result<Probe, CallError> {
         Probe::open_within(Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS), connect, address).await
     }
 
-    /// Does the same with another time.
+    /// Connects like [`Probe::open`], but with the time limit `time`.
     pub async fn open_within(time: Duration, connect: &Connect, address: &str) -> Result<Probe, CallError> {
         connect.await_name(address).await;
         Caller::connect(connect, address, Instant::now() + time).await.map(Probe)
     }
 
-    /// Gives the next questions the time in which a leader must answer.
+    /// Restarts the time limit, so that the next requests have [`LEADER_ANSWER_TIMEOUT_MS`] again.
     pub fn renew(&mut self) {
         self.0.set_deadline(Instant::now() + Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS));
     }
 
-    /// Returns who the node is; `None` from C and early 0.1.0. Tells it about the server `sighted`.
+    /// Sends IDENTIFY and returns the node's identity. Returns `None` for C dqlite and early 0.1.0, which do
+    /// not have that request. If `sighted` is given, the request also tells the node at which address that
+    /// server runs.
     pub async fn identity(&mut self, sighted: Option<&Peer>) -> Result<Option<Identity>, CallError> {
         let (id, address) = sighted.map_or((0, ""), |server| (server.id.0, &server.address));
         let sighted = Server { id, address: Bytes::copy_from_slice(address.as_bytes()) };
         match self.0.call(&Request::Moves(MoveAction::Identify, sighted)).await {
             Ok(Response::Files(files)) => Identity::decode(&files).map(Some).ok_or(CallError::Unexpected),
             Err(waits @ CallError::Refused { code: CODE_NOT_LEADER, .. }) => Err(waits),
-            // C 1.11 takes every unknown format for one of its own.
+            // IDENTIFY is encoded as a format of the request CLUSTER. C dqlite 1.11 does not refuse an
+            // unknown format, but replies as if it were one of its own.
             Ok(_) | Err(CallError::Refused { .. } | CallError::Response(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Returns the number of pages of the largest transaction that fits on the node's disk, if it tells.
+    /// Returns the number of pages of the largest transaction that fits on the node's disk, if the node
+    /// reports it.
     pub async fn room_pages(&mut self) -> Result<Option<u64>, CallError> {
         let nobody = Server { id: 0, address: Bytes::new() };
         match self.0.call(&Request::Moves(MoveAction::Identify, nobody)).await? {
@@ -183,7 +208,7 @@ impl Probe {
         }
     }
 
-    /// Returns the leader that the node names to clients.
+    /// Sends LEADER, and returns the leader that the node names, if any.
     pub async fn leader(&mut self) -> Result<Option<Peer>, CallError> {
         match self.0.call(&Request::Leader).await? {
             Response::Server { id: 0, .. } => Ok(None),
@@ -194,12 +219,13 @@ impl Probe {
         }
     }
 
-    /// Returns the servers that the node names to clients.
+    /// Sends CLUSTER, and returns the servers that the node lists, with their roles.
     pub async fn servers(&mut self) -> Result<Configuration, CallError> {
         self.list(1).await
     }
 
-    /// Returns the servers of a format of CLUSTER that has roles.
+    /// Sends CLUSTER with the given `format`, which must be one whose response includes roles. Returns the
+    /// listed servers.
     pub async fn list(&mut self, format: u64) -> Result<Configuration, CallError> {
         match self.0.call(&Request::Cluster { format }).await? {
             Response::Servers(entries) => {
@@ -214,7 +240,7 @@ impl Probe {
             Ok(Some(node)) if node.own.id == ServerId(0) => Ok(Answer::Vacant),
             Ok(Some(node)) => Ok(Answer::Node(node)),
             Ok(None) => self.servers().await.map(Answer::Anonymous),
-            // A server with a new directory, which waits for its cluster.
+            // The server has a new directory, and still waits for its cluster.
             Err(CallError::Refused { .. }) => Ok(Answer::Vacant),
             Err(error) => Err(error),
         }

@@ -1,5 +1,12 @@
-//! Question of a leader to its voters whether their disks have room for a large transaction. Entries that no
-//! quorum can store would stop all writes, and fill disks that only a later commit can free.
+//! Asks the voters whether their disks have room for a large transaction, before the leader replicates it.
+//!
+//! The leader knows only its own free disk space. If it appended a large transaction that no quorum can
+//! store, these entries could never be committed, and would block all later writes. They would also fill the
+//! followers' disks, on which only a later commit can free space. So the leader first asks each voter how
+//! many pages it can take, and refuses the transaction if too few voters have room.
+//!
+//! The check is advisory. The transaction is refused only if at least one voter has reported a lack of space,
+//! and never merely because voters do not reply within a second.
 
 use super::probe::Probe;
 use crate::node::shared::Shared;
@@ -7,10 +14,11 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-/// Time limit for the answers.
+/// Time for which the leader waits for the replies.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns false if a voter has no room for this number of pages, and no quorum is known to have it.
+/// Whether a transaction of `pages` pages may be replicated. Returns false only if some voter reports too
+/// little room, and no quorum is known to have enough. The leader counts itself as having room.
 pub async fn quorum_has_room(shared: Shared, pages: u64) -> bool {
     let configuration = shared.membership.configuration();
     let own = shared.membership.own_id();

@@ -1,22 +1,33 @@
-//! Handover of the duties of a server that is about to stop. It transfers leadership to another voter,
-//! promotes another server to its own role, and becomes a spare.
+//! Passes a server's leadership and role to other servers before the server is stopped on purpose.
+//!
+//! If a leader simply stops, writes pause until an election is over. If any voter simply stops, the cluster
+//! tolerates one failure less until that voter is replaced. A *handover* avoids both. The server transfers
+//! its leadership, has another server promoted to its own role, and then becomes a *spare*, a member that
+//! neither votes nor replicates the log.
 //!
 //! ```text
-//! leader, other voters:  transfer leadership ─▶ continue as a follower
-//! leader, only voter:    promote a successor ─▶ transfer leadership to it ─▶ demote this server
-//! follower:              check which servers are online ─▶ promote a successor ─▶ demote this server
+//! leader with other voters:  transfer the leadership ─▶ continue like a follower
+//! leader and only voter:     promote a successor ─▶ transfer the leadership to it ─▶ become a spare
+//! follower:                  check which servers are online ─▶ promote a successor ─▶ become a spare
 //! ```
 //!
-//! Leadership is transferred first, so that clients do not wait for the other steps. Without a successor, a
-//! server keeps its role, because it would not get it back after a restart.
+//! For example, S1 leads the voters S1, S2 and S3, and S4 is a *stand-by*, which replicates the log without
+//! voting. S1 transfers the leadership to S2. Then S1 asks S2 to make S4 a voter, and finally to make S1 a
+//! spare. When S1 stops, the cluster still has three running voters.
 //!
-//! One of two voters is the exception if roles are managed, because the other one could commit nothing
-//! without it. It becomes a stand-by. From the start of its handover it refuses health checks, so that role
-//! management does not give the vote back before it has stopped. If both stop at the same time, each sees the
-//! other as offline, and both stay voters.
+//! The leadership is transferred first, so that clients need not wait for the other steps. If no successor is
+//! available, the server keeps its role, because it would not get the role back after a restart.
 //!
-//! The handover is a task on the client runtime. As long as this server is the leader, it sends its changes
-//! to the Raft thread, and afterwards to the new leader, as a client does.
+//! The handover runs as an async task. While this server leads, the task sends its changes to the local Raft
+//! thread. Afterwards it sends them to the new leader, as a client does.
+//!
+//! # Clusters with two voters
+//!
+//! If one of two voters stops, the other voter cannot commit anything. So if automatic role management is
+//! enabled, which will restore the role after the restart, such a voter becomes a stand-by even without a
+//! successor. From the start of its handover, the server refuses the leader's health checks, so that the
+//! leader does not promote it again before it has stopped. If both voters hand over at the same time, each
+//! sees the other as offline, and both remain voters.
 
 use super::health::{Poller, server};
 use super::manager::RoleSettings;
@@ -39,23 +50,23 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// Handover of one server.
+/// Everything that a server needs to hand over its leadership and role.
 pub struct Handover {
-    /// Parts of the node.
+    /// Handles to the rest of the node.
     pub shared: Shared,
     /// Id of this server.
     pub id: ServerId,
-    /// Settings of role management, which a handover disables.
+    /// Settings of role management. A handover disables role management on this server.
     pub settings: Arc<RoleSettings>,
-    /// Health checks of the other servers.
+    /// Checks which other servers are online.
     pub poller: Arc<Poller>,
-    /// Lock that is held while a handover is running.
+    /// Held while a handover runs, so that a second handover fails at once.
     pub running: Mutex<()>,
 }
 
-/// Error of one step, with a text for the application.
+/// Failure of one step of the handover, with a text for the host application.
 enum AttemptError {
-    /// Error that a further attempt may avoid.
+    /// Another attempt may succeed.
     Temporary(String),
     Permanent(String),
 }
@@ -63,19 +74,21 @@ enum AttemptError {
 use AttemptError::{Permanent, Temporary};
 
 impl Handover {
-    /// Runs the handover, at most for [`HANDOVER_TIMEOUT_MS`]. An error says which duty this server has kept.
+    /// Runs the handover, for at most [`HANDOVER_TIMEOUT_MS`]. An error says what this server has kept: its
+    /// leadership or its role.
     pub async fn run(&self) -> Result<(), String> {
         let Ok(_guard) = self.running.try_lock() else {
             return Err("a handover is already running".into());
         };
         if self.shared.membership.admissions.decisions().standing != Standing::Cleared {
-            // The duties may be those of the original of which this node is a copy.
+            // This node may be a clone. The leadership and the role would then belong to its original, and
+            // must not be given away.
             return Ok(());
         }
         let is_managed = self.settings.disable();
         let deadline = Instant::now() + Duration::from_millis(HANDOVER_TIMEOUT_MS);
         let leadership = &self.shared.resources.leadership;
-        // A client may have asked for a transfer just before.
+        // A client may have requested a leadership transfer just before. Wait for its outcome.
         let _ = timeout_at(deadline, leadership.transfer_ended()).await;
         let servers = self.shared.membership.servers();
         match servers.iter().find(|server| server.id == self.id) {
@@ -104,7 +117,7 @@ impl Handover {
         self.become_spare(successor, deadline).await
     }
 
-    /// Returns the other voter if this server is one of two.
+    /// Returns the other voter if this server is one of exactly two voters.
     fn partner<'a>(&self, servers: &'a [Server]) -> Option<&'a Server> {
         match servers.iter().filter(|server| server.role == Role::Voter).collect::<Vec<_>>()[..] {
             [own, other] | [other, own] if own.id == self.id => Some(other),
@@ -112,8 +125,9 @@ impl Handover {
         }
     }
 
-    /// Refuses the handover if the only other voter is offline or leaving, because no change can be committed
-    /// without it. If it does not answer soon, its state is unknown and the handover is tried.
+    /// Fails if `partner`, the only other voter, is offline or is stopping too, because no change can be
+    /// committed without it. If the health check does not finish in time, the partner's state is unknown and
+    /// the handover goes ahead.
     async fn check_partner(&self, partner: &Server) -> Result<(), String> {
         let soon = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
         match timeout(soon, self.poller.poll(std::slice::from_ref(partner))).await {
@@ -125,9 +139,11 @@ impl Handover {
         }
     }
 
-    /// Refuses a transfer that cannot succeed, because too few voters are online to elect another leader.
-    /// This is so when a whole cluster stops, and the last server must not wait for the others. If some do
-    /// not answer soon, their state is unknown and the transfer is tried.
+    /// Fails if too few voters are online to elect another leader, so that a transfer cannot succeed.
+    ///
+    /// This happens when a whole cluster is stopped, and the last server should not wait in vain for the
+    /// other servers. If the health check does not finish in time, their state is unknown and the transfer is
+    /// tried.
     async fn check_quorum(&self, servers: &[Server]) -> Result<(), String> {
         let soon = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
         let Ok(Ok(members)) = timeout(soon, self.poller.poll(servers)).await else { return Ok(()) };
@@ -142,22 +158,25 @@ impl Handover {
         ))
     }
 
-    /// Transfers leadership to a certain server, or to any voter, when page clients have finished writing.
+    /// Waits until page clients have finished their write transactions, and then transfers the leadership to
+    /// the server `to`, or to any voter for `None`.
     async fn transfer(&self, to: Option<ServerId>, deadline: Instant) -> Result<(), String> {
         let _pause = self.shared.resources.leadership.page_locks.drain().await;
         match self.order(OrderKind::Transfer(to), deadline).await {
             Ok(()) => Ok(()),
-            // Another server has become leader.
+            // The transfer has failed, but this server has lost the leadership anyway, which is all that was
+            // needed.
             Err(_) if !self.shared.resources.leadership.is_leading() => Ok(()),
             Err(Temporary(why) | Permanent(why)) => Err(format!("this server still leads: {why}")),
         }
     }
 
-    /// Promotes another server to the role of this one, and makes this one a spare. This server must be a
-    /// follower.
+    /// Has another server promoted to this server's role, and then makes this server a spare. Without a
+    /// successor, one of two voters becomes a stand-by if roles are managed (`is_managed`). This server must
+    /// be a follower.
     async fn give_up_role(&self, is_managed: bool, deadline: Instant) -> Result<(), String> {
-        // The configuration that this server knows may be old, because a server gets no log entries as a
-        // spare.
+        // Get the configuration from the leader. The local configuration may be outdated, because a server
+        // receives no log entries once it is a spare.
         let soon = deadline.min(Instant::now() + Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS));
         let servers = retry(soon, || self.servers(soon)).await;
         let servers = servers.map_err(|e| format!("this server keeps its role: {e}"))?;
@@ -178,7 +197,8 @@ impl Handover {
         }
     }
 
-    /// Promotes another server to `role`. Tries the candidates in the order of [`rules::successors`].
+    /// Promotes another server to `role`, and returns its id. Tries the candidates in the order of
+    /// [`rules::successors`].
     async fn promote_successor(
         &self,
         servers: &[Server],
@@ -229,7 +249,7 @@ impl Handover {
         .await
     }
 
-    /// Returns the configuration that the leader knows.
+    /// Returns the servers of the leader's configuration.
     async fn servers(&self, deadline: Instant) -> Result<Vec<Server>, AttemptError> {
         if self.shared.resources.leadership.is_leading() {
             return Ok(self.shared.membership.servers());
@@ -254,7 +274,7 @@ impl Handover {
         })
     }
 
-    /// Sends an order to the Raft thread, which executes it if this server is the leader.
+    /// Sends a request to the local Raft thread, which carries it out if this server is the leader.
     async fn order(&self, kind: OrderKind, deadline: Instant) -> Result<(), AttemptError> {
         match timeout_at(deadline, self.shared.orders.execute(kind)).await {
             Ok(Ok(())) => Ok(()),
@@ -287,8 +307,9 @@ where
     }
 }
 
-/// Whether another attempt is useful after a refusal: the same or the next leader may accept the request, or
-/// another program has given the server its new role, which the next attempt notices.
+/// Whether a refusal by the leader is worth another attempt. Either the same or the next leader may accept
+/// the request later, or somebody else has already given the server its new role, which the next attempt will
+/// notice.
 fn is_temporary(code: u64, message: &str) -> bool {
     [CHANGE_IN_PROGRESS.code, CODE_NOT_LEADER, CODE_LEADERSHIP_LOST].contains(&code)
         || message == BAD_SERVER_ROLE.text

@@ -1,5 +1,14 @@
-//! Health check of the servers in a cluster, which also reads their failure domains and weights. It sends a
-//! DESCRIBE request to each server, as a client does. Runs on the client runtime, not on the Raft thread.
+//! Checks which servers of the cluster are online, so that only running servers are chosen as voters.
+//!
+//! Raft's heartbeats are not enough for this, because the leader sends none to *spares*, the members that
+//! neither vote nor replicate the log. Yet a spare may be needed to replace a failed voter. So [`Poller`]
+//! connects to every server as a client and sends the request DESCRIBE. A server that replies within 5 s is
+//! online.
+//!
+//! The reply contains two numbers that the operator can set to rank the candidates for a role: a *failure
+//! domain*, which servers share if they are likely to fail together, and a *weight*, of which lower values
+//! are preferred. The checks run on the tokio runtime that serves clients, so they never delay the Raft
+//! thread.
 
 use super::rules::{Member, Metadata};
 use crate::cluster_id::Lineage;
@@ -20,7 +29,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Sender of health checks.
+/// Checks the health of the cluster's servers, for role management and for handovers.
 pub struct Poller {
     /// Id of this server, which needs no connection to check itself.
     id: ServerId,
@@ -29,12 +38,12 @@ pub struct Poller {
     own: Arc<parking_lot::Mutex<Metadata>>,
     /// Lock that limits this node to one round of checks at a time.
     round: Mutex<()>,
-    /// Source of the id of the cluster. A node of another one counts as offline.
+    /// Supplies the cluster id. A node with a different cluster id counts as offline.
     membership: Option<Arc<Membership>>,
 }
 
-/// This node has no file descriptors or memory for a connection, so the state of the other servers is
-/// unknown.
+/// Error for a check that failed because this node lacks the file descriptors or the memory for a connection.
+/// The state of the other servers is then unknown, so they must not be taken for offline.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot check the other servers: {0}")]
 pub struct Shortage(CallError);
@@ -45,13 +54,13 @@ impl Poller {
         Poller { id, connect, own, round: Mutex::default(), membership: None }
     }
 
-    /// Makes the poller check the id of the cluster.
+    /// Makes the poller treat a node as offline if its cluster id differs from the id in `membership`.
     pub fn within(self, membership: Arc<Membership>) -> Poller {
         Poller { membership: Some(membership), ..self }
     }
 
-    /// Checks all `servers`, at most [`POLLED_SERVERS_MAX`] at the same time. Servers that do not answer
-    /// within [`SERVER_ANSWER_TIMEOUT_MS`] are offline in the result. May be cancelled.
+    /// Checks all `servers`, at most [`POLLED_SERVERS_MAX`] at the same time. A server that does not reply
+    /// within [`SERVER_ANSWER_TIMEOUT_MS`] is offline in the result. This method is cancel safe.
     pub async fn poll(&self, servers: &[Server]) -> Result<Vec<Member>, Shortage> {
         let _guard = self.round.lock().await;
         let mut answers = HashMap::from([(self.id, *self.own.lock())]);
@@ -89,7 +98,8 @@ async fn describe(cluster: Option<Lineage>, connect: &Connect, address: &str) ->
     }
 }
 
-/// Converts a server in a response. Returns `None` if its address is not UTF-8 or its role is unknown.
+/// Converts an entry of a CLUSTER response to a [`Server`]. Returns `None` if the address is not UTF-8 or the
+/// role is unknown.
 pub fn server(entry: ServerEntry<Bytes>) -> Option<Server> {
     let address = String::from_utf8(entry.address.to_vec()).ok()?;
     Some(Server { id: ServerId(entry.id), address, role: WireRole::from_u64(entry.role)?.into() })

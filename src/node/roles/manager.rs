@@ -1,8 +1,25 @@
-//! Role management: the leader assigns roles to all servers, if the application has enabled this.
+//! Replaces failed voters automatically, by promoting and demoting servers while this node is the leader.
 //!
-//! Every second, it checks which servers are online ([`super::health`]) and determines the necessary changes
-//! ([`super::rules`]), which the Raft thread then makes one after the other. This is a task on the client
-//! runtime.
+//! A dqlite server is a *voter* (replicates the log and votes), a *stand-by* (replicates without voting) or a
+//! *spare* (does neither). A cluster whose failed voter is not replaced tolerates one failure less. If *role
+//! management* is enabled, the background task in this module therefore maintains a target number of voters
+//! and of stand-bys.
+//!
+//! Every second, the task checks which servers are online ([`super::health`]), computes the next role change
+//! ([`super::rules`]), and asks the Raft thread to commit that change. Raft allows only one configuration
+//! change at a time, and a promotion can take minutes while the server catches up. So the task checks the
+//! servers again before each further change.
+//!
+//! # Example
+//!
+//! The targets are three voters and one stand-by. S1 leads the voters S1, S2 and S3. S4 is a stand-by, and S5
+//! is a spare. When S3 fails, the task makes three changes, each after a new health check:
+//!
+//! 1. S4 becomes a voter. It is preferred to S5 because it already has the log.
+//! 2. S3 becomes a spare.
+//! 3. S5 becomes a stand-by.
+//!
+//! When S3 returns, it remains a spare, because both targets are met.
 
 use super::health::Poller;
 use super::rules::{self, RoleChange, Targets};
@@ -16,7 +33,7 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Settings of role management, which the application can change at any time.
+/// Settings of role management, which the host application can change at any time.
 pub struct RoleSettings {
     enabled: watch::Sender<bool>,
     target_voters: AtomicI32,
@@ -39,17 +56,18 @@ impl RoleSettings {
         self.enabled.send_replace(true);
     }
 
-    /// Disables role management, because this server is about to stop. Returns whether it was enabled.
+    /// Disables role management, because this server is about to stop. Returns whether role management was
+    /// enabled.
     pub fn disable(&self) -> bool {
         self.enabled.send_replace(false)
     }
 
-    /// Sets the number of voters to aim at.
+    /// Sets the number of voters to maintain.
     pub fn set_target_voters(&self, count: i32) {
         self.target_voters.store(count, Ordering::Relaxed);
     }
 
-    /// Sets the number of stand-bys to aim at.
+    /// Sets the number of stand-bys to maintain.
     pub fn set_target_standbys(&self, count: i32) {
         self.target_standbys.store(count, Ordering::Relaxed);
     }
@@ -61,13 +79,13 @@ impl RoleSettings {
     }
 }
 
-/// Task that assigns roles.
+/// Background task that promotes and demotes servers while this node leads.
 pub struct RoleManagement {
-    /// Parts of the node.
+    /// Handles to the rest of the node.
     pub shared: Shared,
-    /// Settings of the application.
+    /// Whether role management is enabled, and its targets.
     pub settings: Arc<RoleSettings>,
-    /// Health checks of the other servers.
+    /// Checks which other servers are online.
     pub poller: Arc<Poller>,
 }
 
@@ -95,10 +113,13 @@ impl RoleManagement {
         }
     }
 
-    /// Makes the necessary changes, one after the other. Each follows a new health check, because a successor
-    /// may need minutes to catch up. Stops if others change the configuration during a check.
+    /// Makes the necessary role changes, one after the other.
+    ///
+    /// A new health check precedes each change, because the previous change may have taken minutes while a
+    /// promoted server caught up. Returns early if somebody else changes the configuration during a check.
     async fn adjust(&self) {
-        // Servers that answer, but could not catch up with the log.
+        // Servers that pass the health check, but could not catch up with the log. They are left out for the
+        // rest of this call.
         let mut unfit = Vec::new();
         for _ in 0..self.shared.membership.servers().len() {
             let mut members = match self.poller.poll(&self.shared.membership.servers()).await {

@@ -1,4 +1,13 @@
-//! Roles of the servers: the rules, the leader that applies them, and the handover before a stop.
+//! Keeps the right number of servers in each of dqlite's three roles, as servers fail, return and stop.
+//!
+//! A *voter* replicates the log and votes, a *stand-by* replicates without voting, and a *spare* does
+//! neither. If a failed voter were not replaced, the cluster would tolerate one failure less. So the leader
+//! can promote and demote servers automatically, and a server can pass its role on before it is stopped.
+//!
+//! * `health` checks which servers are online.
+//! * [`rules`] computes the next role change from the result, as pure functions.
+//! * `manager` is the leader's background task, which applies these changes every second.
+//! * `handover` gives away this server's leadership and role before a planned stop.
 
 pub(super) mod handover;
 pub(super) mod health;

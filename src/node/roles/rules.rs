@@ -1,50 +1,70 @@
-//! Rules of role management: the next change of a role, and the successors of a server that is about to stop.
-//! They are pure functions of the configuration, the targets, and the servers that are online.
+//! Decides which server the leader should promote or demote next, so that the cluster keeps its fault
+//! tolerance when servers fail.
 //!
-//! The rules, in this order:
+//! A dqlite server is a *voter* (replicates the log and votes), a *stand-by* (replicates without voting) or a
+//! *spare* (does neither). The operator sets a target number of voters and of stand-bys. [`next_change`]
+//! compares these targets with the current roles and with the result of a health check, and returns one
+//! change at a time. [`successors`] ranks the servers that could replace a server that is about to stop. Both
+//! are pure functions.
 //!
-//! 1. An offline server becomes a spare. There is one exception: if the online voters are too few and their
-//!    number is even, one offline voter keeps its role. Without it the cluster would survive no more
-//!    failures, and with it the cluster works again as soon as either this server or another one returns.
-//! 2. If there are too few voters, the best online server that is no voter becomes one.
-//! 3. If there are too many voters, the worst one becomes a spare, or a stand-by if there are too few of
-//!    these. The leader always remains a voter.
-//! 4. The number of stand-bys is adjusted in the same way, by changes from and to spares.
+//! # Planning the roles
 //!
-//! Servers are compared by these criteria, in this order:
+//! 1. An offline server becomes a spare, with one exception that is described below.
+//! 2. If there are too few voters, the best online server that is not a voter becomes a voter.
+//! 3. If there are too many voters, the worst voter becomes a spare, or a stand-by if there are too few
+//!    stand-bys. The leader always remains a voter.
+//! 4. The number of stand-bys is adjusted in the same way, by promoting spares and demoting to spares.
 //!
-//! 1. fewer servers with the same role in the same failure domain,
-//! 2. a lower weight,
-//! 3. a higher current role, because stand-bys already have the log,
+//! Servers are ranked for a role by these criteria, in this order:
+//!
+//! 1. fewer servers with that role in the same *failure domain*, a number shared by servers that are likely
+//!    to fail together;
+//! 2. a lower *weight*, a number by which the operator expresses a preference;
+//! 3. a higher current role, because a stand-by already has the log;
 //! 4. an earlier position in the configuration.
 //!
-//! After each change, the online voters still have a majority. If they have none at the start, nothing is
-//! changed: the leader is about to lose its leadership or is itself disconnected, and could otherwise demote
-//! all other voters.
+//! Of the planned changes, promotions to voter are made first, and demotions of offline voters next.
+//!
+//! For example, the target is three voters. S1, S2 and S3 are voters in the failure domains 1, 2 and 3, and
+//! S3 fails. S4 is a stand-by in domain 1, and S5 is a spare in domain 3. S5 is promoted although it lacks
+//! the log, because no online voter shares its domain. After that, S3 is demoted.
+//!
+//! # Keeping an offline voter
+//!
+//! If the online voters are fewer than the target, cannot be supplemented, and are an even number, one
+//! offline voter keeps its role. For example, a cluster has only the voters S1, S2 and S3, and S3 fails.
+//! Demoting S3 would gain nothing, because two voters tolerate no failure either. But if S2 fails too, a
+//! cluster that has kept S3 works again as soon as either S2 or S3 returns.
+//!
+//! # Why the quorum is safe
+//!
+//! After each change, the online voters are still a majority of all voters. If they are no majority to begin
+//! with, nothing is changed. The leader is then about to lose its leadership, or is cut off itself, and could
+//! otherwise demote all other voters.
 
 use crate::raft::{Role, ServerId};
 
-/// Properties of a server, which it sends in response to DESCRIBE.
+/// Properties by which a server is ranked for a role. The server sends them in response to DESCRIBE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Metadata {
     /// Number of the failure domain. Servers with the same number are likely to fail together.
     pub failure_domain: u64,
-    /// Weight of the server. Lower weights are preferred.
+    /// Preference for this server. A lower weight is preferred.
     pub weight: u64,
 }
 
-/// Server of the configuration, and the result of its health check.
+/// A server of the configuration, with the result of its health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// Id of the server.
     pub id: ServerId,
     /// Current role.
     pub role: Role,
-    /// Properties of the server; `None` if it is offline.
+    /// Properties that the server has reported, or `None` if the server is offline.
     pub online: Option<Metadata>,
 }
 
-/// Numbers of servers that should have a role.
+/// Numbers of voters and stand-bys that the cluster should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Targets {
     /// Number of voters. The leader remains a voter even if this is 0.
@@ -53,7 +73,7 @@ pub struct Targets {
     pub standbys: usize,
 }
 
-/// Change of the role of a server.
+/// Assignment of a new role to one server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RoleChange {
     /// Id of the server.
@@ -62,7 +82,7 @@ pub struct RoleChange {
     pub role: Role,
 }
 
-/// Returns the next change that the leader should make; `None` if none is necessary or possible.
+/// Returns the next change that `leader` should make, or `None` if no change is needed or safe.
 pub fn next_change(members: &[Member], targets: Targets, leader: ServerId) -> Option<RoleChange> {
     let is_voter = |member: &&Member| member.role == Role::Voter;
     let voters = members.iter().filter(is_voter).count();
@@ -77,7 +97,7 @@ pub fn next_change(members: &[Member], targets: Targets, leader: ServerId) -> Op
     Some(RoleChange { id: member.id, role })
 }
 
-/// Returns the servers that can take over `role` from the server `leaving`, best first.
+/// Returns the online servers that can take over `role` from the server `leaving`, best first.
 pub fn successors(members: &[Member], leaving: ServerId, role: Role) -> Vec<ServerId> {
     let mut plan = Plan::new(members);
     plan.roles.iter_mut().zip(members).filter(|(_, m)| m.id == leaving).for_each(|(r, _)| *r = Role::Spare);
@@ -87,10 +107,13 @@ pub fn successors(members: &[Member], leaving: ServerId, role: Role) -> Vec<Serv
     successors.into_iter().map(|position| members[position].id).collect()
 }
 
-/// Returns the position of a change in the order of changes. New voters are promoted first: the online voters
-/// have a majority, and still have it with one more. If an offline voter were demoted before its successor is
-/// there, and another one failed meanwhile, the first could return without helping. Offline voters are
-/// demoted next, because they weaken the quorum.
+/// Returns the priority of giving `member` the role `planned`. The change with the lowest number is made
+/// first.
+///
+/// Promotions to voter come first. They are safe, because the online voters are a majority and remain one
+/// with an additional online voter. If an offline voter were demoted before its successor is promoted, and a
+/// second voter failed in between, the return of the first voter would not restore the quorum. Offline voters
+/// are demoted next, because they raise the size of the quorum without contributing to it.
 fn urgency(member: &Member, planned: Role) -> u8 {
     match (member.role, planned) {
         (_, Role::Voter) => 0,
@@ -101,7 +124,7 @@ fn urgency(member: &Member, planned: Role) -> u8 {
     }
 }
 
-/// Returns the roles that the members should have, in their order.
+/// Returns the role that each server should finally have, in the order of `members`.
 fn plan(members: &[Member], targets: Targets, leader: ServerId) -> Vec<Role> {
     let mut plan = Plan::new(members);
     for (role, target) in [(Role::Voter, targets.voters), (Role::Standby, targets.standbys)] {
@@ -112,14 +135,14 @@ fn plan(members: &[Member], targets: Targets, leader: ServerId) -> Vec<Role> {
     plan.roles
 }
 
-/// Planned roles of the members, in their order.
+/// Role plan under construction. `roles[i]` is the planned role of `members[i]`.
 struct Plan<'a> {
     members: &'a [Member],
     roles: Vec<Role>,
 }
 
 impl Plan<'_> {
-    /// Creates a plan in which offline servers are spares and all others keep their roles.
+    /// Creates a plan in which offline servers are spares, and online servers keep their roles.
     fn new(members: &[Member]) -> Plan<'_> {
         let role = |member: &Member| member.online.map_or(Role::Spare, |_| member.role);
         Plan { members, roles: members.iter().map(role).collect() }
@@ -129,7 +152,7 @@ impl Plan<'_> {
         (0..self.members.len()).filter(move |&position| self.roles[position] == role)
     }
 
-    /// Returns the positions of online members that can be promoted to `role`.
+    /// Returns the positions of the online members whose planned role is lower than `role`.
     fn candidates(&self, role: Role) -> impl Iterator<Item = usize> {
         (0..self.members.len()).filter(move |&position| {
             let has_less = match role {
@@ -141,7 +164,8 @@ impl Plan<'_> {
         })
     }
 
-    /// Returns the rank of a member for `role`. Lower ranks are better.
+    /// Returns the rank for `role` of the member at `position`, by the criteria in the module documentation.
+    /// A lower rank is better.
     fn rank(&self, position: usize, role: Role) -> (usize, u64, u8, usize) {
         let metadata = |position: usize| self.members[position].online.unwrap_or_default();
         let Metadata { failure_domain, weight } = metadata(position);
@@ -157,7 +181,7 @@ impl Plan<'_> {
         }
     }
 
-    /// Keeps one offline voter if this makes the number of voters odd and there are fewer than `target`.
+    /// Keeps one offline voter if the planned voters are fewer than `target` and an even number.
     fn keep_odd(&mut self, target: usize) {
         let voters = self.holders(Role::Voter).count();
         let mut offline = self.members.iter().map(|m| m.role == Role::Voter && m.online.is_none());

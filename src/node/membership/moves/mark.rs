@@ -1,11 +1,23 @@
-//! File that marks a directory as a copy. Without it, a service manager would start the copy again and again,
-//! until the original is down for a moment. Its first line is the address of the original, and the rest is
-//! the reason for operators.
+//! Marks a data directory as a clone, so that no node starts with it again.
 //!
-//! A copy gets this file when its original answers. It waits while a paused process or a node of C has the
-//! old address, or most voters are unreachable. It replaces an original that is down, which then stops as the
-//! copy when it returns. Three kinds are not recognised: a copy with the address of its original, one of a
-//! `dqlite_node` that is alone, and copies of a cluster that is down as a whole.
+//! A *clone* is a copy of a server's data directory that was started at another address. It has the same
+//! server id as its *original*, so the two nodes could vote twice. A clone halts when its original answers at
+//! the old address. But a service manager would restart the clone again and again, until the original happens
+//! to be down for a moment, and then the clone would take its place.
+//!
+//! So a detected clone writes the marker file `copied` into its directory, and every start checks for that
+//! file. The file's first line is the address of the original, and the rest explains the situation to the
+//! operator.
+//!
+//! # Clones that get no marker
+//!
+//! * A clone only waits if it cannot tell whether its original runs. That is the case if a paused process or
+//!   a node of C dqlite (Canonical's original implementation) has the old address, or if most voters are
+//!   unreachable.
+//! * A clone replaces an original that is down. When the original returns, the original gets the marker.
+//! * Three kinds of clone are not detected at all: a clone at the same address as its original, a clone of a
+//!   single-server cluster that uses the C API's `dqlite_node`, and clones of a cluster that is down as a
+//!   whole.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +25,8 @@ use std::path::Path;
 use crate::raft::ServerId;
 use crate::store::{COPY_MARK, write_mark};
 
-/// Marks a directory, and returns the reason. Waits for the disk.
+/// Writes the marker file into `directory`, stating that the server `id` runs at the address `original`.
+/// Returns the explanation for the operator. Blocks on the disk.
 pub fn record(directory: &Path, id: ServerId, original: &str) -> String {
     let mark = directory.join(COPY_MARK);
     let original = original.escape_debug();
@@ -30,8 +43,10 @@ pub fn record(directory: &Path, id: ServerId, original: &str) -> String {
     text
 }
 
-/// Fails with the reason if the directory is marked. A start at the address of the original removes the mark:
-/// the operator has put this directory in its place.
+/// Fails with the stored explanation if `directory` has the marker file.
+///
+/// If the node is being started at the `address` of its original, removes the marker instead, because the
+/// operator has evidently put this directory in the original's place.
 pub fn check(directory: &Path, address: &str) -> Result<(), String> {
     let mark = directory.join(COPY_MARK);
     let Ok(content) = fs::read_to_string(&mark) else { return Ok(()) };

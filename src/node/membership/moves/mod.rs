@@ -1,23 +1,61 @@
-//! Servers that return with their directory at another address. A task on the client runtime, which asks
-//! other nodes only while an address is in doubt.
+//! Lets a server restart with its data directory at a new address, while keeping out clones of that
+//! directory.
+//!
+//! A server that appears at a new address may really have changed its address, and the cluster should then
+//! follow it without an operator. But it may also be a *clone*: a second node that runs on a copy of the
+//! directory, while the *original* still runs. Two nodes with one server id could vote twice in a term. A
+//! clone has the same ids and the same log as its original, so the only way to tell is to ask who runs at the
+//! old address.
+//!
+//! Both sides ask:
 //!
 //! ```text
-//! the node that moved    held ─▶ no original at the old address ─▶ cleared ─▶ tells all that it knows
-//! every other node       claim ─▶ asks at the old and the new address ─▶ accepts, or keeps waiting
-//! the leader             also writes the new address into the configuration
+//! node at a new address   on hold ─▶ no original answers for 3 s ─▶ takes part, announces its address
+//! every other node        learns the address ─▶ asks at the old and new address ─▶ accepts, or waits
+//! the leader              also writes the new address into the Raft configuration
 //! ```
 //!
-//! Two nodes with one id would vote twice, so both sides check. The node checks itself, because servers of C
-//! accept anybody. The others accept one address for each id at a time, because they may reach an original
-//! that the copy does not. [`rules`] has the checks.
+//! While a node is *on hold*, it neither reads Raft messages nor campaigns. The node must check itself,
+//! because servers that run C dqlite (Canonical's original implementation) accept any sender. The other
+//! servers must check too, because they may reach an original that the clone cannot reach. They accept only
+//! one address for each server id at a time.
 //!
-//! **A copy has the id of its cluster**, so only its list tells it from a server that has moved: a node never
-//! moves into a running cluster of which its list names no running server.
+//! The background task [`Moves`] does the asking, and only while an address is in doubt. [`rules`] evaluates
+//! the replies, and [`mark`] keeps a detected clone from starting again.
 //!
-//! **With a leader**, only the leader accepts a move, and commits it without the voter that has moved if the
-//! others are a majority. They then have all that an original has acknowledged, and ignore it. So even an old
-//! copy that replaces an unreachable original loses nothing. **Without a leader**, each node accepts moves by
-//! itself, in memory, until one is elected. That relies on the directory being the newest of its server.
+//! # Example
+//!
+//! S1, S2 and S3 are voters, and S1 leads. S3 is listed at 10.0.0.3, and is started at 10.0.0.9.
+//!
+//! 1. S3 sees that its configuration has another address for it, and goes on hold. It polls 10.0.0.3 and the
+//!    other servers about every 200 ms.
+//! 2. No node answers at 10.0.0.3 for 3 s. S3 ends its hold, and announces its new address to S1 and S2.
+//! 3. S1 asks at both addresses, and finds S3 only at 10.0.0.9. S2 hears a leader, and so leaves the decision
+//!    to S1.
+//! 4. S1 and S2 commit a configuration with the new address, while S1 still ignores the messages of S3. Then
+//!    S1 replicates to 10.0.0.9.
+//!
+//! Suppose instead that the node at 10.0.0.9 is a clone. In step 2, the original answers at 10.0.0.3, so the
+//! clone marks its directory and halts. If a network fault hides the original from the clone but not from S1,
+//! then S1 finds the original in step 3 and ignores the clone.
+//!
+//! # Why this is safe
+//!
+//! **With a leader**, only the leader accepts an address change. If the other voters are a majority, they
+//! commit the change without the voter that it concerns. That majority then has every committed entry that
+//! the original has acknowledged, and ignores the original from then on. So nothing is lost, even if an
+//! outdated clone replaces an original that is unreachable.
+//!
+//! **Without a leader**, for example after all servers have changed their addresses at once, each node
+//! accepts the changes by itself, in memory, until a leader is elected. This case relies on each directory
+//! being the newest one of its server.
+//!
+//! # Clones that are meant for another cluster
+//!
+//! An operator may clone a directory to build a separate cluster. If the original happens to be down, the
+//! clone looks exactly like an address change. The only difference is the list of server addresses that the
+//! operator gives the node at startup (`--cluster`). So a node at a new address stays on hold if its cluster
+//! is running, but none of the running servers is on that list.
 
 pub mod mark;
 pub mod rules;
@@ -40,22 +78,31 @@ use crate::raft::{MembershipChange, Peer, ServerId};
 use crate::trace;
 use rules::{AddressVerdict, Finding, Round, may_replace};
 
-/// Time for which no original must answer before a node takes part at a new address, unless the election
-/// timeout is shorter. An original that is being restarted returns within it.
+/// Time for which no original may answer before a node takes part at a new address. An original that is only
+/// being restarted returns within this time. If the election timeout is shorter, the election timeout
+/// applies.
 const GRACE: Duration = Duration::from_secs(3);
-/// Delay between two rounds of questions. After [`FAST_POLL_PERIOD`] it is the long one: a leader of C never
-/// changes an address. It is shorter than the lifetime of a claim.
+/// Pause between two rounds of polling. After [`FAST_POLL_PERIOD`], `LONG_PAUSE` is used instead, because a
+/// leader that runs C dqlite never records an address change, so the rounds may go on forever. Both pauses
+/// are shorter than the lifetime of an address claim.
 const SHORT_PAUSE: Duration = Duration::from_millis(200);
 const LONG_PAUSE: Duration = Duration::from_secs(2);
 const FAST_POLL_PERIOD: Duration = Duration::from_secs(30);
-/// Shortest delay, which a new claim does not end.
+/// Shortest pause between two rounds, which even a new address claim does not cut short.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
-/// Number of addresses that are remembered from the answers of others, and of warnings that are not repeated.
+/// Limits the number of addresses that are learned from other nodes, and the number of warnings that are
+/// remembered in order not to repeat them.
 const REMEMBERED_MAX: usize = 64;
 
-/// Checks, before it starts, that the server of `node` does not run at its `former` address, and that its
-/// cluster does not run outside of its `list`. Returns the reason otherwise. A server that is alone gets no
-/// further check, so a doubt counts there.
+/// Checks, before a node starts at a new address, that it is not a clone. The error is the reason for the
+/// operator.
+///
+/// The check fails if the server `node` still runs at its `former` address, and then also marks `directory`
+/// as a clone. It also fails if the cluster runs although no running server is on `list`, the server list
+/// from the host application.
+///
+/// The only server of a cluster is not checked again after its start. So for such a server, the check also
+/// fails if an unidentified process at `former` might be the original.
 pub async fn check_before_start(
     connect: &Connect,
     directory: &Path,
@@ -80,7 +127,8 @@ pub async fn check_before_start(
     let answers = probe_all(connect, addresses, None).await;
     let round =
         Round { node, configuration: &node.cluster, decisions: &Decisions::default(), answers: &answers };
-    // A listed server that cannot be reached may run there.
+    // A server on the list that cannot be reached may be part of the running cluster, so the list proves
+    // nothing yet.
     let is_unclear = |address| matches!(answers.get(address), Some(Answer::Silent | Answer::Stalled));
     match round.answer(former) {
         Answer::Node(other) if is_original(other) => Err(mark::record(directory, own.id, former)),
@@ -93,6 +141,7 @@ pub async fn check_before_start(
     }
 }
 
+/// Resolves `names` to server addresses. One DNS name may stand for several servers.
 async fn look_up(connect: &Connect, names: &[String]) -> Vec<String> {
     begin_lookups(connect, names).await;
     let mut addresses = Vec::new();
@@ -102,7 +151,8 @@ async fn look_up(connect: &Connect, names: &[String]) -> Vec<String> {
     addresses
 }
 
-/// Returns the refusal of the only server. `dqlite move` cannot help, because the node does not run.
+/// Returns the error text for the only server of a cluster, if its former address is occupied. The text does
+/// not suggest `dqlite move`, because that command needs a running node.
 fn occupied_at_start(directory: &Path, own: &Peer, former: &str) -> String {
     let id = own.id;
     let directory = directory.display();
@@ -114,6 +164,8 @@ fn occupied_at_start(directory: &Path, own: &Peer, former: &str) -> String {
     )
 }
 
+/// Returns the warning that the server `id` cannot change its address, because an unidentified process at the
+/// old `address` may be the original.
 fn occupied(id: ServerId, address: &str) -> String {
     format!(
         "server {id} cannot move: a process at {} may be this server with another directory. If it is, stop \
@@ -122,6 +174,8 @@ fn occupied(id: ServerId, address: &str) -> String {
     )
 }
 
+/// Returns the warning that this node stays on hold, because its cluster runs at `address` but no running
+/// server is on the node's list.
 fn outside(address: &str) -> String {
     format!(
         "this server takes no part: its cluster runs at {}, and its list of servers names none that runs \
@@ -131,27 +185,30 @@ fn outside(address: &str) -> String {
     )
 }
 
-/// Task that checks and records moves.
+/// Background task that checks address changes, of this node and of other servers, and records them when this
+/// node leads.
 pub struct Moves {
-    /// Parts of the node.
+    /// Handles to the rest of the node.
     pub shared: Shared,
-    /// Data directory.
+    /// Path of the data directory, which gets a marker file if this node is a clone.
     pub directory: PathBuf,
 }
 
-/// Memory of the task between its rounds.
+/// State that the task keeps between rounds.
 struct Progress {
-    /// Former addresses of this node that need no further check.
+    /// Former addresses of this node that need no further check, because the cluster has reached the node at
+    /// its new address.
     settled: Vec<String>,
-    /// Last time at which an original may have been running.
+    /// Latest time at which an original of this node may have been running.
     doubted_at: Instant,
-    /// Addresses that other nodes of the cluster have named.
+    /// Addresses from the configurations of other nodes of this cluster, which later rounds also poll.
     learned: BTreeSet<String>,
     warned: BTreeSet<String>,
 }
 
 impl Moves {
-    /// Runs until the node stops, or turns out to be a copy.
+    /// Polls while any address is in doubt, and sleeps otherwise. Runs until the node stops, or turns out to
+    /// be a clone.
     pub async fn run(self) {
         let admissions = &self.shared.membership.admissions;
         let mut changes = self.shared.membership.changes();
@@ -192,7 +249,9 @@ impl Moves {
         self.shared.membership.own()
     }
 
-    /// Returns the old and the new addresses of the servers whose new ones a leader may have to record.
+    /// Returns the addresses that a leader must poll because an address change may still have to be written
+    /// to the configuration. These are the new addresses of admitted servers, and this node's own old and new
+    /// address.
     fn unrecorded_addresses(&self) -> Vec<String> {
         let configuration = self.shared.membership.configuration();
         let mut addresses = Vec::new();
@@ -214,7 +273,9 @@ impl Moves {
         addresses
     }
 
-    /// Asks all nodes that matter, and acts on their answers. `former` is empty unless this node has moved.
+    /// Polls all relevant addresses once, and acts on the replies. `former` holds this node's former
+    /// addresses, and is empty unless its own address change is still open. `claims` holds the unconfirmed
+    /// addresses of servers that have connected or were reported.
     async fn round(&self, former: Vec<String>, claims: Vec<AddressClaim>, progress: &mut Progress) {
         let admissions = &self.shared.membership.admissions;
         let mut addresses = self.addresses(&former, &claims, progress);
@@ -248,7 +309,7 @@ impl Moves {
         self.accept_moves(&round, moved, progress).await;
     }
 
-    /// Returns the addresses to ask in a round, beside those that the application has named.
+    /// Returns the addresses to poll in a round, apart from those that the host application has supplied.
     fn addresses(&self, former: &[String], claims: &[AddressClaim], progress: &Progress) -> BTreeSet<String> {
         let configuration = self.shared.membership.configuration();
         let known = self.shared.membership.last_known();
@@ -270,7 +331,8 @@ impl Moves {
         addresses
     }
 
-    /// Clears this node, or stops it as a copy. `list` has all servers, as the application has named them.
+    /// Acts on [`Round::check_self`]: ends this node's hold, keeps the hold, or halts the node as a clone.
+    /// `list` is the host application's list of all servers.
     async fn check_self(
         &self,
         round: &Round<'_>,
@@ -296,7 +358,8 @@ impl Moves {
                 let id = own.id;
                 let recorded = tokio::task::spawn_blocking(move || mark::record(&directory, id, &original));
                 let text = recorded.await.unwrap_or_else(|_| "a copy: another node is this server".into());
-                // Most programs of the C API keep no log, and would learn the reason only when they stop.
+                // Most users of the C API have logging off, and would otherwise learn the reason only when
+                // they stop the node.
                 if !tracing::enabled!(tracing::Level::ERROR) {
                     trace::tell(&text);
                 }
@@ -326,7 +389,8 @@ impl Moves {
         }
     }
 
-    /// Acts on the verdict about a claim. Returns the server if it has moved.
+    /// Acts on [`Round::judge`] for one address claim. Returns the server if it has changed its address, so
+    /// that the caller can accept all address changes together.
     async fn judge(&self, round: &Round<'_>, claim: &AddressClaim, progress: &mut Progress) -> Option<Peer> {
         let admissions = &self.shared.membership.admissions;
         let server = &claim.server;
@@ -370,7 +434,11 @@ impl Moves {
         None
     }
 
-    /// Accepts the servers that have `moved`. A leader records all new addresses that it knows.
+    /// Accepts the address changes of the servers in `moved`. A leader also writes all new addresses that it
+    /// knows into the configuration.
+    ///
+    /// If the leader has a quorum without a voter in `moved`, that voter's messages are ignored until the
+    /// change is committed. See the module documentation for the reason.
     async fn accept_moves(&self, round: &Round<'_>, moved: Vec<Peer>, progress: &mut Progress) {
         let admissions = &self.shared.membership.admissions;
         let configuration = round.configuration;
@@ -398,7 +466,7 @@ impl Moves {
         admissions.decide(|decisions| decisions.barred.clear());
     }
 
-    /// Logs a warning, unless it was logged lately.
+    /// Logs a warning, unless the same text was logged since the last successful address change.
     fn warn(&self, text: String, progress: &mut Progress) {
         if progress.warned.len() >= REMEMBERED_MAX {
             return tracing::debug!("{text}");

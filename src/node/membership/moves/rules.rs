@@ -1,5 +1,29 @@
-//! Rules by which a node tells a server that has moved from a copy of its directory and from a server of
-//! another cluster. They depend on nothing but the answers of one round of questions.
+//! Decides whether a node at an unexpected address is a server that has changed its address, a clone of a
+//! server, or a member of another cluster.
+//!
+//! A *clone* runs on a copy of a server's data directory, and so has the same server id as its *original*.
+//! Accepting both would count one vote twice, while refusing every new address would make address changes
+//! impossible. The parent module therefore asks the nodes at the old address, at the new address and at the
+//! voters' addresses who they are. The rules here are pure functions of the replies to one such [`Round`], so
+//! that simulation tests can run them too.
+//!
+//! * [`Round::check_self`] decides whether this node is a clone itself.
+//! * [`Round::judge`] decides whether another server is accepted at a new address.
+//! * [`Round::unrecorded`] and [`Round::feasible`] choose the address changes that a leader writes into the
+//!   Raft configuration.
+//!
+//! For example, the leader lists S3 at 10.0.0.3, and gets a connection from a node that claims to be S3 at
+//! 10.0.0.9. The reply at 10.0.0.3 decides:
+//!
+//! | at 10.0.0.3 | verdict |
+//! |---|---|
+//! | the same node replies | accept: the two addresses are aliases |
+//! | another node replies as S3 | refuse: the node at 10.0.0.9 is a clone |
+//! | a process accepts the connection, but is silent | wait: the process may be the paused original |
+//! | nothing runs, or the address is unreachable | accept the address change |
+//!
+//! The last row has further conditions. The new node must have finished its own check. And there must be no
+//! majority of voters out of reach, because that majority could be working with the original.
 
 use crate::cluster_id::Kinship;
 use crate::cluster_id::record::IdRecord;
@@ -10,69 +34,73 @@ use crate::node::membership::identity::Identity;
 use crate::node::membership::probe::{Answer, Answers};
 use crate::raft::{Configuration, Peer, Server, ServerId};
 
-/// Decision about the claim of another server.
+/// Decision about another server's claim to run at a certain address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AddressVerdict {
-    /// The server is accepted at this address.
+    /// The server is accepted at the claimed address, for this reason.
     Accept(Ground),
-    /// The server runs at this other address, so the claim is that of a copy.
+    /// The claim comes from a clone, because the server still runs at the given address.
     Copy(String),
-    /// The claim is that of a node of another cluster.
+    /// The claim comes from a node of another cluster.
     Foreign,
-    /// The claim is that of a node that has stayed behind, outside the configuration.
+    /// The claim comes from a former member that the configuration does not have, for example because a
+    /// forced recovery has left it out.
     LeftOut,
-    /// A process at the old address does not say who it is.
+    /// A process at the server's old address does not identify itself, and may be the original.
     Occupied,
-    /// So many voters cannot be reached that they may work on with the original.
+    /// A majority of the voters is unreachable, and may still be working with the original.
     MajorityMissing,
-    /// The node does not answer, checks itself, or must be accepted by the leader.
+    /// No decision is possible yet: the node does not reply, is still checking itself, or must be accepted by
+    /// the leader.
     Pending,
 }
 
-/// Result of a node's check of itself.
+/// Result of a node's check whether it is a clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Finding {
-    /// The cluster reaches this node.
+    /// The cluster reaches this node at its current address, so no further check is needed.
     Reached,
-    /// The node at this address is this server.
+    /// This node is a clone, and its original runs at the given address.
     Original(String),
-    /// The process at this address may be this server.
+    /// The process at the given address may be the original.
     Doubt(String),
-    /// The cluster runs at this address, and the list of this node names none of its running servers.
+    /// The cluster runs at the given address, but none of its running servers is on the list that the host
+    /// application has supplied. This node may be a clone that is meant for another cluster.
     Outside(String),
-    /// No other node is this server.
+    /// No other node was found that runs as this server.
     Alone,
 }
 
-/// Everything that a node knows after a round.
+/// The replies to one round of polling, together with the polling node's own state.
 pub struct Round<'a> {
-    /// The node itself.
+    /// Identity of the polling node.
     pub node: &'a Identity,
-    /// Its configuration.
+    /// The polling node's Raft configuration.
     pub configuration: &'a Configuration,
-    /// Its decisions so far.
+    /// The polling node's admissions before this round.
     pub decisions: &'a Decisions,
-    /// Answers of the others.
+    /// Reply from each polled address.
     pub answers: &'a Answers,
 }
 
 impl Round<'_> {
-    /// Returns the answer at an address. One that was not asked must not count as vacant.
+    /// Returns the reply from `address`. An address that was not polled counts as [`Answer::Stalled`],
+    /// because it must not be taken for vacant.
     pub fn answer(&self, address: &str) -> &Answer {
         self.answers.get(address).unwrap_or(&Answer::Stalled)
     }
 
-    /// Returns the nodes that have said who they are.
+    /// Returns the nodes that have identified themselves.
     pub fn nodes(&self) -> impl Iterator<Item = &Identity> {
         self.answers.values().filter_map(Answer::node)
     }
 
-    /// Whether a node belongs to the cluster of this one.
+    /// Whether `other` belongs to the polling node's cluster.
     pub fn is_related(&self, other: &Identity) -> bool {
         self.node.is_related(other)
     }
 
-    /// Returns the node at an address if it is the server `id` of this cluster.
+    /// Returns the node at `address`, if that node is the server `id` of this cluster.
     pub fn server_at(&self, id: ServerId, address: &str) -> Option<&Identity> {
         match self.answer(address) {
             Answer::Node(node) if node.is_server(id, self.node) => Some(node),
@@ -80,7 +108,8 @@ impl Round<'_> {
         }
     }
 
-    /// Whether the process at an address may be any server of this cluster.
+    /// Whether `address` has a process that does not identify itself, but may be a server of this cluster.
+    /// Either the process does not reply, or it has no IDENTIFY request and lists this cluster's servers.
     pub fn is_occupied(&self, address: &str) -> bool {
         match self.answer(address) {
             Answer::Anonymous(theirs) => self.node.agrees_with(theirs),
@@ -88,8 +117,8 @@ impl Round<'_> {
         }
     }
 
-    /// Checks whether this node is a copy. `listed` is the address that its cluster has for it, and
-    /// `list` has all servers as the application has named them, if it has.
+    /// Checks whether the polling node is a clone. `listed` is the address that its cluster has for it.
+    /// `list` is the host application's list of all servers, and may be empty.
     pub fn check_self(&self, listed: &str, list: &[String]) -> Finding {
         let own = &self.node.own;
         let mut related = self.nodes().filter(|other| self.is_related(other)).chain([self.node]);
@@ -100,12 +129,13 @@ impl Round<'_> {
             return Finding::Reached;
         }
         let twins = self.answers.keys().filter_map(|at| Some((at, self.server_at(own.id, at)?)));
-        // A node without a cluster is the original only where the cluster has this server.
+        // Another node with this server's id that knows no cluster counts as the original only if it runs at
+        // the listed address.
         let twins = twins.filter(|(at, twin)| twin.own != *own && (*at == listed || self.is_related(twin)));
         let mut doubt = self.is_occupied(listed).then(|| listed.to_owned());
         for (address, twin) in twins {
-            // A node that takes part may have acknowledged entries, so it yields only to one that has a
-            // leader.
+            // If this node already takes part, it may have acknowledged entries. It then yields only if the
+            // other node hears a leader and this node does not.
             let is_outdone = twin.hears_leader && !self.node.hears_leader && twin.term >= self.node.term;
             if twin.is_cleared && (!self.node.is_cleared || is_outdone) {
                 return Finding::Original(address.clone());
@@ -116,8 +146,12 @@ impl Round<'_> {
         doubt.map(Finding::Doubt).or_else(outside).unwrap_or(Finding::Alone)
     }
 
-    /// Returns an address at which the cluster runs, if `list` names none of its running servers. Copies of
-    /// other servers may be on the list and have the same id, so each leader must have a listed server.
+    /// Returns an address at which this node's cluster is running, if `list` names none of that cluster's
+    /// running servers. Returns `None` for an empty `list`.
+    ///
+    /// `list` may name clones of other servers, which have the same cluster id. So it is not enough that some
+    /// listed server runs: every leader that was found must be on `list`, or have a running server from
+    /// `list` in its configuration.
     pub fn runs_outside(&self, list: &[String]) -> Option<&String> {
         let runs = |address: &&String| match self.answer(address) {
             Answer::Node(node) => node.is_cleared && node.own.id != self.node.own.id && self.is_related(node),
@@ -133,13 +167,14 @@ impl Round<'_> {
             Answer::Node(node) if node.leads => !listed.iter().any(|answer| is_shared(node, answer)),
             _ => false,
         };
-        // Silence does not show that a cluster has stopped: a cut of the network must not let a copy in.
+        // An address at which the cluster was seen before still counts while it is silent. Silence does not
+        // prove that the cluster has stopped, and a network partition must not let a clone in.
         let is_cut_off = |address: &&String| matches!(self.answer(address), Answer::Silent | Answer::Stalled);
         let cut_off = self.decisions.seen_outside_at.iter().filter(is_cut_off);
         self.answers.keys().filter(runs).chain(cut_off).find(is_outside)
     }
 
-    /// Decides about a claim.
+    /// Decides whether the server in `claim` is accepted at the claimed address.
     pub fn judge(&self, claim: &AddressClaim) -> AddressVerdict {
         let server = &claim.server;
         let old = self.decisions.address_of(server.id, self.configuration);
@@ -154,19 +189,22 @@ impl Round<'_> {
         let new = match self.answer(&server.address) {
             Answer::Node(new) if new.own == *server => new,
             Answer::Node(_) | Answer::Stalled if old.is_some() => return AddressVerdict::Pending,
-            // Servers of C may use any spelling of their address, and cannot be checked.
+            // A server that runs C dqlite may use any spelling of its address, and cannot be asked who it is.
             _ if claim.has_connection && self.decisions.moved().all(|one| one.server.id != server.id) => {
                 return AddressVerdict::Accept(Ground::Unverified);
             }
             _ => return AddressVerdict::Pending,
         };
-        // A server that was away for long may share nothing with its cluster but itself.
+        // If this node was away for long, it may be the only server that its old configuration and the
+        // current configuration have in common. So a leader that lists this node is believed, as long as this
+        // node hears no other leader.
         let is_recalled = new.leads && new.lists(&self.node.own) && !self.node.hears_leader;
         match old {
             _ if self.node.kinship(new) == Kinship::Different => AddressVerdict::Foreign,
             None if new.cluster.servers.is_empty() => AddressVerdict::Accept(Ground::Unverified),
             _ if !self.is_related(new) && !is_recalled => AddressVerdict::Foreign,
-            // Clusters that have grown from copies of one directory have the same id.
+            // Two clusters that have grown from clones of one directory have the same cluster id, so compare
+            // the server lists too.
             None if self.node.hears_leader && !self.node.agrees_with(&new.cluster) => AddressVerdict::Foreign,
             None if self.is_left_out(new) => AddressVerdict::LeftOut,
             None => AddressVerdict::Accept(Ground::Unverified),
@@ -174,25 +212,30 @@ impl Round<'_> {
         }
     }
 
-    /// Whether a server outside the configuration cannot lead a later one, or none that this node needs now.
-    /// Any answer would tell it the term of a recovery. With other such servers it could then elect a leader
-    /// in a higher term, whose log replaces that of the survivors.
+    /// Whether `stranger`, a server outside the configuration, is a former member that must be ignored. That
+    /// is so if it cannot be the leader of a newer configuration, or of none that this node currently needs.
+    ///
+    /// Any Raft reply would tell such a server the term of a forced recovery. Together with other servers
+    /// that were left out, it could then elect a leader in a higher term, whose log would replace the log of
+    /// the survivors.
     fn is_left_out(&self, stranger: &Identity) -> bool {
         let settled = IdRecord::settled(self.node.record.as_ref());
         let is_before_id = settled.is_some_and(|record| stranger.term.0 < record.term);
         let lacks_id =
             settled.is_some() && stranger.knows_ids && self.node.kinship(stranger) != Kinship::Same;
-        // A recovery by 0.1.0 keeps the id, and shows only in the term.
+        // A recovery by version 0.1.0 keeps the cluster id, and can be recognised only by the jump of the
+        // term.
         let is_before_recovery = self.node.term.0.saturating_sub(stranger.term.0) > FORCED_TERM_STEP / 2;
         let is_led = self.node.hears_leader || self.configuration.is_sole_voter(self.node.own.id);
         is_before_id || is_led && (lacks_id || is_before_recovery)
     }
 
-    /// Decides about a server of this cluster that does not answer at its `old` address.
+    /// Decides about a member of this cluster that has identified itself as `new` at a new address, and not
+    /// at its `old` address.
     fn judge_member(&self, new: &Identity, old: &str) -> AddressVerdict {
         let is_twin = |other: &Identity| other.own.id == new.own.id && other.own != new.own;
         if new.leads && new.term >= self.node.term {
-            // A majority has accepted it.
+            // The server was elected at its new address, so a majority has already accepted that address.
             AddressVerdict::Accept(Ground::Moved)
         } else if self.is_occupied(old) {
             AddressVerdict::Occupied
@@ -208,8 +251,10 @@ impl Round<'_> {
         }
     }
 
-    /// Whether a majority of the voters may run where this node cannot reach it. If every one of them is
-    /// found at another address, all of those nodes would have to be copies, which is not assumed.
+    /// Whether a majority of the voters may be running where this node cannot reach them.
+    ///
+    /// The answer is no if every unreachable voter was found at another address. All of these nodes would
+    /// then have to be clones, and the rules assume that this does not happen.
     fn may_hide_majority(&self) -> bool {
         let own = &self.node.own;
         let is_silent = |voter: &&Server| {
@@ -223,7 +268,7 @@ impl Round<'_> {
         silent.len() >= self.configuration.quorum() && !silent.iter().all(is_found)
     }
 
-    /// Whether the voters that answer where this node sends to them are a majority.
+    /// Whether a majority of the voters replies at the addresses to which this node currently sends.
     pub fn has_quorum(&self) -> bool {
         let answers = |voter: &&Server| {
             let address = self.decisions.address_of(voter.id, self.configuration).unwrap_or(&voter.address);
@@ -234,8 +279,11 @@ impl Round<'_> {
         self.configuration.voters().filter(answers).count() >= self.configuration.quorum()
     }
 
-    /// Returns the servers that run at another address than the configuration says, with those that have just
-    /// `moved`. Another name of the same machine counts if the node answers there.
+    /// Returns the servers whose addresses the leader should change in the configuration, each with its new
+    /// address. `moved` holds the address changes that were accepted in this round.
+    ///
+    /// An alias of a listed address is included only if the node replies at the alias, and [`may_replace`]
+    /// allows it.
     pub fn unrecorded(&self, moved: &[Peer]) -> Vec<Peer> {
         let own = &self.node.own;
         let is_new_name = |server: &Peer| {
@@ -262,8 +310,13 @@ impl Round<'_> {
         all.filter(|one| !self.node.lists(one)).cloned().collect()
     }
 
-    /// Returns the moves that one change can make. If a server answers at the address of one that stays, that
-    /// one is not there any more, and gets an address that becomes free: each may be listed only once.
+    /// Returns the address changes from `moves` that fit into one valid configuration, in which each address
+    /// may appear only once.
+    ///
+    /// A server may have taken the listed address of a server that is not in `moves`. If the first server
+    /// really replies there, the second server cannot be there any more. The result then gives the second
+    /// server one of the addresses that become free. For example, if S2 has moved from address b to address
+    /// c, and S3 is listed at c but is down, the result lists S2 at c and S3 at b.
     pub fn feasible(&self, mut moves: Vec<Peer>) -> Vec<Peer> {
         let displaced = |one: &Peer, moves: &[Peer]| {
             let listed = self.configuration.by_address(&one.address);
@@ -285,14 +338,15 @@ impl Round<'_> {
         [moves, exchanged].concat()
     }
 
-    /// Whether the node at an address runs as this server.
+    /// Whether the node at `address` runs with exactly the id and the address of `server`.
     fn answers_at(&self, server: &Peer, address: &str) -> bool {
         self.answer(address).node().is_some_and(|node| node.own == *server)
     }
 }
 
-/// Whether a `new` name of a machine may replace the `old` one in the configuration. It must mean the same
-/// machine to all servers, not only to the leader.
+/// Whether the alias `new` may replace the address `old` in the configuration. The alias must lead to the
+/// same machine from every server, not only from the leader. That rules out placeholders and wildcard
+/// addresses, and a loopback address unless `old` is local too.
 pub fn may_replace(old: &str, new: &str) -> bool {
     let is_local =
         |address: &str| ["127.", "localhost:", "[::1]", "@"].iter().any(|it| address.starts_with(it));
