@@ -1,7 +1,18 @@
-//! Databases as the state machine of a [`Replica`](crate::node::replica::Replica). A transaction that was
-//! executed on this server is published when its entry is committed, and the transactions of other servers
-//! are applied. All speculative transactions are dropped when the leadership ends. The Raft thread makes all
-//! calls.
+//! Applies committed Raft entries to a node's SQLite databases.
+//!
+//! [`Replica`](crate::node::replica::Replica) drives Raft, and knows the replicated state only through the
+//! trait [`StateMachine`]. [`Applier`] implements that trait for the real databases. An entry contains the
+//! pages that a transaction has changed, so applying it executes no SQL. There are two cases:
+//!
+//! * The transaction was executed on this server, as the leader. Its pages are then already in the database,
+//!   but are *speculative*: later writers see them, and readers do not. When the entry is committed, the
+//!   applier *publishes* the transaction, which makes it visible to readers, and wakes the task that serves
+//!   the client.
+//! * The transaction was executed elsewhere. The applier copies its pages from the entry into the database.
+//!
+//! When this server loses the leadership, the applier drops all speculative transactions, because they may
+//! never be committed. The applier also captures and restores snapshots, and tells the clients' tasks whether
+//! this node may execute writes. Only the Raft thread calls it.
 
 use crate::config::PAGE_SIZE;
 use crate::db::{
@@ -16,13 +27,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// Part of the data below which a follower gets the log, whatever it contains: 1/128. For a difference, both
-/// servers read all data and the follower writes it.
+/// A follower that lacks less log than 1/128 of the databases' size always gets the log entries. Catching up
+/// by difference would cost more, because both servers read all data and the follower writes all of it.
 const SHORT_LOG_PART: u64 = 128;
-/// Part of the data from which that work is in proportion to the log, and compression alone pays: 1/4.
+/// A follower that lacks at least as much log as 1/4 of the databases' size always catches up by difference.
+/// Reading and writing all data is then in proportion to the log, and compression alone makes it pay.
 const LONG_LOG_PART: u64 = 4;
 
-/// State machine that consists of the databases of a node.
+/// The databases of a node, as the state machine of Raft.
 pub struct Applier {
     registry: Arc<Registry>,
     leadership: Arc<Leadership>,
@@ -32,18 +44,18 @@ pub struct Applier {
     fsm: Fsm,
 }
 
-/// Recipient of the result of a read or an order.
+/// Channel on which the Raft thread sends the result of a request that is not a proposal.
 pub enum ReplyTo {
-    /// Session that waits to read.
+    /// A session waits for the confirmation of a linearizable read.
     Read(oneshot::Sender<Result<(), Refused>>),
-    /// Session that asks for a read lease.
+    /// A session waits for a read lease, and gets its duration.
     ReadLease(oneshot::Sender<Result<Duration, Refused>>),
-    /// Sender of a request to change the cluster.
+    /// A task or session waits for a configuration change or a leadership transfer.
     Order(oneshot::Sender<Result<(), Refusal>>),
 }
 
 impl Applier {
-    /// Creates the state machine for databases to which no entry was applied.
+    /// Creates the state machine. No entry may have been applied to the databases in `resources` yet.
     pub fn new(resources: &Resources) -> Applier {
         let registry = resources.registry.clone();
         let leadership = resources.leadership.clone();
@@ -58,7 +70,8 @@ impl Applier {
     }
 }
 
-/// Converts the result of a change. Returns false if a session blocks it, so that it must be tried again.
+/// Converts the result of applying an entry or a snapshot. Returns `Ok(false)` if a session blocks the
+/// database, so that the caller must retry.
 fn unless_busy(result: Result<(), db::FsmError>) -> Result<bool, Fault> {
     match result {
         Ok(()) => Ok(true),
@@ -94,7 +107,7 @@ impl StateMachine for Applier {
         self.latency.publishing.add(committed_at.elapsed());
         let published = if self.has(DatabaseDefect::PublishAtAppend) { Ok(()) } else { published };
         published.map_err(|error| Fault(error.to_string()))?;
-        // Sending fails if the session has ended. Its transaction is committed all the same.
+        // Sending fails if the session has closed. Its transaction is committed nevertheless.
         let _ = done.send(Ok(()));
         Ok(())
     }
@@ -158,7 +171,8 @@ impl StateMachine for Applier {
         self.fsm.capture()
     }
 
-    /// Between a short and a long log, a difference must save at least half of the bytes.
+    /// Compares the missing log with the size of the databases: see `SHORT_LOG_PART` and `LONG_LOG_PART`.
+    /// Between these two limits, a difference is chosen if it saves at least half of the bytes.
     fn is_difference_cheaper(&self, after: Index, log_bytes: u64) -> bool {
         let databases = self.registry.all();
         let log_pages = log_bytes / PAGE_SIZE as u64;
@@ -176,7 +190,7 @@ impl StateMachine for Applier {
         self.leadership.begin();
     }
 
-    /// Refuses the unfinished transactions, and drops all speculative ones.
+    /// Fails the `unfinished` transactions with an unknown outcome, and drops all speculative transactions.
     fn end_leading(&mut self, unfinished: impl Iterator<Item = Proposal>) {
         self.leadership.end();
         let lost = if self.has(DatabaseDefect::LostIsNotLeader) {

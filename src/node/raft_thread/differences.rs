@@ -1,4 +1,22 @@
-//! Adapters for the catch-up by difference, between connections, databases and the store.
+//! Connects the network, the databases and the disk for a snapshot transfer that sends only the pages that
+//! differ.
+//!
+//! A follower that is far behind needs a snapshot, but usually still has most of its pages. In a *catch-up by
+//! difference*, leader and follower compare page hashes, and the leader sends only the pages that the
+//! follower lacks. `db::difference` has that algorithm, and `net::difference` carries its requests. Neither
+//! knows the other, so this module has the adapters between them.
+//!
+//! On the follower, a transfer takes these steps:
+//!
+//! 1. The task that reads the leader's connection receives an offer of a snapshot. It asks the Raft thread
+//!    whether the sender really is the leader ([`Offer`]), so that no other server can learn about the
+//!    follower's pages.
+//! 2. The task waits until the follower has applied the entries that it knows to be committed. Otherwise the
+//!    follower would fetch pages that are already in its own log.
+//! 3. The task builds the snapshot from local and received pages, both in memory and in a file. The hashes
+//!    use a fresh random key, so that no client can craft a page with a colliding hash.
+//! 4. The result ([`Assembled`]) is installed like any other snapshot, except that its file need not be read
+//!    again.
 
 use super::inbound::Received;
 use crate::db::difference::{Assembly, Figures, Key, Source};
@@ -12,50 +30,56 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
-/// Interval at which a connection asks whether the committed entries are applied.
+/// Interval at which a connection's task asks the Raft thread whether all committed entries are applied.
 const APPLY_CHECK_PERIOD: Duration = Duration::from_millis(20);
-/// Time without an applied entry after which the databases are compared as they are.
+/// Time without progress in applying entries after which the task stops waiting, and compares the databases
+/// as they are.
 const APPLY_STALL_MAX: Duration = Duration::from_secs(5);
 
-/// Question of a connection to the Raft thread, after a server has offered a difference.
+/// Request from a connection's task to the Raft thread, to accept another server's offer of a catch-up by
+/// difference.
 pub struct Offer {
-    /// Sender of the offer.
+    /// Server that has made the offer.
     pub from: ServerId,
-    /// Term of the sender.
+    /// Raft term of that server.
     pub term: Term,
-    /// Last index of the difference.
+    /// Index of the last entry that the offered snapshot includes.
     pub last_index: Index,
-    /// Receives the answer. Dropped if the offer is refused.
+    /// Receives the local databases if the offer is accepted. The Raft thread drops this sender to refuse the
+    /// offer.
     pub reply: oneshot::Sender<Base>,
 }
 
-/// Databases with which a difference is compared.
+/// The follower's databases, against which the leader's snapshot is compared.
 pub struct Base {
-    /// The databases.
+    /// Registry of all local databases.
     pub registry: Arc<Registry>,
-    /// Applied index, while further entries are committed.
+    /// The applied index if committed entries remain to be applied, and `None` once all are applied.
     pub applying: Option<Index>,
 }
 
-/// Storage for the snapshots of one connection, which also takes differences.
+/// Receives the snapshots of one connection. Adds support for catch-up by difference to the node's snapshot
+/// storage.
 pub struct ConnectionSpools {
-    /// Storage of the node.
+    /// The node's storage for incoming snapshots.
     pub spools: Arc<dyn SpoolSource>,
-    /// Server at the other end.
+    /// Server at the other end of the connection.
     pub from: ServerId,
-    /// Queue to the Raft thread, in which an offer follows the earlier messages of the connection.
+    /// Queue to the Raft thread. The connection's messages use the same queue, so the Raft thread handles an
+    /// offer after all earlier messages.
     pub received_by: mpsc::Sender<Received>,
 }
 
 impl ConnectionSpools {
-    /// Waits until the databases have all that this server knows as committed.
+    /// Returns the local databases once they contain every entry that this server knows to be committed, or
+    /// once applying has stalled for `APPLY_STALL_MAX`. Fails if the Raft thread refuses the offer.
     async fn applied_databases(&self, term: Term, last_index: Index) -> io::Result<Arc<Registry>> {
         let mut last_applied = None;
         let mut applied_at = Instant::now();
         loop {
             let (reply, base) = oneshot::channel();
             let offer = Offer { from: self.from, term, last_index, reply };
-            // If the node stops, the offer is dropped like one that is refused.
+            // If the node is stopping, the offer is dropped, which has the same effect as a refusal.
             drop(self.received_by.send(Received::Offer(offer)).await);
             let base = base.await.map_err(|_| io::Error::other("its sender is not the leader"))?;
             if std::mem::replace(&mut last_applied, base.applying) != base.applying {
@@ -81,7 +105,7 @@ impl SpoolSource for ConnectionSpools {
             let prepare = move || {
                 let base = registry.capture_base();
                 let mut key = Key::default();
-                // The system fills up to 256 bytes completely or not at all.
+                // `getrandom` fills a buffer of up to 256 bytes either completely or not at all.
                 rustix::rand::getrandom(&mut key, rustix::rand::GetRandomFlags::empty())?;
                 let assembly = Assembly::new(base, size, key, registry.vfs());
                 Ok(Box::new(Receiving { key, assembly, file: SpoolWriter(spool) }) as Box<dyn Asker>)
@@ -91,7 +115,7 @@ impl SpoolSource for ConnectionSpools {
     }
 }
 
-/// Snapshot that is being built, in memory and in its file.
+/// Snapshot that a follower is assembling from local and received pages, both in memory and in a file.
 struct Receiving {
     key: Key,
     assembly: Assembly,
@@ -125,13 +149,14 @@ impl Write for SpoolWriter {
     }
 }
 
-/// Verified snapshot whose pages are at their place already, so that its file need not be read.
+/// Complete and verified snapshot from a catch-up by difference. Its pages are already loaded, so its file
+/// need not be read.
 pub struct Assembled {
-    /// Durable file with the content.
+    /// Durable file with the content of the snapshot.
     pub file: SnapshotData,
-    /// Databases with the content of that file.
+    /// The databases of the snapshot, with the same content as `file`.
     pub snapshot: Snapshot,
-    /// Cost of the transfer.
+    /// Statistics of the transfer, for the log.
     pub figures: Figures,
 }
 

@@ -1,5 +1,17 @@
-//! Raft thread: waits for events and passes them to the replica. It never waits for the disk, SQLite, other
-//! servers or clients while the node runs, and executes no SQL.
+//! Runs the event loop of a node's Raft thread.
+//!
+//! [`Replica`] contains the Raft state machine and applies committed entries, but has no clock, disk or
+//! sockets. [`Driver`] waits for the next event and passes it to the `Replica` together with the current
+//! time. An event is a timeout, a finished disk write, a message from another server, or a request from a
+//! task that serves a client. Between two events, the driver publishes the node's state for other threads.
+//!
+//! While the node runs, the loop never blocks on the disk, on SQLite, on other servers or on clients, and it
+//! executes no SQL. Any such delay would hold up heartbeats and all commits, and could cost the leadership.
+//!
+//! The driver also enforces the checks of `node::membership`, which keep out servers of other clusters and
+//! nodes that run on a copy of another server's disk. When the node stops or has a fatal error, the driver
+//! disconnects from the other servers first, so that they can elect a new leader at once, and then closes the
+//! log.
 
 use super::applier::{Applier, ReplyTo};
 use super::differences::{Base, Offer};
@@ -28,10 +40,11 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-/// Number of servers of other clusters that become events. Anybody can claim to be one.
+/// Largest number of refused servers of other clusters that get an entry in the journal. The limit is needed
+/// because anybody who connects can claim to be such a server.
 const REFUSALS_MAX: usize = 64;
 
-/// Driver of a replica: the state of the Raft thread.
+/// State of the Raft thread: the replica, and its connections to the rest of the node.
 pub struct Driver {
     replica: Replica<Applier>,
     pub(super) ports: NodePorts,
@@ -39,37 +52,39 @@ pub struct Driver {
     publisher: Publisher,
     registry: Arc<Registry>,
     fence: Arc<Fence>,
-    /// Mark of the data directory, which a stop removes.
+    /// Marker file which says that read leases may still be valid. A clean stop removes it.
     lease_mark: store::LeaseMark,
-    /// Whether the core gets no ticks, because this server has moved and may be a copy.
+    /// Whether this node is on hold because it has a new address and may be a clone. The Raft core then gets
+    /// no ticks, and so does not campaign.
     is_held: bool,
-    /// Whether this server is a founder that has written nothing.
+    /// Whether this node has bootstrapped a cluster alone, and has written nothing since.
     is_blank: bool,
-    /// Refusals that were reported.
+    /// Texts of the refusals that are already in the journal.
     refusals: BTreeSet<String>,
     way_back: WayBack,
 }
 
-/// Sources of events. The requests of sessions are in the ports instead, because the replica also takes them
-/// from there.
+/// Queues from which the Raft thread takes its events. The queue of session requests is in [`NodePorts`]
+/// instead, because the replica also takes requests from it directly.
 pub struct Sources {
-    /// Reports of the store.
+    /// Events of the store, such as finished writes.
     pub store: mpsc::UnboundedReceiver<store::Event>,
-    /// Reports of the connections to other servers.
+    /// Events of the outgoing connections to other servers.
     pub peers: mpsc::UnboundedReceiver<PeerEvent>,
-    /// Results of reading snapshots and log entries for the replica, and the call for a first campaign.
+    /// Results of reading snapshots and log entries for the replica, and the timer event for the first
+    /// campaign.
     pub reads: mpsc::UnboundedReceiver<NodeEvent>,
-    /// New connections of other servers.
+    /// New connections from other servers.
     pub inbound: mpsc::Receiver<Inbound>,
-    /// Requests to change the cluster.
+    /// Requests to change the configuration or to transfer the leadership.
     pub orders: mpsc::Receiver<Order>,
-    /// Questions of sessions about the log.
+    /// Requests of sessions and tasks that concern the log, for example to read committed entries.
     pub log: LogSource,
     /// Stops the driver when it receives a value, or when its sender is dropped.
     pub stop: oneshot::Receiver<()>,
-    /// Connections of other servers, which deliver their messages.
+    /// Open connections from other servers, which deliver their messages.
     pub receivers: Receivers,
-    /// Check whether another cluster counts this server as a member.
+    /// Results of checking whether another cluster counts this bootstrap node as a member.
     pub founder: FounderCheck,
 }
 
@@ -80,7 +95,7 @@ enum Woken {
     Received(Received),
     Question(Question),
     Finding(Finding),
-    /// The state must be published.
+    /// The published view of the Raft state is due for an update.
     View,
     Stop,
 }
@@ -110,8 +125,9 @@ impl Driver {
         }
     }
 
-    /// Restores the databases from the snapshot on disk, and starts the core. A server that has always been
-    /// the only voter is the leader when this returns. The connections to other servers will use `runtime`.
+    /// Restores the databases from the loaded snapshot, and starts the Raft core. A server that has always
+    /// been the only voter is the leader when this returns. The connections to other servers will run on
+    /// `runtime`.
     pub fn start(&mut self, runtime: Handle, loaded: store::Loaded<Snapshot>) -> Result<(), Fault> {
         self.ports.peers.run_on(runtime);
         let snapshot_bytes = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.stored_bytes);
@@ -128,7 +144,9 @@ impl Driver {
             has_lease_mark: self.lease_mark.may_exist(),
             recollection: self.ports.store.recollection(),
         };
-        // Hosts expect such a server to lead after its start, so the start waits instead of the core.
+        // Read leases from the previous run may still be valid, and nothing may be committed until they
+        // expire. The Raft core would wait for that in the background. But host applications expect a single
+        // server to lead as soon as its start returns, so the start waits here instead.
         if start.has_lease_mark && start.was_always_alone(self.replica.core().id()) {
             std::thread::sleep(Duration::from_millis(LEASE_MS_MAX));
             start.has_lease_mark = false;
@@ -140,8 +158,11 @@ impl Driver {
         Ok(())
     }
 
-    /// Completes the start: begins the probation of a founder that is alone, or an election that need not
-    /// wait for a timeout. Fails if another cluster has claimed the founder before.
+    /// Completes the start, after [`Driver::start`].
+    ///
+    /// Puts the node on hold if it has a new address. Starts the grace period if the node is a bootstrap node
+    /// that is still alone. Triggers an early election if there is no reason to wait for the election
+    /// timeout. Fails if another cluster has claimed this server during an earlier run.
     pub fn begin(&mut self, runtime: &Handle, settings: &Settings) -> Result<(), Fault> {
         let is_founded = matches!(settings.bootstrap, Bootstrap::With(_));
         self.sources.founder.check_mark().map_err(Fault)?;
@@ -174,20 +195,22 @@ impl Driver {
         if is_founded { self.handle(Event::Founded) } else { Ok(()) }
     }
 
-    /// Whether this server leads a cluster that never had another server.
+    /// Whether this server is a bootstrap node whose cluster has never had another server, and has not begun
+    /// to rejoin another cluster.
     fn is_lone_founder(&self) -> bool {
         self.replica.core().is_lone_founder() && !self.replica.core().has_amnesia()
     }
 
+    /// Whether the log has any entry after the bootstrap configuration.
     fn has_written(&self) -> bool {
         self.replica.core().status().last_index > Index(1)
     }
 
-    /// Runs until the node is stopped or has a fault, then closes the log. Must be called on the Raft thread,
-    /// in the runtime of the connections to other servers.
+    /// Runs the event loop until the node is stopped or has a fault, and then closes the log. Must be called
+    /// on the Raft thread, inside the runtime that was passed to [`Driver::start`].
     pub async fn run(self) {
-        // The loop runs in a task, because waking a task is cheap: to wake the future of `block_on`, the
-        // runtime makes a system call, even from its own thread.
+        // Run the loop as a spawned task, because waking a task is cheap. To wake the future of `block_on`,
+        // tokio makes a system call, even from the runtime's own thread.
         match tokio::spawn(self.run_as_task()).await {
             Ok(()) => {}
             Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
@@ -237,8 +260,8 @@ impl Driver {
             self.fence.raise(fault.0);
         }
         self.disconnect();
-        // Lets the tasks of the connections end before the log is closed, so that other servers notice the
-        // stop at once.
+        // Let the tasks of the connections finish before the log is closed, so that the other servers notice
+        // the stop at once.
         tokio::task::yield_now().await;
         self.outlast_read_leases().await;
         if self.fence.reason().is_none() {
@@ -247,19 +270,24 @@ impl Driver {
         self.close();
     }
 
-    /// Keeps the directory locked until the last read lease has ended. The next program in it may be the C
-    /// library or early 0.1.0, which would write at once.
+    /// Waits until the last read lease has expired, which keeps the data directory locked until then. Then
+    /// removes the marker file for read leases.
+    ///
+    /// The next process to use the directory may run C dqlite or an early 0.1.0. Neither knows read leases,
+    /// so it would write at once and break the promise.
     async fn outlast_read_leases(&mut self) {
         let left_ms = self.replica.core().read_leases_end().0.saturating_sub(clock_ms());
         if left_ms > 0 {
             tokio::time::sleep(Duration::from_millis(left_ms)).await;
         }
-        // The disk of a fenced node may not respond.
+        // After a fault, the disk may not respond, so leave the file in place.
         if self.fence.reason().is_none() {
             self.lease_mark.remove();
         }
     }
 
+    /// Takes the node out of its cluster: gives up the leadership, fails waiting clients, and closes all
+    /// connections to other servers.
     fn disconnect(&mut self) {
         self.ports.stopped.store(true, Ordering::Relaxed);
         self.replica.end();
@@ -272,7 +300,7 @@ impl Driver {
         self.sources.receivers.abort();
     }
 
-    /// Ends the leadership and closes the log, so that the next start finds it complete.
+    /// Gives up the leadership and closes the log, so that the next start finds the log complete.
     pub fn close(mut self) {
         self.disconnect();
         if let Err(error) = self.ports.store.stop() {
@@ -284,6 +312,8 @@ impl Driver {
         Time(clock_ms())
     }
 
+    /// Publishes the state after the previous event, and waits for the next event. If several events are
+    /// ready, the order of the `select!` branches is their priority.
     async fn select(&mut self) -> Woken {
         let Awaited { deadline, retry, messages, requests } = self.replica.awaits(self.ports.disk_has_room());
         let Time(now_ms) = self.now();
@@ -333,7 +363,8 @@ impl Driver {
             received = sources.receivers.next(), if messages => return Woken::Received(received),
             Some(inbound) = sources.inbound.recv() => return Woken::Inbound(inbound),
             Some(Order { kind, done }) = sources.orders.recv() => Event::Order(kind, ReplyTo::Order(done)),
-            // Before the requests, which never end while clients write all the time.
+            // This branch must come before the session requests, whose queue is never empty while clients
+            // write continuously.
             Some(question) = sources.log.next() => return Woken::Question(question),
             Some(asked) = self.ports.requests.next(), if requests => Event::Request(request(asked)),
             () = sleep(retry) => Event::Retry,
@@ -347,8 +378,13 @@ impl Driver {
         self.replica.handle(&mut self.ports, now, event)
     }
 
-    /// Handles a new connection of another server. The core keeps a founder that is alone from following
-    /// another history, so only the connection of an outsider waits for the answer of its server.
+    /// Handles a new connection from another server. Two cases start a check whether that server's cluster
+    /// lists this node:
+    ///
+    /// * This node is a bootstrap node that is still alone. The connection is read at once, because the Raft
+    ///   core itself keeps such a node from following another history.
+    /// * This node leads a cluster that certainly never had the connecting server. The connection then waits
+    ///   for the result.
     fn on_inbound(&mut self, inbound: Inbound) {
         let free = match self.is_lone_founder() {
             false if !self.replica.core().is_outsider(inbound.peer.id) => Some(inbound),
@@ -357,8 +393,8 @@ impl Driver {
         free.into_iter().for_each(|inbound| self.add_inbound(inbound));
     }
 
-    /// Adds a connection of another server, unless that belongs to another cluster. Its messages are read on
-    /// this thread, which avoids waking it from another one.
+    /// Starts to read a connection from another server, unless that server has a different cluster id. The
+    /// Raft thread reads the socket itself, so that no other thread has to wake it.
     fn add_inbound(&mut self, inbound: Inbound) {
         if let Some(reason) = self.ports.membership.refusal(inbound.visitor()) {
             return self.report_refusal(&inbound.peer, reason);
@@ -368,7 +404,8 @@ impl Driver {
         self.sources.receivers.add(inbound);
     }
 
-    /// Reports a server of another cluster, once: it connects again every second.
+    /// Reports that a server of another cluster was refused. Each refusal goes into the journal only once,
+    /// because the server reconnects every second.
     fn report_refusal(&mut self, server: &Peer, reason: String) {
         let text = format!("server {} at {} is refused: {reason}", server.id, server.address.escape_debug());
         if self.refusals.len() < REFUSALS_MAX && self.refusals.insert(text.clone()) {
@@ -379,7 +416,9 @@ impl Driver {
         self.ports.watcher.refused(server.id, reason);
     }
 
-    /// Lets a founder rejoin a cluster that counts it as a member, or stops it if that is impossible.
+    /// Handles the result of asking a connecting server for its configuration. If that server's cluster lists
+    /// this node, the node rejoins that cluster. If the node cannot rejoin, because it has its own history or
+    /// another server id, it halts.
     fn on_finding(&mut self, Finding { claim, held }: Finding) -> Result<(), Fault> {
         let Some(claim) = claim.filter(|claim| self.sources.founder.is_meant(claim)) else {
             held.into_iter().for_each(|inbound| self.add_inbound(inbound));
@@ -396,7 +435,10 @@ impl Driver {
         Err(Fault(self.sources.founder.give_up(&claim, has_own_history)))
     }
 
-    /// Applies the admissions. When a server can be reached again, an election need not wait for its timeout.
+    /// Applies a change of the admissions: halts if this node is a clone, starts or ends its hold, and
+    /// redirects messages to the new addresses of other servers.
+    ///
+    /// If that makes servers reachable again, an election may start without waiting for the election timeout.
     fn on_admissions(&mut self) -> Result<(), Fault> {
         let decisions = self.ports.membership.admissions.decisions().clone();
         if let Standing::Copy(reason) = decisions.standing {
@@ -414,7 +456,8 @@ impl Driver {
         if (has_changed || was_held) && !self.is_held { self.handle(Event::Founded) } else { Ok(()) }
     }
 
-    /// Lets the leader compare its databases with those of this server, and nobody else.
+    /// Answers an offer of a catch-up by difference. The offer is dropped if it has another term, or if
+    /// another server is known to lead, so that only the leader can compare its pages with this server's.
     fn on_offer(&mut self, offer: Offer) -> Result<(), Fault> {
         let status = self.replica.core().status();
         if offer.term != status.term || status.leader.is_some_and(|leader| leader != offer.from) {
@@ -425,7 +468,7 @@ impl Driver {
         }
         let applied = self.replica.applied();
         let applying = (applied < self.replica.core().status().commit_index).then_some(applied);
-        // Sending fails if the connection has ended.
+        // Sending fails if the connection has closed.
         drop(offer.reply.send(Base { registry: self.registry.clone(), applying }));
         Ok(())
     }

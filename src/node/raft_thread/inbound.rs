@@ -1,22 +1,37 @@
-//! Connections of other servers to this one, after they have sent their id and address. The Raft thread reads
-//! them itself, which avoids waking it from another thread.
+//! Reads and validates the Raft messages that other servers send to this node.
 //!
-//! Without certificates, servers do not authenticate each other, as in C: the id of the cluster is no secret.
-//! With them, only a client with all rights may send the messages of servers. No message is read before the
-//! [gate](crate::node::membership::admissions::Gate) has let its connection pass.
+//! Other servers connect to the same port as clients. Once a server has sent its id and address, its
+//! connection is handed to [`Receivers`], which reads it in a task on the Raft thread, so that no other
+//! thread has to wake the Raft thread for each message.
 //!
-//! Before a message is stored, it is checked. The connection ends if the message has the id of this server as
-//! its sender, is a snapshot of another cluster, or would prevent this server from ever starting again. The
-//! node refuses invalid commands, and terms or indexes near the end of their range. Applied entries are
-//! replaced only by a snapshot.
+//! Without TLS, servers do not authenticate each other, just as in C dqlite, Canonical's original
+//! implementation. With TLS, only a peer whose certificate has all access rights may send Raft messages. The
+//! checks below therefore protect against mistakes, such as a misconfigured server of another cluster. Only
+//! TLS or a firewall protects against attackers.
 //!
-//! Apart from snapshots, messages of servers outside of the configuration are accepted, because a follower
-//! may not know its leader yet.
+//! # Checks
 //!
-//! Anybody can send the beginning of large messages and stop. So all incomplete large messages together have
-//! a limit for their memory. When a message needs more, the oldest one is dropped and its connection closed.
-//! Those of servers outside of the configuration are dropped first, so they take no memory from the others.
-//! No connection waits for memory, because the heartbeats of a leader would wait as well.
+//! No message is read until [`admissions`](crate::node::membership::admissions) has accepted the sender's
+//! address and its *cluster id*, the random but not secret number that identifies its cluster. A sender that
+//! is not in this node's configuration can be accepted, because a lagging follower may not know its leader
+//! yet.
+//!
+//! Each message is then checked before anything is stored. The connection is closed if the message:
+//!
+//! * comes from a server with this server's own id;
+//! * is a snapshot of another cluster, because a snapshot replaces even applied entries, which nothing else
+//!   does;
+//! * contains an invalid command or configuration, which would make every later start of this node fail.
+//!
+//! The node also refuses terms and indexes near the end of their range.
+//!
+//! # Memory
+//!
+//! A sender can begin a large message and never finish it. So all incomplete large messages share one memory
+//! limit. When a new message needs more memory, the oldest incomplete message is dropped and its connection
+//! is closed. Messages from servers outside the configuration are dropped first, so they cannot displace the
+//! messages of members. No connection ever waits for memory, because a leader's heartbeats would then wait
+//! too.
 
 use super::differences::{ConnectionSpools, Offer};
 use crate::cluster_id::record::IdRecord;
@@ -36,74 +51,76 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinSet;
 
-/// Memory for incomplete messages of other servers above `LARGE_ALLOCATION` together, in bytes. Two of the
-/// largest fit into it, or one where addresses have 32 bits.
+/// Limit on the total size of all incomplete messages that are larger than `LARGE_ALLOCATION`, in bytes. Two
+/// messages of the maximum size fit, or one on 32-bit platforms.
 const INBOUND_LARGE_BYTES_MAX: u64 = (if crate::config::SHORT_ADDRESSES { 1 } else { 2 })
     * (crate::config::APPEND_PAYLOAD_SIZE_MAX + crate::config::RAFT_HEADER_SIZE_MAX as u64);
-/// Shortest time between two lines of the log about messages of other servers that cannot be used, in
-/// milliseconds. Anybody can send them.
+/// Shortest interval between two log lines about unusable messages, in milliseconds. The limit is needed
+/// because anybody who connects can send such messages.
 const UNUSABLE_MESSAGE_REPORT_MS: u64 = 1000;
 
-/// New connection of another server.
+/// New connection from another server, which has introduced itself.
 pub struct Inbound {
     /// Id and address that the server has sent.
     pub peer: Peer,
-    /// Id of its cluster, if it has sent one.
+    /// The server's record of its cluster id, if it has sent one.
     pub record: Option<IdRecord>,
     /// Socket of the connection.
     pub stream: Detached,
-    /// Bytes that were read from the socket but not processed.
+    /// Bytes that were already read from the socket, but not processed.
     pub received: BytesMut,
     /// Storage for the snapshots that the server sends.
     pub spools: Arc<dyn SpoolSource>,
 }
 
 impl Inbound {
-    /// Returns what the server has said about itself.
+    /// Returns the id, address and cluster id that the server has sent.
     pub fn visitor(&self) -> Visitor<'_> {
         Visitor { server: &self.peer, record: self.record.as_ref() }
     }
 }
 
-/// Event of a connection.
+/// Event that [`Receivers`] delivers to the Raft thread.
 pub enum Received {
-    /// Message of the server.
+    /// A complete message has arrived from this server.
     Message(Peer, Message),
-    /// Sign that a part of a long message has arrived from the server.
+    /// Part of a long message has arrived from this server, which shows that the server is alive.
     Part(ServerId),
-    /// Offer of a snapshot as a difference.
+    /// A server offers a catch-up by difference.
     Offer(Offer),
-    /// End of the connection. The text says why its messages cannot be used, if that is the reason.
+    /// A connection has closed. If the cause was an unusable message, the text describes the problem.
     Closed(ConnectionNumber, Peer, Option<String>),
-    /// Change of the [admissions](crate::node::membership::admissions).
+    /// The [admissions](crate::node::membership::admissions) have changed.
     Admissions,
 }
 
-/// Number of a connection, in the order in which they were opened.
+/// Sequence number of a connection. An older connection has a lower number.
 type ConnectionNumber = u64;
 
-/// Open connection. When it is dropped, its task ends and sends [`Received::Closed`].
+/// Handle of an open connection. Dropping it makes the connection's task send [`Received::Closed`] and exit.
 struct Open {
     peer: Peer,
     _keep_open: oneshot::Sender<()>,
 }
 
-/// Incomplete large message.
+/// Large message that is still arriving.
 struct LargeMessage {
     connection: ConnectionNumber,
     from: ServerId,
     size: u64,
-    /// Ends the connection.
+    /// Notifying this closes the message's connection.
     ending: Arc<Notify>,
 }
 
-/// Incomplete large messages of all connections, the oldest first.
+/// Large messages that are still arriving on any connection, oldest first.
 #[derive(Default)]
 struct LargeMessages(Mutex<Vec<LargeMessage>>);
 
 impl LargeMessages {
-    /// Adds the message that arrives on a connection. If there is no memory for it, ends older ones. Fails if
-    /// the sender is not in the configuration and the senders of all older ones are.
+    /// Reserves memory for the message that is arriving on a connection. If the limit would be exceeded,
+    /// closes the connections of older messages, beginning with senders outside the configuration.
+    ///
+    /// Fails if the new message's sender is outside the configuration, and only members could be displaced.
     fn add(&self, new: LargeMessage, membership: &Membership) -> Result<(), String> {
         let mut messages = self.0.lock();
         if messages.iter().any(|one| one.connection == new.connection && one.size >= new.size) {
@@ -122,8 +139,9 @@ impl LargeMessages {
         Ok(())
     }
 
-    /// Adds a snapshot. The node receives one at a time, and that of the leader must not wait for others: it
-    /// ends them, and while it arrives, further ones fail.
+    /// Registers an arriving snapshot. The node receives one snapshot at a time, and the leader's snapshot
+    /// must not wait for another. So the leader's snapshot closes the connections of all other snapshots, and
+    /// while it arrives, snapshots from other servers fail.
     fn add_snapshot(&self, new: LargeMessage, membership: &Membership) -> Result<(), String> {
         let leader = membership.known_leader().map(|leader| leader.id);
         let is_from_leader = |one: &LargeMessage| Some(one.from) == leader;
@@ -137,28 +155,29 @@ impl LargeMessages {
         Ok(())
     }
 
-    /// Removes the message of a connection, because it is complete or the connection has ended.
+    /// Removes the message of a connection, because the message is complete or the connection has closed.
     fn remove(&self, connection: ConnectionNumber) {
         self.0.lock().retain(|one| one.connection != connection);
     }
 }
 
-/// Connections of other servers, and the tasks that read from them.
+/// The connections from other servers, with the tasks that read them.
 pub struct Receivers {
     membership: Arc<Membership>,
     open: BTreeMap<ConnectionNumber, Open>,
     count: ConnectionNumber,
     large: Arc<LargeMessages>,
-    /// Snapshots, which are not among the other large messages, because they take no memory.
+    /// Snapshots that are arriving. They are tracked apart from `large`, because they go to a file and take
+    /// no memory.
     snapshots: Arc<LargeMessages>,
     tasks: JoinSet<()>,
     received: (mpsc::Sender<Received>, mpsc::Receiver<Received>),
-    /// Time of the last line in the log about messages that cannot be used.
+    /// Time of the last log line about an unusable message.
     warned_at: Option<Instant>,
 }
 
 impl Receivers {
-    /// Creates the receivers, without connections.
+    /// Creates an empty set of connections.
     pub fn new(membership: Arc<Membership>) -> Receivers {
         Receivers {
             membership,
@@ -172,8 +191,8 @@ impl Receivers {
         }
     }
 
-    /// Starts to read from a connection. If there are too many, closes the oldest one. Must be called within
-    /// a runtime with I/O enabled.
+    /// Spawns a task that reads the connection. If there are too many connections, closes an old one. Must be
+    /// called inside a runtime with I/O enabled.
     pub fn add(&mut self, inbound: Inbound) {
         while self.tasks.try_join_next().is_some() {}
         let peer = inbound.peer.clone();
@@ -192,7 +211,8 @@ impl Receivers {
         self.tasks.spawn(receive_all(inbound, connection));
     }
 
-    /// Begins to report changes of the admissions. Must be called within a runtime.
+    /// Spawns a task that sends [`Received::Admissions`] once at first, and then after each change of the
+    /// admissions. Must be called inside a runtime.
     pub fn follow_admissions(&mut self) {
         let mut decisions = self.membership.admissions.subscribe();
         let received_by = self.received.0.clone();
@@ -201,15 +221,16 @@ impl Receivers {
         });
     }
 
-    /// Closes the connections with this id and address.
+    /// Closes all connections whose server has this id and address.
     pub fn close(&mut self, peer: &Peer) {
         self.open.retain(|_, open| open.peer != *peer);
     }
 
-    /// Closes the oldest connection of server `id` if it has [`INBOUND_PER_SERVER_MAX`], at first those that
-    /// are not admitted. With
-    /// [`INBOUND_CONNECTIONS_MAX`] in total, closes the oldest one of a server outside of the configuration,
-    /// or else of any server.
+    /// Closes one connection, if that is needed to stay within the limits when the server `id` opens another.
+    ///
+    /// If that server has [`INBOUND_PER_SERVER_MAX`] connections, closes its oldest connection, preferring
+    /// one that is not admitted. Otherwise, if there are [`INBOUND_CONNECTIONS_MAX`] connections in total,
+    /// closes the oldest, preferring one from a server outside the configuration.
     fn make_room_for(&mut self, id: ServerId) {
         let servers = self.membership.servers();
         let is_unknown = |open: &Open| servers.iter().all(|server| server.id != open.peer.id);
@@ -235,7 +256,7 @@ impl Receivers {
         self.received.1.recv().await.expect("a sender is kept beside the receiver")
     }
 
-    /// Removes a connection that has ended. Returns whether its server has no other one that is admitted.
+    /// Forgets a connection that has closed. Returns true if its server has no admitted connection left.
     pub fn remove(&mut self, number: ConnectionNumber, peer: &Peer) -> bool {
         self.open.remove(&number);
         if self.open.values().all(|open| open.peer != *peer) {
@@ -244,8 +265,8 @@ impl Receivers {
         self.open.values().all(|open| open.peer.id != peer.id || !self.membership.admits(&open.peer))
     }
 
-    /// Logs why a message of a server cannot be used, at most once in [`UNUSABLE_MESSAGE_REPORT_MS`]. Returns
-    /// whether it did.
+    /// Logs why a server's message cannot be used, at most once every [`UNUSABLE_MESSAGE_REPORT_MS`]. Returns
+    /// whether a line was logged.
     pub fn warn_unusable(&mut self, Peer { id, address }: &Peer, why: &str) -> bool {
         let silence = Duration::from_millis(UNUSABLE_MESSAGE_REPORT_MS);
         let is_due = self.warned_at.is_none_or(|at| at.elapsed() >= silence);
@@ -262,18 +283,19 @@ impl Receivers {
     }
 }
 
-/// Part of the receivers that the task of a connection uses.
+/// State of [`Receivers`] that the task of one connection needs.
 struct Connection {
     number: ConnectionNumber,
     membership: Arc<Membership>,
     large: Arc<LargeMessages>,
     snapshots: Arc<LargeMessages>,
     received_by: mpsc::Sender<Received>,
-    /// Ends when the connection must be closed.
+    /// Resolves when the connection must be closed.
     closing: oneshot::Receiver<()>,
 }
 
-/// Reads the messages of another server and sends them to [`Receivers::next`], until the connection ends.
+/// Waits until the connection is admitted, and then reads its messages and queues them for
+/// [`Receivers::next`], until the connection closes.
 async fn receive_all(inbound: Inbound, connection: Connection) {
     let Inbound { peer, record, stream, received, spools } = inbound;
     let visitor = Visitor { server: &peer, record: record.as_ref() };
@@ -299,7 +321,8 @@ async fn receive_all(inbound: Inbound, connection: Connection) {
         let deliver = |message| async {
             snapshots.remove(number);
             let sent = received_by.send(Received::Message(peer.clone(), message)).await;
-            // A message that waits for the channel still takes its memory.
+            // Release the reservation only here, because a message that waits for the channel still occupies
+            // its memory.
             large.remove(number);
             sent.map_err(|_| NotTaken)
         };
@@ -330,7 +353,7 @@ fn check_entry(entry: &Entry) -> Result<(), String> {
     }
 }
 
-/// Checks that a decoded message can be accepted. The error says why not.
+/// Checks whether a decoded message may be passed to the Raft core. The error says why not.
 fn check(membership: &Membership, from: &Peer, message: &Message) -> Result<(), String> {
     if from.id == membership.own_id() {
         return Err(
@@ -339,7 +362,8 @@ fn check(membership: &Membership, from: &Peer, message: &Message) -> Result<(), 
         );
     }
     match message {
-        // Every start applies the committed entries. An invalid one would make each start fail.
+        // Every start applies the committed entries again, so a single invalid entry would make every start
+        // fail.
         Message::AppendEntries(message) => message.entries.iter().try_for_each(check_entry),
         Message::InstallSnapshot(message) => membership.check_snapshot(from.id, &message.configuration),
         _ => Ok(()),

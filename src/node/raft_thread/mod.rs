@@ -1,5 +1,21 @@
-//! Raft thread of a node: its loop, and the adapters between its replica and the databases, the store and the
-//! sockets.
+//! Implements the thread `dqlite/raft`, which runs Raft for a node and applies committed entries to its
+//! databases.
+//!
+//! The consensus logic is in [`Replica`](crate::node::replica::Replica), which does no I/O, so that
+//! simulation tests can run it too. This module supplies what a real node needs around that logic: an event
+//! loop, and adapters to the real databases, disk and sockets. The thread must never block, because a delay
+//! would hold up heartbeats and every commit.
+//!
+//! | module | job |
+//! |---|---|
+//! | `driver` | runs the event loop |
+//! | `applier` | applies committed entries to the SQLite databases |
+//! | `ports` | passes disk writes and outgoing messages to the threads and sockets that handle them |
+//! | `inbound` | reads and validates the messages of other servers |
+//! | `orders` | queues requests to change the configuration or to transfer the leadership |
+//! | `spools` | writes incoming snapshots to temporary files |
+//! | `differences` | lets a follower fetch only the pages of a snapshot that differ from its own |
+//! | `way_back` | keeps the log usable after a downgrade to an older dqlite |
 
 pub mod applier;
 mod differences;

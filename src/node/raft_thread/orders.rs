@@ -1,5 +1,10 @@
-//! Orders to the Raft thread: changes of the configuration and transfers of the leadership. It executes them
-//! if this server is the leader.
+//! Lets other threads ask the Raft thread to change the cluster's configuration or to transfer the
+//! leadership.
+//!
+//! Only the Raft thread may touch the Raft state, but these requests come from clients and from background
+//! tasks such as automatic role assignment. [`Orders::execute`] puts a request into a bounded queue, and
+//! waits until the Raft thread reports the outcome. The Raft thread carries the request out if this server is
+//! the leader, and refuses it otherwise.
 
 use crate::config::ORDERS_MAX;
 use crate::node::replica::OrderKind;
@@ -14,14 +19,14 @@ pub struct Order {
     pub done: oneshot::Sender<Result<(), Refusal>>,
 }
 
-/// Queue of orders to the Raft thread.
+/// Sending end of the queue of configuration changes and leadership transfers for the Raft thread.
 #[derive(Clone)]
 pub struct Orders(mpsc::Sender<Order>);
 
-/// Reason why an order has no effect, or an unknown one.
+/// Reason why a request has failed, or has an unknown outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OrderError {
-    /// The Raft core has refused the order.
+    /// The Raft core has refused the request.
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// The node has stopped before the result was known.
@@ -30,16 +35,17 @@ pub enum OrderError {
 }
 
 impl Orders {
-    /// Creates the queue. Returns it with the receiver for the Raft thread.
+    /// Creates the queue. Returns its sending end, and the receiving end for the Raft thread.
     pub fn new() -> (Orders, mpsc::Receiver<Order>) {
         let (orders, receiver) = mpsc::channel(ORDERS_MAX);
         (Orders(orders), receiver)
     }
 
-    /// Sends an order to the Raft thread and waits for its result.
+    /// Sends a request to the Raft thread and waits for its result.
     pub async fn execute(&self, kind: OrderKind) -> Result<(), OrderError> {
         let (done, outcome) = oneshot::channel();
-        // The queue is closed only once the node has stopped; then the outcome reports it.
+        // Sending fails only if the node has stopped. `done` is then dropped, so the next line reports the
+        // error.
         let _ = self.0.send(Order { kind, done }).await;
         outcome.await.map_err(|_| OrderError::Stopping)?.map_err(OrderError::Refused)
     }

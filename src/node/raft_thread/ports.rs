@@ -1,5 +1,13 @@
-//! Ports of a running node: the store, the connections to other servers, and the threads that read snapshots.
-//! They make no decisions, and no method blocks.
+//! Carries out the disk and network operations that Raft requests on a real node.
+//!
+//! [`Replica`] drives the Raft state machine, but does no I/O itself, so that simulation tests can run it
+//! too. It calls the trait [`Ports`] to append entries, persist a vote, send a message or transfer a
+//! snapshot. [`NodePorts`] implements that trait with the node's real data directory and sockets.
+//!
+//! The methods run on the Raft thread, so none of them may block. Each method only hands its work to another
+//! thread or to a socket's queue, and results return later as events. The methods make no consensus
+//! decisions, because the simulation tests would not cover such decisions. `NodePorts` also publishes changes
+//! of the leader and the configuration to the rest of the node.
 
 use super::applier::{Applier, ReplyTo};
 use super::differences::Assembled;
@@ -27,20 +35,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
 
-/// Event of the replica of a node.
+/// Event type of the replica on a real node.
 pub type NodeEvent = Event<Applier, Arc<Spooled>>;
 
-/// Message that waits for a disk request, with its receiver.
+/// Encoded message that must not be sent until a disk write is durable, with its destination.
 pub struct Held {
     to: ServerId,
     address: String,
-    /// Connection to the receiver at the time when the message was prepared.
+    /// Connection to the destination at the time when the message was prepared.
     recipient: Recipient,
     encoded: Encoded,
 }
 
 impl Held {
-    /// Sends the message, from any thread and without blocking. Returns it if the connection was removed.
+    /// Sends the message without blocking. May be called on any thread. Returns the message if its connection
+    /// has been removed in the meantime.
     pub fn send(self) -> Option<Held> {
         let Held { to, address, recipient, encoded } = self;
         let refused = recipient.send_now(encoded).err();
@@ -48,34 +57,36 @@ impl Held {
     }
 }
 
-/// Ports of a running node.
+/// Implementation of [`Ports`] for a real node.
 pub struct NodePorts {
-    /// Store with its running threads.
+    /// Log, metadata and snapshots on disk, with the threads that access them.
     pub store: Store,
-    /// Messages that wait for disk requests. The disk thread sends them.
+    /// Messages that wait for disk writes. The disk thread sends them.
     pub held: Arc<HeldMessages<Held>>,
-    /// Connections to other servers.
+    /// Outgoing connections to other servers.
     pub peers: Peers,
-    /// Published state of the cluster, for sessions.
+    /// Place where the leader and the configuration are published for sessions.
     pub membership: Arc<Membership>,
-    /// Requests of sessions.
+    /// Queue of the proposals and reads that sessions send to the Raft thread.
     pub requests: db::GroupedRequests,
-    /// Sends the results of reading snapshots and log entries. The queue is unbounded but short: a server
-    /// reads at most once at a time for itself and for each follower, and installs one snapshot at a time.
+    /// Returns the results of reading snapshots and log entries to the Raft thread. The queue is unbounded,
+    /// but stays short: a server has at most one read running for itself and one for each follower, and
+    /// installs one snapshot at a time.
     pub reads: mpsc::UnboundedSender<NodeEvent>,
-    /// Place for the pages of a snapshot that the leader has sent.
+    /// Storage into which the pages of a received snapshot are loaded.
     pub pages: PageStore,
-    /// Whether the node stops, which ends the reading of a snapshot.
+    /// Set when the node stops, which aborts the loading of a snapshot.
     pub stopped: Arc<AtomicBool>,
     /// Whether new snapshots are compressed. This may change while the node runs.
     pub compression: Arc<AtomicBool>,
-    /// Number of entries before the end of the next snapshot that stay in the log.
+    /// Number of entries up to the next snapshot's last index that remain in the log on disk.
     pub trailing: u64,
     /// Publishes the state of the Raft thread for operators.
     pub watcher: Watcher,
 }
 
-/// Converts a request of a session, and releases the place of a read in the queue.
+/// Converts a session's request to the form that the replica takes. For a read, also releases the read's slot
+/// in the limit on queued reads.
 pub fn request(request: db::SessionRequest) -> ReplicaRequest<Applier> {
     match request {
         db::SessionRequest::Propose(proposal) => ReplicaRequest::Propose(proposal),
@@ -91,7 +102,8 @@ pub fn request(request: db::SessionRequest) -> ReplicaRequest<Applier> {
 }
 
 impl NodePorts {
-    /// Returns the callback that passes entries from the disk to the replica.
+    /// Returns the callback with which the store delivers log entries that it has read for the server `to`. A
+    /// failed read is logged, and delivered as an empty list.
     fn on_entries(&self, to: ServerId, first: Index) -> store::OnEntries {
         let reads = self.reads.clone();
         Box::new(move |entries| {
@@ -176,7 +188,8 @@ impl Ports<Applier> for NodePorts {
         self.store.store_snapshot(store::SnapshotRequest { point, content, trailing, compression });
     }
 
-    /// Opens the snapshot on the snapshot thread. The task of the connection reads the content.
+    /// Opens the snapshot on the store's snapshot thread. The task of the outgoing connection later reads the
+    /// content.
     fn open_snapshot(&mut self, to: ServerId, address: String, term: Term, index: Index) {
         let reads = self.reads.clone();
         let reply = move |opened: Result<StoredSnapshot, store::Error>| {
@@ -261,7 +274,7 @@ impl Ports<Applier> for NodePorts {
     }
 }
 
-/// Reader that fails as soon as the node stops.
+/// Reader that fails as soon as the node stops, so that loading a large snapshot does not delay the stop.
 struct WhileRunning<R> {
     inner: R,
     stopped: Arc<AtomicBool>,
@@ -276,7 +289,7 @@ impl<R: Read> Read for WhileRunning<R> {
     }
 }
 
-/// Databases as the content of a snapshot in the store.
+/// Adapter that lets the store write a [`Snapshot`] of the databases to a file.
 struct Content(Snapshot);
 
 impl store::SnapshotContent for Content {

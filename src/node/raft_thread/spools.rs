@@ -1,4 +1,10 @@
-//! Adapter that stores the snapshots from connections of other servers.
+//! Lets the network layer write an incoming Raft snapshot to a temporary file in the data directory.
+//!
+//! A snapshot can be too large to buffer in memory, so it is written to a file while it arrives. Such a file
+//! is called a *spool*. The network layer (`net::receive`) only defines traits for spools, because it must
+//! not depend on the storage layer (`store`), which creates the files. This module implements these traits
+//! with the storage layer's types, and applies the node's current setting for snapshot compression to each
+//! new file.
 
 use crate::net::receive;
 use crate::raft::SnapshotData;
@@ -7,13 +13,15 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Spools of the store, with the compression setting of the node.
+/// Creates the temporary files for incoming snapshots, compressed or not as the node's setting says at that
+/// moment.
 pub struct NodeSpools {
     store: store::Spools,
     compression: Arc<AtomicBool>,
 }
 
 impl NodeSpools {
+    /// Wraps the store's spools. `compression` is shared with the node, which may change it at any time.
     pub fn new(store: store::Spools, compression: Arc<AtomicBool>) -> NodeSpools {
         NodeSpools { store, compression }
     }

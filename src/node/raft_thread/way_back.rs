@@ -1,9 +1,21 @@
-//! Way back to C dqlite and to releases before 0.1.2, which can neither apply a staged commit nor pass it on
-//! to their followers. Part of the Raft thread.
+//! Keeps a data directory usable after a downgrade to C dqlite (Canonical's original implementation) or to a
+//! release of this library before 0.1.2.
 //!
-//! A node says when its log has such an entry, and when it has none any more. A node without staging gets one
-//! only from a transaction that C could not commit, from an older leader, or from an earlier start. It
-//! [replaces](crate::store::Store::remove_log_through) that part of the log by a snapshot.
+//! This library can *stage* a large transaction: it replicates the pages as several log entries, followed by
+//! a final entry that applies them. The older implementations can neither apply that final entry nor pass it
+//! on to their followers. So a downgrade is unsafe as long as the log on disk contains such an entry.
+//! Snapshots are not affected.
+//!
+//! The Raft thread calls [`WayBack::review`] after each event. That method alerts the operator when the log
+//! gets such an entry, and again when the last one is gone.
+//!
+//! If staging is turned off, the node also removes the entry as soon as it can, by
+//! [replacing](crate::store::Store::remove_log_through) that part of the log with a snapshot. Such a node can
+//! still get a staged transaction in three ways: from a transaction that C dqlite could not have committed at
+//! all, from a leader with an older release, or from an earlier run with staging on.
+//!
+//! When a node stops, [`store_last_snapshot`] writes a final snapshot if C dqlite could otherwise not start
+//! from the log, or only slowly.
 
 use super::applier::Applier;
 use super::ports::NodePorts;
@@ -14,24 +26,28 @@ use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
 
-/// Longest time for which the entry stays for followers and backups that still read it, in milliseconds.
+/// Longest time for which the removal of a staged transaction is postponed because followers or backups still
+/// need its entries, in milliseconds.
 const READERS_WAIT_MS: u64 = 60_000;
-/// Longest wait for the snapshot of a node that stops.
+/// Longest time for which a stopping node waits for its final snapshot.
 const LAST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// State of the way back.
+/// Tracks whether the log on disk contains a staged transaction, which prevents a downgrade.
 #[derive(Default)]
 pub(super) struct WayBack {
-    /// Time since when the log on disk has a staged commit.
+    /// Time since which the log on disk has contained the final entry of a staged transaction. `None` if it
+    /// contains none.
     barred_since: Option<Time>,
-    /// Newest staged commit whose removal was requested.
+    /// Index of the newest such entry whose removal has been requested from the store.
     requested: Index,
-    /// Whether a removal waits for readers, so that the thread must look again without an event.
+    /// Whether a removal is postponed for readers of the log. The Raft thread must then call `review` again
+    /// soon, even without an event.
     pub(super) is_waiting: bool,
 }
 
 impl WayBack {
-    /// Must be called after each event.
+    /// Alerts the operator if a downgrade has become impossible or possible again, and requests the removal
+    /// of a staged transaction when that is due. Must be called after each event.
     pub(super) fn review(&mut self, core: &Raft, ports: &NodePorts, now: Time) {
         let staged = core.last_staged_commit();
         self.is_waiting = false;
@@ -62,8 +78,10 @@ impl WayBack {
     }
 }
 
-/// Tries to write a snapshot of a node that stops, if C could not start with its log, or only slowly. The
-/// node has left its cluster by then, and delays no failover.
+/// Writes a snapshot while the node stops, if the log after the last snapshot contains a staged transaction
+/// or is so long that C dqlite would start slowly. Gives up after `LAST_SNAPSHOT_TIMEOUT`.
+///
+/// The node has already disconnected from its cluster, so this delays no failover.
 pub(super) async fn store_last_snapshot(
     replica: &Replica<Applier>,
     ports: &mut NodePorts,

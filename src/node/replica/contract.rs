@@ -1,5 +1,15 @@
-//! Interface of a [`Replica`]: its events, its state machine, and the ports through which it
-//! reaches the disk, the other servers and the queue of requests.
+//! Defines the interface between a [`Replica`], the layer that drives Raft on one server, and the code around
+//! it.
+//!
+//! A replica does no I/O and knows nothing of SQLite, so that the same code runs on a real node and in our
+//! deterministic test simulators. Its caller supplies the rest through the items in this module:
+//!
+//! * [`Event`] is everything that the caller can pass in, such as a timeout, a message from another server, a
+//!   finished disk write or a client's request. [`Awaited`] says which events the replica currently accepts.
+//! * [`StateMachine`] is the replicated data, to which committed entries are applied. On a real node, these
+//!   are the SQLite databases.
+//! * [`Ports`] is the replica's access to the disk, to the other servers, and to the queue of client
+//!   requests.
 
 use super::{HeldMessages, Replica};
 use crate::db::Refused;
@@ -11,179 +21,202 @@ use crate::raft::{
 use crate::store;
 use bytes::Bytes;
 
-/// Fault after which the node must stop, with the reason.
+/// Fatal error after which the node must halt, with a description of the cause.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Fault(pub String);
 
-/// State machine to which the log is applied. A *proposal* is a command that was executed on this server
-/// before it is in the log, on top of earlier proposals. It is published when its entry is committed and
-/// applied. If it is refused instead, all proposals that were built on it are void.
+/// The replicated data, to which committed log entries are applied.
+///
+/// A *proposal* is a command that this server has already executed, on top of all earlier proposals, before
+/// the command is in the log. When its entry is committed, the proposal is *published*: its effects become
+/// visible to readers. If the proposal is refused instead, all proposals that were executed on top of it are
+/// *void*, and must be refused too.
 pub trait StateMachine {
-    /// Command that was executed on this server, and the recipient of its result.
+    /// A command that was executed on this server, together with the recipient of its result.
     type Proposal;
-    /// Recipient of the result of a read or an order.
+    /// Recipient of the result of a read, a configuration change or a leadership transfer.
     type ReplyTo;
-    /// Complete state at one index.
+    /// The complete state at one log index.
     type Snapshot;
 
     /// Returns the payload of the log entry for a proposal.
     fn command(proposal: &Self::Proposal) -> Bytes;
-    /// Whether a proposal is void, because it was built on one that was refused.
+    /// Whether a proposal is void, because it was executed on top of a proposal that was refused.
     fn is_void(&self, proposal: &Self::Proposal) -> bool;
-    /// Whether a proposal must not be committed yet. `has_quorum` says that nothing else delays it. Once this
-    /// is false, it must stay so.
+    /// Whether a proposal must not be committed yet, for example because a client holds a read lease on its
+    /// database.
+    ///
+    /// `has_quorum` says that a quorum has stored the entry, so that only this method delays the commit. Once
+    /// the method has returned false for a proposal, it must never return true for that proposal.
     fn must_hold(&self, _: &Self::Proposal, _has_quorum: bool) -> bool {
         false
     }
     /// Makes the effects of a committed proposal visible, and reports success to its recipient.
     fn publish(&mut self, proposal: Self::Proposal) -> Result<(), Fault>;
-    /// Drops the effects of a proposal and of all proposals that were built on it. [`StateMachine::refuse`]
-    /// is called next.
+    /// Drops the effects of a proposal, and of all proposals that were executed on top of it.
+    /// [`StateMachine::refuse`] is called next.
     fn void(&mut self, proposal: &Self::Proposal);
     /// Reports to the recipient of a proposal that the proposal was refused.
     fn refuse(&mut self, proposal: Self::Proposal, why: Refused);
-    /// Applies a command that has no proposal on this server. Returns false if a session blocks that; the
-    /// replica then tries again.
+    /// Applies a committed command for which this server has no proposal. Returns false if a session blocks
+    /// that, and the replica then retries later.
     fn apply(&mut self, command: &Bytes) -> Result<bool, Fault>;
-    /// Reports the result of a read or an order.
+    /// Reports the result of a read, a configuration change or a leadership transfer.
     fn answer(&mut self, reply_to: Self::ReplyTo, result: Result<(), Refusal>);
-    /// Reports that the read of a [`ReplicaRequest::ReadLease`] is confirmed, and for how many milliseconds
-    /// no other server or process commits anything. A state machine that gives no leases needs only the
-    /// former.
+    /// Reports the success of a [`ReplicaRequest::ReadLease`]: the read is confirmed, and no other server or
+    /// process will commit anything for the given number of milliseconds. The default only confirms the read,
+    /// which is enough for a state machine that grants no leases.
     fn grant(&mut self, reply_to: Self::ReplyTo, _duration_ms: u64) {
         self.answer(reply_to, Ok(()));
     }
 
-    /// Called before a command is published or applied, or a snapshot is restored, with its index.
+    /// Announces the index of the entry that is about to be published or applied, or of the snapshot that is
+    /// about to be restored.
     fn set_index(&mut self, _: Index) {}
-    /// Returns the size of the current state in bytes, as far as it matters for the cost of a snapshot.
+    /// Returns the size of the current state in bytes, from which the cost of a snapshot is estimated.
     fn size_bytes(&self) -> u64 {
         0
     }
-    /// Called after the first entry of a term was applied, with its index.
+    /// Called after the first entry of a term was applied, with that entry's index.
     fn begin_term(&mut self, _: Index) {}
-    /// Returns the last index at which no transaction of several entries was unfinished, if one is now.
+    /// If a staged transaction, which spans several entries, is unfinished, returns the last index at which
+    /// none was unfinished.
     fn staging_after(&self) -> Option<Index> {
         None
     }
-    /// Sets the result of [`Raft::may_stage`](crate::raft::Raft::may_stage).
+    /// Receives the current result of [`Raft::may_stage`](crate::raft::Raft::may_stage).
     fn set_may_stage(&mut self, _: Option<bool>) {}
-    /// Sets the result of [`Raft::lacks_quorum_with_space`](crate::raft::Raft::lacks_quorum_with_space).
+    /// Receives the current result of
+    /// [`Raft::lacks_quorum_with_space`](crate::raft::Raft::lacks_quorum_with_space).
     fn set_followers_full(&mut self, _: bool) {}
-    /// Returns the state at [`StateMachine::staging_after`], or else the current one.
+    /// Captures the state for a snapshot. That is the state at the index of [`StateMachine::staging_after`]
+    /// if there is one, and otherwise the current state.
     fn capture(&self) -> Self::Snapshot;
-    /// Whether a follower with the entries up to `after` catches up more cheaply by a difference than by so
-    /// many bytes of log.
+    /// Whether a follower that has the entries up to `after` catches up more cheaply by receiving only the
+    /// differing pages than by receiving `log_bytes` bytes of log.
     fn is_difference_cheaper(&self, _after: Index, _log_bytes: u64) -> bool {
         true
     }
-    /// Replaces the state by that of a snapshot. Returns false if a session blocks that; the replica then
-    /// tries again.
+    /// Replaces the state by `snapshot`. Returns false if a session blocks that, and the replica then retries
+    /// later.
     fn restore(&mut self, snapshot: &Self::Snapshot) -> Result<bool, Fault>;
 
     /// Called when this server has become the leader.
     fn begin_leading(&mut self);
-    /// Called when this server has become a follower or a candidate. The entries of `unfinished` proposals
-    /// are in the log and may still be committed. All other unpublished proposals are void.
+    /// Called when this server has become a follower or a candidate. The `unfinished` proposals are in the
+    /// log, and another leader may still commit them. All other unpublished proposals are void.
     fn end_leading(&mut self, unfinished: impl Iterator<Item = Self::Proposal>);
-    /// Sets whether commands may be executed, and the end of the lease, until which reads need no
-    /// confirmation.
+    /// Sets whether this server may execute commands, and the end of the leader's lease, until which reads
+    /// need no confirmation.
     fn set_ready(&mut self, is_ready: bool, lease_until: Option<Time>);
-    /// Sets whether a transfer of the leadership is in progress.
+    /// Sets whether a leadership transfer is in progress.
     fn set_transferring(&mut self, is_transferring: bool);
     /// Sets whether the disk lacks space for new commands.
     fn set_space_low(&mut self, is_low: bool);
     /// Returns the reason why the state machine is unusable, if it is.
     fn fault(&self) -> Option<String>;
 
-    /// Called when the core has appended a proposal that is not committed. Only planted defects use it.
+    /// Called when the Raft core has appended a proposal that is not committed yet. Only the deliberate bugs
+    /// for simulator tests use this hook.
     #[cfg(feature = "planted-bugs")]
     fn appended(&mut self, _: &mut Self::Proposal) {}
-    /// Called when a proposal is durable on this server but not yet published. Only planted defects use it.
+    /// Called when a proposal is durable on this server but not yet published. Only the deliberate bugs for
+    /// simulator tests use this hook.
     #[cfg(feature = "planted-bugs")]
     fn durable_here(&mut self, _: &mut Self::Proposal) {}
 }
 
-/// Access to the disk, the other servers and the queue of requests. No method blocks. Results of longer
-/// operations arrive as an [`Event`].
+/// The replica's access to the disk, to the other servers and to the queue of requests.
+///
+/// No method may block. The result of a longer operation arrives later as an [`Event`]. Each disk request has
+/// a sequence number `seq`, with which the store reports that the request is durable.
 pub trait Ports<M: StateMachine> {
-    /// Message that waits for a disk request, with its connection.
+    /// A message that waits until a disk request is durable, together with its connection.
     type Held;
-    /// Storage of a snapshot that was received from the leader.
+    /// File in which a snapshot from the leader was stored while it arrived.
     type Spooled;
 
-    /// Whether the disk keeps up with the requests. If not, messages and requests wait; see [`Awaited`].
+    /// Whether the backlog of disk requests is within its limit. If not, messages and session requests must
+    /// wait; see [`Awaited`].
     fn disk_has_room(&self) -> bool;
     /// Writes the term and the vote durably.
     fn persist_vote(&mut self, term: Term, voted_for: Option<ServerId>, seq: Seq);
-    /// Writes durably whether this server may have forgotten votes and acknowledgements.
+    /// Durably records whether this server has amnesia, that is, may have forgotten votes and acknowledged
+    /// entries.
     fn persist_amnesia(&mut self, has_amnesia: bool, seq: Seq);
     /// Appends entries durably to the log.
     fn append(&mut self, first_index: Index, entries: Vec<Entry>, seq: Seq);
-    /// Removes all entries from `from` on from the log on disk.
+    /// Removes the entry `from` and all later entries from the log on disk.
     fn truncate(&mut self, from: Index, seq: Seq);
-    /// Accepts appends again after [`store::Event::Full`].
+    /// Makes the store accept appends again after it has reported [`store::Event::Full`].
     fn resume_appends(&mut self);
-    /// Reads log entries from the disk for a follower, or for this server itself, which applies them;
-    /// reported with [`Event::EntriesRead`].
+    /// Reads the entries `first` to `last` from the disk, for the server `to`. The result arrives as
+    /// [`Event::EntriesRead`].
     fn read_entries(&mut self, to: ServerId, first: Index, last: Index);
-    /// Does the same for entries that this server, `own`, applies. They need not fit in one message.
+    /// Reads entries like [`Ports::read_entries`], but for this server, `own`, to apply. The result therefore
+    /// need not fit into one message.
     fn read_to_apply(&mut self, own: ServerId, first: Index, last: Index) {
         self.read_entries(own, first, last);
     }
 
-    /// Sends a message.
+    /// Sends a message at once.
     fn send(&mut self, to: ServerId, address: &str, message: Message);
-    /// Prepares a message that is sent when a disk request is durable.
+    /// Prepares a message that will be sent when a disk request is durable.
     fn prepare(&mut self, to: ServerId, address: String, message: Message) -> Self::Held;
     /// Returns the messages that wait for disk requests.
     fn held(&self) -> &HeldMessages<Self::Held>;
-    /// Sends a message whose disk request is durable. Returns the message if its connection was removed.
+    /// Sends a prepared message whose disk request is durable. Returns the message if its connection has been
+    /// removed in the meantime.
     fn send_held(&self, message: Self::Held) -> Option<Self::Held>;
-    /// Sends a message over the current connection, after the one for which it was prepared was removed.
+    /// Sends a prepared message over the current connection, because the connection for which it was prepared
+    /// has been removed.
     fn send_again(&mut self, message: Self::Held);
 
-    /// Writes a snapshot of this server's state; reported with [`Event::Disk`].
+    /// Writes a snapshot of this server's state to disk. The result arrives as [`Event::Disk`].
     fn store_snapshot(&mut self, point: SnapshotPoint, content: M::Snapshot);
-    /// Opens the snapshot at `index` for a follower; reported with [`Event::SnapshotOpened`].
+    /// Opens the stored snapshot at `index`, in order to send it to a follower. The result arrives as
+    /// [`Event::SnapshotOpened`].
     fn open_snapshot(&mut self, to: ServerId, address: String, term: Term, index: Index);
-    /// Sends a snapshot; reported with [`Event::SnapshotSent`].
+    /// Sends a whole snapshot. The result arrives as [`Event::SnapshotSent`].
     fn send_snapshot(&mut self, to: ServerId, address: &str, message: InstallSnapshot);
-    /// Sends a state as a difference; reported with [`Event::SnapshotSent`]. The message has no data. Only a
-    /// core [with differences](crate::raft::Raft::with_differences) needs this.
+    /// Offers a state for a catch-up by difference, which transfers only the differing pages. The message
+    /// itself has no data. The result arrives as [`Event::SnapshotSent`]. This method is called only if the
+    /// Raft core was created [with differences](crate::raft::Raft::with_differences).
     fn send_difference(&mut self, _: ServerId, _address: &str, _: InstallSnapshot, _: M::Snapshot) {
         unreachable!("the owner of these ports has not turned differences on");
     }
-    /// Reads a snapshot that was received from the leader into memory; reported with [`Event::SnapshotRead`].
+    /// Loads a snapshot that was received from the leader. The result arrives as [`Event::SnapshotRead`].
     fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), Fault>;
-    /// Replaces the log on disk by a snapshot of the leader; reported with [`Event::Disk`].
+    /// Replaces the log on disk by a snapshot from the leader. The result arrives as [`Event::Disk`].
     fn install_snapshot(&mut self, point: SnapshotPoint, content: Self::Spooled);
 
-    /// Takes the next request from the queue, if there is one, to handle it together with the current one.
+    /// Takes the next session request from the queue without waiting, so that the replica can batch it with
+    /// the current request.
     fn next_request(&mut self) -> Option<ReplicaRequest<M>>;
-    /// Called with each output of the core immediately before the replica carries it out.
+    /// Called with each output of the Raft core, immediately before the replica carries that output out.
     fn observe(&mut self, replica: &Replica<M>, output: &Output);
 }
 
-/// Request of a session.
+/// Request from a client's session to the replica.
 #[derive(Clone)]
 pub enum ReplicaRequest<M: StateMachine> {
-    /// Commits a command that was executed on this server.
+    /// Replicates and commits a command that was executed on this server.
     Propose(M::Proposal),
-    /// Confirms a linearizable read: all entries that were committed when this was requested are applied, and
-    /// this server was the leader at some time since.
+    /// Confirms a linearizable read. On success, all entries that were committed at the time of the request
+    /// are applied, and this server was the leader at some moment since the request.
     Read(M::ReplyTo),
-    /// Does the same, and asks for a [read lease](crate::raft::read_leases).
+    /// Confirms a read like [`ReplicaRequest::Read`], and also asks for a [read
+    /// lease](crate::raft::read_leases).
     ReadLease(M::ReplyTo),
 }
 
-/// Request to change the cluster.
+/// Administrative request that the leader carries out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OrderKind {
     /// Changes the configuration.
     Change(MembershipChange),
-    /// Transfers the leadership to a server; `None` lets the core choose.
+    /// Transfers the leadership to the given server. With `None`, the Raft core chooses the server.
     Transfer(Option<ServerId>),
 }
 
@@ -191,83 +224,87 @@ pub enum OrderKind {
 pub enum Event<M: StateMachine, S> {
     /// The deadline in [`Awaited`] has passed.
     Deadline,
-    /// The replica must retry something that has failed: to apply an entry or a snapshot that a session has
-    /// blocked, or to read committed entries from the disk.
+    /// The replica should retry what it could not do before: apply an entry or a snapshot that a session has
+    /// blocked, read committed entries from the disk, or commit entries that read leases hold back.
     Retry,
-    /// Report of the store.
+    /// The store reports the result of a request, or a change of the disk's state.
     Disk(store::Event),
-    /// Message of another server.
+    /// A message has arrived from another server.
     Received {
-        /// Sender.
+        /// Id and address of the sender.
         from: Peer,
-        /// Content.
+        /// The decoded message.
         message: Message,
     },
-    /// The transfer of a long message from or to another server makes progress.
+    /// A long message from or to another server is making progress, which shows that the other server is
+    /// alive.
     Contact {
         /// The other server.
         id: ServerId,
     },
-    /// The connection on which the leader sends to this server has ended.
+    /// The connection on which another server sends to this server has closed.
     ConnectionLost {
-        /// Server at the other end. Ignored unless it is the current leader.
+        /// Server at the other end. The event is ignored unless that server is the current leader.
         leader: ServerId,
     },
-    /// The cluster may have no leader to wait for: its servers have just founded it or found each other
-    /// after a move, or this one has started.
+    /// The cluster probably has no leader, so an election need not wait for the election timeout. That is the
+    /// case if the servers have just bootstrapped the cluster, if they have found each other after address
+    /// changes, or if this server has just started.
     Founded,
-    /// Another cluster counts this server as a member.
+    /// Another cluster counts this bootstrap node as a member, so the node should rejoin that cluster.
     ClaimedByOtherCluster,
-    /// Messages to a server may be lost: its connection failed, or its queue was full.
+    /// Messages to a server may have been lost, because its connection failed or its queue was full.
     Unreachable {
-        /// The server.
+        /// Server to which the messages were addressed.
         id: ServerId,
     },
     /// A snapshot was sent, or sending it has failed.
     SnapshotSent {
-        /// Receiver.
+        /// Server to which the snapshot was sent.
         to: ServerId,
         /// Whether all of the snapshot was sent.
         ok: bool,
     },
     /// The newest snapshot on the disk cannot be read.
     SnapshotDamaged,
-    /// A client has asked for committed entries, and will ask for the next ones.
+    /// A client that streams the log has asked for committed entries, and is expected to ask for the
+    /// following entries too.
     LogFollowed {
         /// Index after which the client reads.
         after: Index,
     },
-    /// The leader or the disk says that the entry at this position is committed.
+    /// The entry at this position is committed, according to the leader or to the position that an earlier
+    /// run saved on disk.
     Committed {
         /// Index of the entry.
         index: Index,
         /// Term of the entry.
         term: Term,
     },
-    /// The snapshot for a follower was opened, or cannot be.
+    /// [`Ports::open_snapshot`] has finished.
     SnapshotOpened(SnapshotOpened),
-    /// A snapshot of the leader was read into memory, or cannot be.
+    /// [`Ports::read_snapshot`] has finished.
     SnapshotRead(SnapshotRead<M, S>),
     /// Log entries were read from the disk.
     EntriesRead {
         /// Server for which the entries were read.
         to: ServerId,
-        /// The entries; empty if they could not be read.
+        /// The entries, or an empty list if the read has failed.
         entries: Vec<Entry>,
     },
-    /// Request of a session.
+    /// A session sends a proposal or a read.
     Request(ReplicaRequest<M>),
-    /// Request to change the cluster, and the recipient of its result.
+    /// A configuration change or a leadership transfer is requested. The second field receives the result.
     Order(OrderKind, M::ReplyTo),
 }
 
 /// Result of [`Ports::open_snapshot`].
 pub struct SnapshotOpened {
-    /// Receiver of the snapshot.
+    /// Server to which the snapshot will be sent.
     pub to: ServerId,
-    /// Address of the receiver.
+    /// Address of that server.
     pub address: String,
-    /// Term in which the core requested the snapshot.
+    /// Term in which the Raft core requested the snapshot.
     pub term: Term,
     /// Last index of the snapshot.
     pub index: Index,
@@ -279,29 +316,30 @@ pub struct SnapshotOpened {
 pub struct SnapshotRead<M: StateMachine, S> {
     /// Position and configuration of the snapshot.
     pub point: SnapshotPoint,
-    /// Storage of the received snapshot.
+    /// File that holds the received snapshot.
     pub content: S,
     /// State in the snapshot, or the reason why it cannot be read.
     pub snapshot: Result<M::Snapshot, String>,
 }
 
-/// Events that a replica accepts at the moment. Its owner must call [`Replica::awaits`] before each wait.
+/// The events that a replica currently accepts. The caller must get a fresh value from [`Replica::awaits`]
+/// before each wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Awaited {
-    /// Time at which [`Event::Deadline`] is needed.
+    /// Time at which the caller must pass [`Event::Deadline`].
     pub deadline: Option<Time>,
-    /// Whether [`Event::Retry`] is needed after a short delay.
+    /// Whether the caller must pass [`Event::Retry`] after a short delay.
     pub retry: bool,
-    /// Whether messages are accepted. While the disk is behind they stay in their connections, which slows
-    /// their senders down.
+    /// Whether messages from other servers are accepted. While the disk has a backlog, messages stay in their
+    /// connections, which applies backpressure to the senders.
     pub messages: bool,
-    /// Whether requests of sessions are accepted. They wait while the disk is behind, and during a transfer
-    /// of the leadership. After the transfer, either this server still leads and handles them, or it refuses
-    /// them and the clients find the new leader at once.
+    /// Whether requests from sessions are accepted. Requests wait while the disk has a backlog, and during a
+    /// leadership transfer. After the transfer, either this server still leads and handles the requests, or
+    /// it refuses them and the clients find the new leader at once.
     pub requests: bool,
 }
 
-/// Generator of the tokens that identify requests to the core.
+/// Counter that generates the tokens by which the Raft core identifies requests.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tokens(u64);
 

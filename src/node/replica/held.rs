@@ -1,11 +1,23 @@
-//! Messages that must not be sent before a disk request is durable. The Raft thread adds them, and the disk
-//! thread sends them when it has completed the request. So the Raft thread need not be woken for a completed
-//! request only to send an acknowledgement, which is the main work of a follower. It learns of the request
-//! before it handles its next event.
+//! Holds outgoing Raft messages back until the disk write on which they depend is durable.
 //!
-//! Methods that may send messages take a function `send`, which sends one message. Both threads call it under
-//! the lock, which keeps the messages in order, so it must not block. If the connection of the message was
-//! removed, `send` returns the message.
+//! A follower must not acknowledge an entry, and a voter must not send its vote, before the entry or vote is
+//! synced to disk. The simple way would be for the disk thread to wake the Raft thread after each sync, so
+//! that the Raft thread sends the message. But acknowledging is most of a follower's work, and each wake-up
+//! adds latency to a commit.
+//!
+//! So the Raft thread prepares the message in advance, and adds it to [`HeldMessages`] with the sequence
+//! number of the write. The disk thread itself sends the message after the sync. It wakes the Raft thread
+//! only if the Raft thread has asked for that. Otherwise the Raft thread learns of the durable write before
+//! it handles its next event.
+//!
+//! For example, a follower receives entry 42 and queues it as disk request 7. Its Raft thread calls `keep`
+//! with the number 7 and the acknowledgement, and goes to sleep. After the sync, the disk thread calls
+//! `report`, which sends the acknowledgement. When entry 43 arrives, the Raft thread calls `take_reports` and
+//! learns that request 7 is durable.
+//!
+//! Each method that may send messages takes a function `send`. Both threads call `send` while they hold the
+//! lock, which keeps the messages in order, so `send` must not block. If the message's connection has been
+//! removed, `send` returns the message, and the Raft thread later sends it over a new connection.
 
 use crate::lock_order::{HELD_MESSAGES, Ordered};
 use crate::raft::Seq;
@@ -13,29 +25,30 @@ use crate::store::Event;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 
-/// Reports of the disk thread that the Raft thread has not handled.
+/// Results of the disk thread that the Raft thread has not handled yet.
 pub struct DiskReports<M> {
-    /// Highest durable request, if the Raft thread does not know it.
+    /// Highest durable disk request, if that is news to the Raft thread.
     pub durable: Option<Seq>,
-    /// Messages that could not be sent although their requests are durable, because their connections were
+    /// Messages whose disk requests are durable, but which could not be sent because their connections were
     /// removed.
     pub undelivered: Vec<M>,
 }
 
-/// Messages that wait for disk requests, in the order of those requests.
+/// Queue of the messages that wait for disk requests, in the order of these requests. The Raft thread and the
+/// disk thread share it.
 pub struct HeldMessages<M>(Ordered<Mutex<HeldState<M>>, HELD_MESSAGES>);
 
 #[derive(Clone)]
 struct HeldState<M> {
     messages: VecDeque<(Seq, M)>,
-    /// Highest durable request.
+    /// Highest durable disk request.
     durable: Seq,
-    /// Highest durable request that the Raft thread knows.
+    /// Highest disk request that the Raft thread knows to be durable.
     reported: Seq,
-    /// Whether the Raft thread is not woken for durable requests.
+    /// Whether the disk thread refrains from waking the Raft thread when a request becomes durable.
     is_quiet: bool,
-    /// Whether a full disk has dropped appends, and the Raft thread has not yet removed the messages that
-    /// wait for them. Until then, reports of later durable requests send no messages.
+    /// Whether appends were dropped because the disk is full, and the Raft thread has not yet removed the
+    /// messages that wait for these appends. While this is set, the disk thread sends no messages.
     in_doubt: bool,
     undelivered: Vec<M>,
 }
@@ -53,7 +66,7 @@ impl<M> Default for HeldMessages<M> {
     }
 }
 
-/// Copy for a simulator that continues one state in two ways.
+/// Lets a simulator fork a state, and continue it in two different ways.
 impl<M: Clone> Clone for HeldMessages<M> {
     fn clone(&self) -> HeldMessages<M> {
         HeldMessages(Ordered::new(Mutex::new(self.0.lock().clone())))
@@ -61,7 +74,8 @@ impl<M: Clone> Clone for HeldMessages<M> {
 }
 
 impl<M> HeldMessages<M> {
-    /// Handles a report of the store, on the disk thread. Returns false if the Raft thread need not be woken.
+    /// Handles an event of the store on the disk thread, and sends the messages that the event releases.
+    /// Returns whether the event must be passed to the Raft thread, which wakes that thread.
     pub fn report(&self, event: &Event, send: impl FnMut(M) -> Option<M>) -> bool {
         let mut state = self.0.lock();
         match event {
@@ -77,7 +91,8 @@ impl<M> HeldMessages<M> {
         }
     }
 
-    /// Adds a message that is sent when request `after` is durable, which may be at once.
+    /// Adds a message that is sent when the disk request `after` is durable. If that request is durable
+    /// already, the message is sent at once.
     pub fn keep(&self, after: Seq, message: M, send: impl FnMut(M) -> Option<M>) {
         let mut state = self.0.lock();
         state.messages.push_back((after, message));
@@ -87,8 +102,8 @@ impl<M> HeldMessages<M> {
         }
     }
 
-    /// Sends the messages that waited for requests up to `durable`. Called on the Raft thread when it gets
-    /// the report that these are durable. Returns whether it did not know that yet.
+    /// Sends the messages that wait for disk requests up to `durable`. The Raft thread calls this when it
+    /// receives the event that these requests are durable. Returns whether that was news to the Raft thread.
     pub fn release(&self, durable: Seq, send: impl FnMut(M) -> Option<M>) -> bool {
         let mut state = self.0.lock();
         state.release(durable, send);
@@ -97,17 +112,18 @@ impl<M> HeldMessages<M> {
         is_new
     }
 
-    /// Removes the messages that wait for request `lost` or a later one. Called on the Raft thread when it
-    /// learns that a full disk has dropped appends from `lost` on. Some of the messages acknowledge dropped
-    /// entries, and would be sent when a later request is durable. Losing the others is harmless, because
-    /// Raft tolerates lost messages.
+    /// Removes the messages that wait for the disk request `lost` or a later request. The Raft thread calls
+    /// this when it learns that appends from `lost` on were dropped because the disk is full.
+    ///
+    /// Some of these messages acknowledge dropped entries, and would wrongly be sent as soon as a later
+    /// request is durable. Removing the other messages too is harmless, because Raft tolerates lost messages.
     pub fn drop_from(&self, lost: Seq) {
         let mut state = self.0.lock();
         state.messages.retain(|(after, _)| *after < lost);
         state.in_doubt = false;
     }
 
-    /// Returns the reports that the Raft thread has not handled, and marks them as handled.
+    /// Returns the results that the Raft thread has not handled yet, and marks them as handled.
     pub fn take_reports(&self) -> DiskReports<M> {
         let mut state = self.0.lock();
         let durable = (state.durable > state.reported).then_some(state.durable);
@@ -115,8 +131,9 @@ impl<M> HeldMessages<M> {
         DiskReports { durable, undelivered: std::mem::take(&mut state.undelivered) }
     }
 
-    /// Sets whether the Raft thread is woken when requests are durable. Returns true if `wake` is set and a
-    /// report is waiting already, which the caller must then handle.
+    /// Sets whether the disk thread wakes the Raft thread when a request becomes durable. Returns true if
+    /// `wake` is set and an unhandled result is already waiting. No wake-up will come for that result, so the
+    /// caller must handle it.
     pub fn wake_when_durable(&self, wake: bool) -> bool {
         let mut state = self.0.lock();
         state.is_quiet = !wake;

@@ -1,22 +1,40 @@
-//! Replica: the Raft core and the state machine of one server, and the protocol between them. A [`Replica`]
-//! passes events to the core, carries out its outputs, applies committed entries, and reports them to the
-//! core as applied. It has no clock, threads, files or sockets: its owner passes one [`Event`] at a time,
-//! with the current time, and implements [`Ports`]. So the node and the simulators run the same code.
+//! Drives the Raft state machine of one server, and applies the committed entries to the replicated data.
 //!
-//! Guarantees:
+//! [`Raft`], the *Raft core*, is a pure function from an input to a list of outputs, such as "append these
+//! entries" or "send this message". Its caller must carry out these outputs in the right order, and mistakes
+//! there lose data just as mistakes in Raft do. [`Replica`] is that caller. It passes each event to the core,
+//! carries out the outputs, applies committed entries to a [`StateMachine`], and reports the applied index
+//! back to the core.
 //!
-//! * **Durability before messages.** A message that depends on a disk request waits in [`HeldMessages`] until
-//!   that request is durable.
-//! * **Commands are applied in log order**, each once, and never while a snapshot of the leader is installed.
-//!   A command that was executed on this server already has its pages in the database, so it is only
-//!   published. Then the core learns up to which index all commands are applied.
-//! * **The Raft thread is not woken for every durable disk request.** The disk thread records which requests
-//!   are durable, and the replica handles these records before its next event. Only if the core waits for a
-//!   request, the disk thread wakes the Raft thread for it.
-//! * **Every request of a session gets one answer**, unless the node stops. Requests wait while the disk has
-//!   a backlog or the leadership is transferred; see [`Awaited`].
-//! * **A received snapshot waits** until it is on disk and no transaction is open.
-//! * **A fault is final.** All later events return the same fault and have no effect.
+//! A replica has no clock, threads, files or sockets. Its own caller passes in one [`Event`] at a time
+//! together with the current time, and provides all I/O through the trait [`Ports`]. So a real node and our
+//! deterministic test simulators run the same code.
+//!
+//! # Guarantees
+//!
+//! * **Durability comes before messages.** A message that depends on a disk write, such as a vote or an
+//!   acknowledgement, waits in [`HeldMessages`] until that write is durable.
+//! * **Commands are applied in log order**, each exactly once, and never while a snapshot from the leader is
+//!   being installed. The leader executes a command before it proposes it, so on the leader, applying only
+//!   makes the result visible to readers.
+//! * **The Raft thread is not woken for every finished write.** The disk thread records which writes are
+//!   durable, and the replica reads that record before it handles its next event. The disk thread wakes the
+//!   Raft thread only if the replica is waiting for the disk.
+//! * **Every request from a client gets exactly one reply**, unless the node stops. Requests wait while the
+//!   disk has a backlog or a leadership transfer is in progress; see [`Awaited`].
+//! * **A received snapshot replaces the state** only once the snapshot is on disk and no open transaction
+//!   blocks it.
+//! * **A fatal error is final.** After a [`Fault`], all events return the same fault and have no effect.
+//!
+//! # Submodules
+//!
+//! | module | job |
+//! |---|---|
+//! | `contract` | defines the events, and the traits that the caller implements |
+//! | `proposals` | tracks the commands that this server has executed but not yet committed |
+//! | `held` | holds messages back until a disk write is durable |
+//! | `read_back` | reads committed entries from the disk if they are not in memory |
+//! | `planted` | has deliberate bugs with which the simulators are tested |
 
 mod contract;
 mod held;
@@ -44,7 +62,7 @@ use proposals::Proposals;
 use read_back::ReadBack;
 use std::collections::BTreeMap;
 
-/// Replica of one server; see the [module documentation](self).
+/// The Raft core of one server together with its state machine. See the [module documentation](self).
 #[derive(Clone)]
 pub struct Replica<M: StateMachine> {
     core: Raft,
@@ -57,26 +75,27 @@ pub struct Replica<M: StateMachine> {
     committed: Index,
     /// Applied index that was last reported to the core.
     reported: Index,
-    /// Whether a session blocks the next entry or a snapshot, so that the replica must try again later.
+    /// Whether a session blocks the application of the next entry or of a snapshot, so that the replica must
+    /// retry later.
     is_blocked: bool,
     read_back: ReadBack,
     proposals: Proposals<M::Proposal>,
     tokens: Tokens,
-    /// Recipients of the results of reads and of changes of the cluster. Those of proposals are in
-    /// `proposals`.
+    /// Recipients of the results of pending reads, configuration changes and leadership transfers. The
+    /// recipients for proposals are in `proposals`.
     waiting: BTreeMap<Token, M::ReplyTo>,
-    /// Whether a transfer of the leadership was last reported to the state machine as in progress.
+    /// Whether the state machine was last told that a leadership transfer is in progress.
     is_transferring: bool,
     installing: Option<Installing<M::Snapshot>>,
     fault: Option<Fault>,
     defect: Option<planted::ReplicaDefect>,
 }
 
-/// Snapshot of the leader that is being installed.
+/// Snapshot from the leader that is being installed.
 #[derive(Clone)]
 struct Installing<S> {
     index: Index,
-    /// State in the snapshot, once it was read into memory. Only then is the snapshot installed on disk.
+    /// Content of the snapshot, once it has been loaded. Only then is the snapshot installed on disk.
     snapshot: Option<S>,
     /// Whether the snapshot has replaced the log on disk.
     is_stored: bool,
@@ -114,7 +133,7 @@ impl<M: StateMachine> Replica<M> {
         &self.machine
     }
 
-    /// Returns the state machine for changes by the owner.
+    /// Returns the state machine mutably, for the simulators.
     #[cfg(feature = "internals")]
     pub fn machine_mut(&mut self) -> &mut M {
         &mut self.machine
@@ -131,19 +150,20 @@ impl<M: StateMachine> Replica<M> {
         self.committed
     }
 
-    /// Whether a snapshot of the leader is being installed.
+    /// Whether a snapshot from the leader is being installed.
     pub fn is_installing(&self) -> bool {
         self.installing.is_some()
     }
 
-    /// Returns the end of the lease, until which reads need no confirmation by other servers. There is no
-    /// lease while committed entries are not applied.
+    /// Returns the end of the leader's lease, until which reads need no confirmation by other servers.
+    /// Returns `None` while committed entries remain to be applied, because a read would miss them.
     pub fn lease_until(&self) -> Option<Time> {
         let is_behind = self.applied < self.committed && !self.has(ReplicaDefect::LeaseWhileBehind);
         if is_behind { None } else { self.core.lease_until() }
     }
 
-    /// Returns the events that are accepted now. `disk_has_room` is the result of [`Ports::disk_has_room`].
+    /// Returns which kinds of event the caller should wait for next. `disk_has_room` is the result of
+    /// [`Ports::disk_has_room`].
     pub fn awaits(&self, disk_has_room: bool) -> Awaited {
         let messages = disk_has_room || self.has(ReplicaDefect::DiskQueueGrows);
         let is_transferring =
@@ -156,8 +176,9 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Restores the state machine from the snapshot on disk, and starts the core. A server that has always
-    /// been the only voter is the leader when this returns, unless it has the mark of read leases.
+    /// Restores the state machine from `snapshot`, and starts the Raft core. A server that has always been
+    /// the only voter is the leader when this returns, unless read leases from its previous run may still be
+    /// valid ([`Start::has_lease_mark`]).
     pub fn start(
         &mut self,
         ports: &mut impl Ports<M>,
@@ -175,8 +196,8 @@ impl<M: StateMachine> Replica<M> {
         self.step(ports, now, Input::Start(start))
     }
 
-    /// Handles one event and everything that follows from it. Durable disk requests for which the Raft thread
-    /// was not woken are handled first.
+    /// Handles one event and everything that follows from it. First handles the disk writes that have become
+    /// durable without waking the Raft thread.
     pub fn handle<P: Ports<M>>(
         &mut self,
         ports: &mut P,
@@ -191,8 +212,8 @@ impl<M: StateMachine> Replica<M> {
         result
     }
 
-    /// Ends the leadership in the state machine when the node stops. The outcome of pending proposals is
-    /// unknown.
+    /// Tells the state machine that the leadership has ended, because the node stops. Pending proposals fail
+    /// with an unknown outcome.
     pub fn end(&mut self) {
         self.proposals.end_leading(&mut self.machine);
         self.machine.set_transferring(false);
@@ -239,7 +260,8 @@ impl<M: StateMachine> Replica<M> {
         self.step(ports, now, input)
     }
 
-    /// Passes a message to the core. If it shows that its sender is far behind, chooses how that catches up.
+    /// Passes a message to the Raft core. If the message shows that its sender is far behind, also decides
+    /// whether the sender catches up from the log or by difference.
     fn on_message(
         &mut self,
         ports: &mut impl Ports<M>,
@@ -265,7 +287,7 @@ impl<M: StateMachine> Replica<M> {
     ) -> Result<(), Fault> {
         let input = match event {
             store::Event::Persisted { seq } => {
-                // `handle_durable` may have handled this request already.
+                // `handle_durable` may already have handled this write.
                 let is_new = ports.held().release(seq, |message| ports.send_held(message));
                 if is_new {
                     self.persisted(ports, now, seq)?;
@@ -273,23 +295,24 @@ impl<M: StateMachine> Replica<M> {
                 return self.settle(ports, now);
             }
             store::Event::Failed { seq, error } => {
-                // After a failed write or sync the state of the disk is unknown, so the node must stop. An
-                // error of the core is ignored: it only means that no request was pending, for example when a
-                // full segment could not be closed.
+                // After a failed write or sync, the state of the disk is unknown, so the node must halt. An
+                // error from the Raft core is ignored: it only means that no write was pending, for example
+                // if the failure came from closing a full segment.
                 let _ = self.step(ports, now, Input::DiskFailed { seq });
                 return Err(Fault(format!("writing the log failed: {error}")));
             }
             store::Event::Full { seq, stored, .. } => {
                 ports.held().drop_from(self.first_lost(seq));
-                // Until this call, the disk thread drops all appends. It must carry out those that the core
-                // requests after `DiskFull`.
+                // The disk thread drops all appends until this call. The call must precede `DiskFull`,
+                // because the appends that the Raft core requests after that input must be carried out.
                 ports.resume_appends();
                 Input::DiskFull { seq, stored }
             }
             store::Event::SpaceLow { error } => {
                 tracing::warn!(%error, "no space for more log: writes are refused, reads go on");
                 self.machine.set_space_low(true);
-                // A small snapshot may still fit on the disk. Then the log before it can be removed.
+                // A small snapshot may still fit on the disk, and would allow the log before it to be
+                // removed.
                 Input::Space { is_low: true }
             }
             store::Event::SpaceBack => {
@@ -323,15 +346,17 @@ impl<M: StateMachine> Replica<M> {
         self.step(ports, now, input)
     }
 
-    /// Stores the recipient of a result, and returns the token with which the core reports this result.
+    /// Stores the recipient of a result, and returns the token under which the Raft core will report that
+    /// result.
     fn register(&mut self, reply_to: M::ReplyTo) -> Token {
         let token = self.tokens.next();
         self.waiting.insert(token, reply_to);
         token
     }
 
-    /// Proposes a command together with the next ones in the queue, up to [`APPEND_BYTES_MAX`] or to the next
-    /// read. These commands share one disk request and one message to each follower.
+    /// Proposes `first` together with the proposals that follow it in the queue, up to [`APPEND_BYTES_MAX`]
+    /// or up to the next read. The commands of such a batch share one disk write and one message to each
+    /// follower.
     fn propose<P: Ports<M>>(&mut self, ports: &mut P, now: Time, first: M::Proposal) -> Result<(), Fault> {
         let mut size = M::command(&first).len();
         let mut read = None;
@@ -360,8 +385,9 @@ impl<M: StateMachine> Replica<M> {
         read.map_or(Ok(()), |read| self.handle_event(ports, now, Event::Request(read)))
     }
 
-    /// Tells the core the first proposal from `first` on that it must not commit yet. A quorum stores the
-    /// entries up to `stored`.
+    /// Finds the first pending proposal at or after `first` that must not be committed yet, because a client
+    /// still holds a read lease on its database. Tells the Raft core to hold commits from there on. A quorum
+    /// has stored the entries up to `stored`.
     fn hold_commits(
         &mut self,
         ports: &mut impl Ports<M>,
@@ -376,12 +402,13 @@ impl<M: StateMachine> Replica<M> {
         self.step_once(ports, now, Input::HoldCommits { from })
     }
 
+    /// Passes an input to the Raft core, carries out the outputs, and then calls [`Replica::settle`].
     fn step(&mut self, ports: &mut impl Ports<M>, now: Time, input: Input) -> Result<(), Fault> {
         self.step_once(ports, now, input)?;
         self.settle(ports, now)
     }
 
-    /// Passes an input to the core and carries out its outputs.
+    /// Passes an input to the Raft core and carries out the outputs.
     fn step_once(&mut self, ports: &mut impl Ports<M>, now: Time, input: Input) -> Result<(), Fault> {
         let outputs = self.step_core(now, input)?;
         self.carry_out_all(ports, outputs)
@@ -397,8 +424,9 @@ impl<M: StateMachine> Replica<M> {
         outputs.into_iter().try_for_each(|output| self.carry_out(ports, output))
     }
 
-    /// Completes the handling of an event: restores an installed snapshot, applies committed entries, reports
-    /// them to the core, and publishes the state of the leadership to the state machine.
+    /// Completes the handling of an event. Restores a snapshot whose installation has finished, applies
+    /// committed entries and reports them to the Raft core, and passes the current leadership state to the
+    /// state machine.
     fn settle(&mut self, ports: &mut impl Ports<M>, now: Time) -> Result<(), Fault> {
         self.is_blocked &= self.has(ReplicaDefect::BlockedForEver);
         self.restore_installed(ports, now)?;
@@ -431,9 +459,10 @@ impl<M: StateMachine> Replica<M> {
         self.machine.fault().map_or(Ok(()), |fault| Err(Fault(fault)))
     }
 
-    /// Tells the core up to which index entries are applied, if it does not know. Returns whether it did not.
-    /// The core requests snapshots at the index that it knows, so it must know the current one before its
-    /// next input.
+    /// Reports the applied index to the Raft core if the index has changed, and returns whether it has.
+    ///
+    /// The Raft core requests snapshots at the applied index that it knows, so it must know the current index
+    /// before its next input.
     fn report_applied(&mut self, ports: &mut impl Ports<M>, now: Time) -> Result<bool, Fault> {
         let is_new = self.reported != self.applied_to_report();
         if is_new {
@@ -450,16 +479,18 @@ impl<M: StateMachine> Replica<M> {
         Ok(is_new)
     }
 
-    /// Handles durable disk requests for which the Raft thread was not woken.
+    /// Handles the disk writes that have become durable without waking the Raft thread.
     fn handle_durable(&mut self, ports: &mut impl Ports<M>, now: Time) -> Result<(), Fault> {
         let DiskReports { durable, undelivered } = self.reports(ports.held().take_reports());
         undelivered.into_iter().for_each(|message| ports.send_again(message));
         durable.map_or(Ok(()), |seq| self.persisted(ports, now, seq))
     }
 
-    /// Tells the core that disk requests up to `seq` are durable, and carries out its outputs. The Raft
-    /// thread is woken for this only if the core awaits it, so all outputs in other cases must be able to
-    /// wait.
+    /// Reports to the Raft core that the disk requests up to `seq` are durable, and carries out the outputs.
+    ///
+    /// The Raft thread is woken for a durable write only if the Raft core was waiting for the disk. In all
+    /// other cases this call may come late, so the core must not produce an urgent output. The assertion
+    /// checks that.
     fn persisted(&mut self, ports: &mut impl Ports<M>, now: Time, seq: Seq) -> Result<(), Fault> {
         let is_awaited = self.core.awaits_disk();
         let outputs = self.step_core(now, Input::Persisted { seq })?;
@@ -477,7 +508,8 @@ impl<M: StateMachine> Replica<M> {
 
     fn carry_out(&mut self, ports: &mut impl Ports<M>, output: Output) -> Result<(), Fault> {
         if matches!(output, Output::RoleChanged { state: ServerState::Leader, .. }) {
-            // First, because a client that is told of this leader sends its request at once.
+            // This must precede `observe`, which publishes the new leader. A client that learns of this
+            // leader sends its request at once.
             self.machine.begin_leading();
         }
         ports.observe(self, &output);
@@ -504,9 +536,9 @@ impl<M: StateMachine> Replica<M> {
             }
             Output::ReadEntries { to, first, last } => ports.read_entries(to, first, last),
             Output::InstallSnapshot { snapshot: point, data } => {
-                // The snapshot is read into memory first, which proves that it is readable. Then it replaces
-                // the log on disk, and last the state machine. After a crash in between, the disk has all of
-                // it.
+                // Installation has three steps. The snapshot is first loaded, which proves that it is
+                // readable. Then it replaces the log on disk, and last it replaces the state machine. After a
+                // crash between the last two steps, the disk has the whole snapshot.
                 self.installing = Some(Installing { index: point.index, snapshot: None, is_stored: false });
                 return ports.read_snapshot(point, data);
             }
@@ -542,15 +574,16 @@ impl<M: StateMachine> Replica<M> {
         Ok(())
     }
 
-    /// Captures the state for a snapshot that the core lets end at `index`.
+    /// Captures the state for a snapshot that ends at `index`. That must be the applied index, or, while a
+    /// staged transaction is unfinished, the last index before that transaction.
     fn capture_at(&self, index: Index) -> M::Snapshot {
         let settled = self.machine.staging_after().unwrap_or(self.applied);
         assert_eq!(index, settled, "a snapshot is captured at the settled index");
         self.machine.capture()
     }
 
-    /// Applies committed entries in log order, up to the first one that must be read back from the disk.
-    /// Commands that were executed on this server are only published.
+    /// Applies committed entries in log order, until an entry must first be read from the disk or is blocked
+    /// by a session. A command that was executed on this server is only published.
     fn apply_committed(&mut self) -> Result<(), Fault> {
         while self.applied < self.committed && !self.is_blocked && self.installing.is_none() {
             let index = self.applied.next();
@@ -578,7 +611,8 @@ impl<M: StateMachine> Replica<M> {
         Ok(())
     }
 
-    /// Replaces the state by that of a snapshot. Returns false if a session blocks that.
+    /// Replaces the state machine's content by `snapshot`, which ends at `index`. Returns false if a session
+    /// blocks that.
     fn restore(&mut self, index: Index, snapshot: &M::Snapshot) -> Result<bool, Fault> {
         self.machine.set_index(index);
         let restored = self.machine.restore(snapshot);
@@ -608,8 +642,8 @@ impl<M: StateMachine> Replica<M> {
             Err(error) => {
                 tracing::warn!(%to, %error, "the snapshot for a server that is far behind cannot be read");
                 self.step(ports, now, Input::SnapshotSent { to, ok: false })?;
-                // A newer snapshot may have replaced this one. Otherwise it is damaged, and a new one is
-                // needed.
+                // If a newer snapshot exists, it may simply have replaced this file. Otherwise the file is
+                // damaged, and a new snapshot is needed.
                 let is_newest = index == self.core.status().snapshot_index;
                 if is_newest { self.step(ports, now, Input::RetrySnapshot) } else { Ok(()) }
             }
@@ -639,8 +673,8 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Restores the state machine from the snapshot of the leader, once that is installed on disk. If a
-    /// session blocks this, it is tried again later.
+    /// Restores the state machine from the leader's snapshot, once that snapshot is installed on disk. If a
+    /// session blocks the restore, a later call retries it.
     fn restore_installed(&mut self, ports: &mut impl Ports<M>, now: Time) -> Result<(), Fault> {
         let ready = {
             let needs_disk = !self.has(ReplicaDefect::RestoredBeforeStored);

@@ -1,5 +1,12 @@
-//! Known defects of the code around the Raft core that tests can switch on, to prove that the simulators find
-//! them. Without the feature `planted-bugs` every switch is the constant `false`.
+//! Defines deliberate bugs in [`Replica`], the layer that carries out Raft's outputs, to prove that our
+//! simulation tests can find such bugs.
+//!
+//! A passing simulation means little unless the simulator would notice a real bug. So tests switch on one
+//! `ReplicaDefect` at a time, for example sending an acknowledgement before the entry is on disk, and expect
+//! the simulation to fail.
+//!
+//! Without the cargo feature `planted-bugs`, every check for a defect is the constant `false`, so normal
+//! builds contain none of these bugs and pay nothing for them.
 
 use super::{DiskReports, Replica, StateMachine};
 use crate::raft::{Index, Seq};
@@ -10,31 +17,31 @@ defects! {
 
     /// A message is sent before the disk request that it waits for is durable.
     MessageLeavesBeforeSync,
-    /// Messages that wait for an append are sent although a full disk has dropped it.
+    /// Messages that wait for an append are sent although the append was dropped because the disk is full.
     FullDiskKeepsMessages,
     /// Messages that wait for the disk are lost if their connection was removed.
     ReplacedConnectionLosesMessages,
-    /// Reports of durable requests for which the replica was not woken are lost.
+    /// The replica never learns of durable disk requests for which it was not woken.
     LateNewsIsLost,
-    /// The disk thread does not wake the replica although the core waits for a disk request.
+    /// The disk thread does not wake the replica although the Raft core waits for a disk request.
     DiskIsNotAwaited,
-    /// All committed entries are reported to the core as applied, although some are not.
+    /// All committed entries are reported to the Raft core as applied, although some are not applied.
     AppliedReportedAhead,
     /// The lease stays valid for reads while committed entries are not applied.
     LeaseWhileBehind,
-    /// An entry or snapshot that a session has blocked is not applied again.
+    /// An entry or snapshot that a session has blocked is never retried.
     BlockedForEver,
     /// Committed entries that are not in memory are skipped.
     EvictedIsSkipped,
-    /// Entries that were read back are applied without comparing them with the log.
+    /// Entries that were read from the disk are applied without checking that they match the Raft core's log.
     ReadBackUnchecked,
     /// A command is proposed twice.
     ProposedTwice,
-    /// Requests are accepted during a transfer of the leadership, and refused.
+    /// Requests are refused during a leadership transfer, instead of waiting for its end.
     TransferRefusesRequests,
-    /// Messages and requests are accepted however far the disk is behind.
+    /// Messages and requests are accepted however large the disk's backlog is.
     DiskQueueGrows,
-    /// A snapshot of the leader replaces the state before it is installed on disk.
+    /// A snapshot from the leader replaces the state before it is installed on disk.
     RestoredBeforeStored,
     /// Writes are still refused when the disk has space again.
     SpaceStaysLow,
@@ -54,15 +61,15 @@ impl<M: StateMachine> Replica<M> {
     }
 }
 
-/// Effects of defects that need more than a condition. Each method returns the value for "no defect" unless
-/// its defect is switched on.
+/// Hooks for the defects that alter a value. Each method returns the correct value unless its defect is
+/// switched on.
 impl<M: StateMachine> Replica<M> {
-    /// Returns the first request whose waiting messages are removed.
+    /// Returns the first disk request whose waiting messages must be dropped. The correct value is `lost`.
     pub(super) fn first_lost(&self, lost: Seq) -> Seq {
         if self.has(ReplicaDefect::FullDiskKeepsMessages) { Seq(u64::MAX) } else { lost }
     }
 
-    /// Returns the reports of the disk that the replica handles.
+    /// Returns the results of the disk thread that the replica should handle. The correct value is `reports`.
     pub(super) fn reports<H>(&self, mut reports: DiskReports<H>) -> DiskReports<H> {
         if self.has(ReplicaDefect::LateNewsIsLost) {
             reports.durable = None;
@@ -73,12 +80,12 @@ impl<M: StateMachine> Replica<M> {
         reports
     }
 
-    /// Returns the index that is reported to the core as applied.
+    /// Returns the index to report to the Raft core as applied.
     pub(super) fn applied_to_report(&self) -> Index {
         if self.has(ReplicaDefect::AppliedReportedAhead) { self.committed } else { self.applied }
     }
 
-    /// Returns the commands that are passed to the core.
+    /// Returns the commands to pass to the Raft core. The correct value is `commands`.
     pub(super) fn commands_to_propose(&self, mut commands: Vec<Bytes>) -> Vec<Bytes> {
         if self.has(ReplicaDefect::ProposedTwice) {
             commands.extend(commands.last().cloned());

@@ -1,5 +1,19 @@
-//! Proposals of this server: commands that were executed here before they are committed. They are gathered,
-//! passed to the core together, and published or refused in the order of their execution.
+//! Tracks the transactions that the leader has executed but Raft has not committed yet.
+//!
+//! The leader executes a transaction first, and then proposes the changed pages as a log entry. It does not
+//! wait for the commit before it executes the next transaction. So each such *proposal* builds on the
+//! uncommitted results of earlier proposals, and all of them must be resolved in the order of their
+//! execution.
+//!
+//! [`Proposals`] gathers new proposals so that Raft can append them as one batch, and then remembers the
+//! index and term of each. When an entry with that index and term is committed, the proposal is handed back
+//! to be *published*, that is, made visible to readers. If Raft refuses a proposal, every proposal that
+//! builds on it is refused too.
+//!
+//! For example, T1, T2 and T3 write to one database. T1 and T2 are appended as entries 10 and 11, and entry
+//! 10 is committed, so T1 is published. Then entry 11 is dropped because the disk is full, so T2 is refused.
+//! T3 was executed on top of T2 and is still in the queue. When T3 arrives, it is refused for the same
+//! reason.
 
 use super::StateMachine;
 use crate::config::IDLE_PROPOSALS_CAPACITY;
@@ -8,23 +22,24 @@ use crate::raft::{Entry, Index, Refusal, Term, Token};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// Proposal whose entry is in the log but not applied.
+/// Proposal whose entry is in the log, but not applied yet.
 #[derive(Clone)]
 struct Pending<P> {
-    /// Identifies the proposals that were passed to the core together.
+    /// Identifies the batch in which the proposal was passed to the Raft core.
     token: Token,
     index: Index,
     term: Term,
     proposal: P,
 }
 
-/// Proposals that are neither published nor refused.
+/// The proposals that are neither published nor refused yet.
 #[derive(Clone)]
 pub(super) struct Proposals<P> {
-    /// Proposals that are passed to the core next. [`Proposals::accept`] moves them to `pending`.
+    /// Batch that will be passed to the Raft core next. [`Proposals::accept`] moves it to `pending`.
     gathered: Vec<P>,
     pending: VecDeque<Pending<P>>,
-    /// Reason of the last refusal. Proposals that were built on refused ones are refused for the same reason.
+    /// Reason for the latest refusal. Proposals that build on a refused proposal are refused for the same
+    /// reason.
     voided_by: Refused,
 }
 
@@ -35,7 +50,7 @@ impl<P> Default for Proposals<P> {
 }
 
 impl<P> Proposals<P> {
-    /// Adds a proposal for the core, or refuses it if it is void.
+    /// Adds a proposal to the next batch. Refuses the proposal instead if it builds on a refused proposal.
     pub(super) fn gather<M: StateMachine<Proposal = P>>(&mut self, proposal: P, machine: &mut M) {
         match machine.is_void(&proposal) {
             true => machine.refuse(proposal, self.voided_by),
@@ -48,14 +63,15 @@ impl<P> Proposals<P> {
         (!self.gathered.is_empty()).then(|| self.gathered.iter().map(M::command).collect())
     }
 
-    /// Moves the gathered proposals to the pending ones, after the core has appended them to the log.
+    /// Moves the gathered proposals to `pending`, after the Raft core has appended them to the log starting
+    /// at `first_index`.
     pub(super) fn accept(&mut self, token: Token, first_index: Index, term: Term) {
         let accepted = (first_index.0..).map(Index).zip(self.gathered.drain(..));
         self.pending.extend(accepted.map(|(index, proposal)| Pending { token, index, term, proposal }));
     }
 
-    /// Refuses the gathered proposals that are left after they were passed to the core: it has not accepted
-    /// them. Proposals that were built on them are void.
+    /// Refuses the proposals that are still gathered after the batch was passed to the Raft core, which means
+    /// that the core has not accepted them. The proposals that build on them become void.
     pub(super) fn refuse_rest<M: StateMachine<Proposal = P>>(&mut self, machine: &mut M) {
         for refused in self.gathered.drain(..) {
             machine.void(&refused);
@@ -63,8 +79,8 @@ impl<P> Proposals<P> {
         }
     }
 
-    /// Returns the first pending proposal from `first` on that must not be committed yet. A quorum stores the
-    /// entries up to `stored`.
+    /// Returns the index of the first pending proposal at or after `first` that must not be committed yet,
+    /// according to [`StateMachine::must_hold`]. A quorum has stored the entries up to `stored`.
     pub(super) fn first_held<M: StateMachine<Proposal = P>>(
         &self,
         first: Index,
@@ -75,7 +91,7 @@ impl<P> Proposals<P> {
         later.find(|own| machine.must_hold(&own.proposal, own.index <= stored)).map(|own| own.index)
     }
 
-    /// Removes and returns the oldest pending proposal if `entry` is its entry.
+    /// Removes and returns the oldest pending proposal, if `entry` at `index` is that proposal's entry.
     pub(super) fn take_own(&mut self, index: Index, entry: &Entry) -> Option<P> {
         let is_own = self.pending.front().is_some_and(|own| own.index == index && own.term == entry.term);
         let own = if is_own { self.pending.pop_front()? } else { return None };
@@ -86,8 +102,8 @@ impl<P> Proposals<P> {
         Some(own.proposal)
     }
 
-    /// Handles the result of proposals that were passed to the core together. After a failure, refuses those
-    /// that are pending. A success needs no action, because proposals are published when their entries are
+    /// Handles the Raft core's result for the batch `token`. After a failure, refuses the pending proposals
+    /// of that batch. A success needs no action, because each proposal is published when its entry is
     /// applied.
     pub(super) fn end<M: StateMachine<Proposal = P>>(
         &mut self,
@@ -96,7 +112,7 @@ impl<P> Proposals<P> {
         machine: &mut M,
     ) {
         let Err(refusal) = result else { return };
-        // Older proposals may be committed, and wait until their entries are applied.
+        // Leave the proposals of older batches alone. They may be committed, and only waiting to be applied.
         let first = self.pending.partition_point(|own| own.token < token);
         let end = self.pending.partition_point(|own| own.token <= token);
         for own in self.pending.drain(first..end) {
@@ -106,28 +122,29 @@ impl<P> Proposals<P> {
         }
     }
 
-    /// Passes the gathered proposals to planted defects, when the core has appended them to the log.
+    /// Calls the hook [`StateMachine::appended`], which only deliberate bugs use, for each gathered proposal.
     #[cfg(feature = "planted-bugs")]
     pub(super) fn appended<M: StateMachine<Proposal = P>>(&mut self, machine: &mut M) {
         self.gathered.iter_mut().for_each(|proposal| machine.appended(proposal));
     }
 
-    /// Passes the pending proposals up to an index to planted defects, when they are durable on this server.
-    /// Correct code must wait for the commit instead.
+    /// Calls the hook [`StateMachine::durable_here`], which only deliberate bugs use, for each pending
+    /// proposal up to `up_to`. Correct code must wait for the commit instead.
     #[cfg(feature = "planted-bugs")]
     pub(super) fn durable_here<M: StateMachine<Proposal = P>>(&mut self, up_to: Index, machine: &mut M) {
         let durable = self.pending.iter_mut().filter(|own| own.index <= up_to);
         durable.for_each(|own| machine.durable_here(&mut own.proposal));
     }
 
-    /// Passes the pending proposals to the state machine, because this server is not the leader.
+    /// Hands all pending proposals back to the state machine, because this server has stopped leading.
     pub(super) fn end_leading<M: StateMachine<Proposal = P>>(&mut self, machine: &mut M) {
         self.voided_by = Refused::NotLeader;
         machine.end_leading(self.pending.drain(..).map(|own| own.proposal));
     }
 }
 
-/// Converts a refusal of the core to one for sessions.
+/// Converts a refusal of the Raft core to the error that a session gets. Any reason but "not the leader" and
+/// "disk full" is reported as an unknown outcome.
 pub fn refused(refusal: Refusal) -> Refused {
     match refusal {
         Refusal::NotLeader => Refused::NotLeader,

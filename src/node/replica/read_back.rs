@@ -1,39 +1,46 @@
-//! Committed entries that are not in memory, for example after a start with a long log. The replica reads
-//! them back from the disk, a segment at a time, and applies them. While it applies a segment, the next one
-//! is read.
+//! Reads committed log entries from the disk when they must be applied but are not in memory.
+//!
+//! Raft keeps only the newest 16 MiB of its log in memory. After a start with a long log, most entries that
+//! must be applied to the databases are therefore only on disk. The Raft thread must not block on the disk,
+//! so it requests these entries asynchronously, one log segment file at a time. While it applies one segment,
+//! the next segment is already being read.
+//!
+//! Entries that come back are checked against Raft's own record of the log before they are applied. A failed
+//! read is retried every 50 ms. After about a minute of failures the node halts, because it must not skip a
+//! committed entry.
 
 use super::{Fault, Ports, Replica, ReplicaDefect, StateMachine};
 use crate::config::{APPLY_READ_ATTEMPTS_MAX, APPLY_READ_RETRY_MS};
 use crate::raft::{Entry, Index, Time};
 use std::collections::VecDeque;
 
-/// Entries that were read back, and the request for the next ones.
+/// Entries that were read from the disk, and the state of the request for the next entries.
 #[derive(Clone, Default)]
 pub(super) struct ReadBack {
-    /// First index of the entries that are being read.
+    /// First index of the read that is in progress, if there is one.
     requested: Option<Index>,
-    /// Entries that were read and not applied, with their indexes.
+    /// Entries that were read but not applied yet, with their indexes.
     entries: VecDeque<(Index, Entry)>,
     /// Number of reads that have failed since the last success.
     failures: u32,
-    /// Time before which nothing is read, after a failure.
+    /// Earliest time for the next read after a failure.
     next_attempt: Time,
 }
 
 impl ReadBack {
-    /// Returns the entry at `index` if it was read.
+    /// Returns the entry at `index`, if it is the oldest entry that was read and not applied yet.
     pub(super) fn get(&self, index: Index) -> Option<&Entry> {
         self.entries.front().filter(|(oldest, _)| *oldest == index).map(|(_, entry)| entry)
     }
 
-    /// Frees the entries up to `index`, which are applied.
+    /// Frees the entries up to and including `index`, which have been applied.
     pub(super) fn forget_through(&mut self, index: Index) {
         while self.entries.front().is_some_and(|(oldest, _)| *oldest <= index) {
             self.entries.pop_front();
         }
     }
 
-    /// Forgets failed reads, because a snapshot has replaced their entries.
+    /// Resets the count of failed reads, because a snapshot has made the unreadable entries unnecessary.
     pub(super) fn forget_failures(&mut self) {
         self.failures = 0;
         self.next_attempt = Time(0);
@@ -46,8 +53,8 @@ impl ReadBack {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Requests the next committed entries if they are not in memory, unless entries that were read still
-    /// wait to be applied.
+    /// Requests the next committed entries from the disk if they are not in memory. Does nothing while
+    /// entries from an earlier read remain to be applied.
     pub(super) fn read_if_missing(&mut self, ports: &mut impl Ports<M>, now: Time) {
         if self.read_back.entries.is_empty() {
             self.read_next(ports, now);
@@ -78,7 +85,7 @@ impl<M: StateMachine> Replica<M> {
     ) -> Result<(), Fault> {
         let requested = self.read_back.requested.take();
         let Some(first) = requested.filter(|first| *first == self.next_to_read()) else {
-            // A snapshot of the leader has replaced these entries.
+            // A snapshot from the leader has made these entries unnecessary.
             return self.settle(ports, now);
         };
         let as_expected =
