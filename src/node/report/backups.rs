@@ -1,5 +1,11 @@
-//! Age of the newest backup of each database. A node cannot see whether a copy that it has sent was stored,
-//! so it relies on the request BACKUP_STORED. It keeps these reports in memory only.
+//! Remembers how old the newest backup of each database is, so that monitoring can notice when backups stop.
+//!
+//! A node sends copies of its databases to a backup client, but cannot see whether the client has stored them
+//! successfully. So the client confirms each stored backup with the request BACKUP_STORED, which states how
+//! old the backed-up state is. This module keeps the newest confirmation for each database, and supplies its
+//! age to the status table `dqlite_databases` and to the metrics.
+//!
+//! The confirmations are kept only in memory, and only on the node that has received them.
 
 use crate::db::Registry;
 use bytes::Bytes;
@@ -7,13 +13,13 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// Newest stored states, by the names of their databases.
+/// Newest confirmed backup of each database, by database name.
 #[derive(Default)]
 pub struct Backups(Mutex<HashMap<Bytes, Stored>>);
 
 struct Stored {
     reported_at: Instant,
-    /// Age of the state at that time.
+    /// Age that the backed-up state had at `reported_at`.
     age: Duration,
 }
 
@@ -24,7 +30,8 @@ impl Stored {
 }
 
 impl Backups {
-    /// Notes that a backup has everything that was committed to a database until `age` ago.
+    /// Records that a backup contains everything that was committed to the database `name` until `age` ago.
+    /// Does nothing if the database does not exist, or if a newer backup is known.
     pub fn note(&self, registry: &Registry, name: &[u8], age: Duration) {
         let Some(database) = registry.get(name).filter(|database| database.vfs.exists()) else { return };
         let mut all = self.0.lock();
@@ -39,8 +46,9 @@ impl Backups {
         }
     }
 
-    /// Removes the databases that are gone. Tables read the list while their connection is locked, so the
-    /// registry must not be locked under it.
+    /// Removes the entries of deleted databases. The registry is consulted without holding the map's lock.
+    /// The status tables lock the map while their SQLite connection is locked, so locking the registry under
+    /// the map's lock would violate the lock order.
     fn forget_deleted(&self, registry: &Registry) {
         let mut names: Vec<Bytes> = self.0.lock().keys().cloned().collect();
         names.retain(|name| registry.get(name).is_none());
@@ -49,7 +57,7 @@ impl Backups {
         }
     }
 
-    /// Returns the age of the newest state of a database that a backup has reported.
+    /// Returns the current age of the newest confirmed backup of the database `name`.
     pub fn age(&self, name: &[u8]) -> Option<Duration> {
         self.0.lock().get(name).map(Stored::age)
     }

@@ -1,36 +1,55 @@
-//! Comparison of the data of servers, for `dqlite status` and the [alarm](super::divergence): servers with
-//! the same databases have the same digests in the table `dqlite_digests` at the same log entry.
+//! Compares the database checksums of several servers, to find a server whose data differs from the rest.
+//!
+//! Raft guarantees equal logs, but a bug or faulty memory can still make the databases differ. So each server
+//! keeps a *digest* of each database, a checksum of its content. Servers apply the log at different speeds,
+//! so their current digests cannot be compared directly. Instead, each server reports its recent digests
+//! together with the range of log indexes for which each was valid (the table `dqlite_digests`).
+//! [`compare_all`] compares the digests at the indexes that at least two servers have reported. If they
+//! differ, the servers outside the majority are considered wrong.
+//!
+//! For example, three servers report these digests for one database:
+//!
+//! | server | indexes 100 to 120 | later indexes |
+//! |---|---|---|
+//! | S1 | `aa` | `bb` from 121 to 130 |
+//! | S2 | `aa` | `bb` from 121 to 125 |
+//! | S3 | `cc` | not applied yet |
+//!
+//! Index 130 is skipped, because only S1 has reached it. At index 125, S1 and S2 agree. At index 120, S3
+//! differs from the other two servers, so S3 is reported.
+//!
+//! The command `dqlite status` and the [periodic check](super::divergence) on each node both use this module.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Advice for a server with other data than a majority.
+/// Advice for the operator about a server whose data differs from that of a majority.
 const REPLACE: &str = "Remove this server, stop it, rename its directory, and let it join with a new one: it \
                        then gets the right data";
 
-/// Digest that a database had on one server from one log entry to another.
+/// A digest that a database had on one server, with the range of log indexes for which the digest was valid.
 pub struct Period {
-    /// Index of the first entry.
+    /// First index of the range.
     pub first_index: i64,
-    /// Index of the last entry.
+    /// Last index of the range, inclusive.
     pub last_index: i64,
     /// Digest in hexadecimal.
     pub digest: String,
 }
 
-/// Result of a comparison.
+/// Result of [`compare_all`].
 #[derive(Default)]
 pub struct Comparison {
-    /// Whether servers have the same data as the others, by their addresses. Servers that cannot be compared
-    /// are absent, such as those with C dqlite.
+    /// For each server address, whether the server has the same data as the other servers. Servers that could
+    /// not be compared are absent, for example those that run C dqlite.
     pub is_same: BTreeMap<String, bool>,
-    /// Differences and damage, in sentences.
+    /// Descriptions of the differences and of damage, for the operator.
     pub problems: Vec<String>,
 }
 
-/// Periods by the name of the database and the address of the server.
+/// Reported digests, by database name and then by server address.
 pub type Periods<'a> = BTreeMap<String, BTreeMap<&'a str, Vec<Period>>>;
 
-/// Returns the digests that servers had after the entry `index`, with their addresses.
+/// Returns the address and the digest of each server that has reported a digest for `index`.
 fn digests_at<'a>(servers: &'a BTreeMap<&str, Vec<Period>>, index: i64) -> Vec<(&'a str, &'a str)> {
     let mut digests = Vec::new();
     for (address, periods) in servers {
@@ -40,8 +59,9 @@ fn digests_at<'a>(servers: &'a BTreeMap<&str, Vec<Period>>, index: i64) -> Vec<(
     digests
 }
 
-/// Compares the servers wherever at least two of them know a digest. Of several entries at which they differ,
-/// the newest one counts that most servers know.
+/// Compares the digests of each database at every index that ends a reported range and is known to at least
+/// two servers. If the servers differ at several indexes, reports the index that the most servers know, and
+/// among these the newest.
 pub fn compare_all(databases: &Periods) -> Comparison {
     let mut comparison = Comparison::default();
     for (database, servers) in databases {
@@ -68,7 +88,8 @@ pub fn compare_all(databases: &Periods) -> Comparison {
 }
 
 impl Comparison {
-    /// Notes that servers have different data after the entry `index`. Those without a majority are wrong.
+    /// Records that the servers have different `digests` at `index`. Each server whose digest is not shared
+    /// by a majority of these servers is marked as wrong.
     fn note_difference(&mut self, database: &str, index: i64, digests: &[(&str, &str)]) {
         let is_majority =
             |digest: &str| 2 * digests.iter().filter(|(_, other)| *other == digest).count() > digests.len();

@@ -1,30 +1,36 @@
-//! Damaged files that a start or the scrub has found. A disk that has damaged one file will damage more, so
-//! the report has them for a day after they were replaced.
+//! Remembers the damaged files that a node has found in its data directory, for its status tables and
+//! metrics.
+//!
+//! Damage is found at startup, or by the *scrub*, a background check that rereads the stored files. The node
+//! usually repairs the damage by itself, from memory or from the leader, so the operator might never notice
+//! it. But a disk that has damaged one file is likely to damage more. So [`Damage`] keeps reporting each file
+//! for a day after it was replaced. It also records when the scrub last finished a pass.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Time for which a replaced file is reported.
+/// Time for which a finding is reported after its latest change. A file that waits for a snapshot is reported
+/// until it is replaced.
 const REPORTED_FOR: Duration = Duration::from_secs(24 * 3600);
-/// Number of findings that are kept.
+/// Largest number of findings that are kept.
 const FINDINGS_MAX: usize = 1000;
 
-/// Findings of one node.
+/// The damaged files that one node has found recently.
 #[derive(Default)]
 pub struct Damage {
     findings: Mutex<VecDeque<Finding>>,
     scrubbed_at: Mutex<Option<Instant>>,
 }
 
-/// Result of damage to a file.
+/// State of the repair of a damaged file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
-    /// The file waits for the snapshot that replaces it.
+    /// The file will be replaced by a snapshot, which is not written yet.
     Waiting,
-    /// Its content is in other files, or comes from the leader.
+    /// Nothing is lost: the file's content is in other files, or comes from the leader.
     Replaced,
-    /// The file could not be written again. Each further attempt replaces this finding.
+    /// The attempt to rewrite the file has failed. The result of the next attempt replaces this finding.
     Unwritten,
     /// The file had entries that are lost, unless a leader sends them.
     Missing,
@@ -35,12 +41,12 @@ pub enum Fate {
 struct Finding {
     text: String,
     fate: Fate,
-    /// Time at which it got this fate.
+    /// Time at which `fate` was last set.
     since: Instant,
 }
 
 impl Damage {
-    /// Adds a damaged file.
+    /// Records a damaged file, which `text` describes.
     pub fn note(&self, text: String, fate: Fate) {
         let mut findings = self.findings.lock();
         findings.retain(|finding| finding.fate != Fate::Unwritten || finding.text != text);
@@ -50,12 +56,13 @@ impl Damage {
         findings.push_back(Finding { text, fate, since: Instant::now() });
     }
 
-    /// Notes that all waiting files are replaced. Returns whether there were any.
+    /// Marks all findings in the state [`Fate::Waiting`] as replaced. Returns whether there were any.
     pub fn note_replaced(&self) -> bool {
         self.replace(Fate::Waiting)
     }
 
-    /// Notes that a leader has sent all that a start has found missing.
+    /// Marks all findings in the state [`Fate::Missing`] as replaced, because a leader has sent the missing
+    /// entries.
     pub fn note_caught_up(&self) {
         self.replace(Fate::Missing);
     }
@@ -70,23 +77,23 @@ impl Damage {
         has_any
     }
 
-    /// Notes the end of a pass of the scrub.
+    /// Records that the scrub has finished a pass over all files.
     pub fn note_scrubbed(&self) {
         *self.scrubbed_at.lock() = Some(Instant::now());
     }
 
-    /// Returns the time since the end of the last pass.
+    /// Returns the time since the scrub last finished a pass, or `None` if it has finished none.
     pub fn scrub_age(&self) -> Option<Duration> {
         self.scrubbed_at.lock().map(|at| at.elapsed())
     }
 
-    /// Returns the number of the files in the last [summary](Damage::summary) that are not replaced.
+    /// Returns how many of the files in the latest [summary](Damage::summary) are not replaced.
     pub fn unreplaced(&self) -> usize {
         self.findings.lock().iter().filter(|finding| finding.fate != Fate::Replaced).count()
     }
 
-    /// Returns the number of the files that are reported, and a description of the last one. One that is not
-    /// replaced goes first.
+    /// Drops the expired findings, and returns the number of remaining files with a description of one of
+    /// them. The description is of the latest file that is not replaced, or else of the latest file.
     pub fn summary(&self) -> (usize, Option<String>) {
         let mut findings = self.findings.lock();
         findings.retain(|finding| finding.fate == Fate::Waiting || finding.since.elapsed() < REPORTED_FOR);

@@ -1,5 +1,13 @@
-//! Alarm about replicas that differ. Each server with data [compares](super::comparison) the digests of all
-//! such servers at the pace of the scrub, so the alarm does not depend on the one that is wrong.
+//! Periodically checks that all servers have the same database contents, and raises an alarm if they do not.
+//!
+//! A bug or faulty memory can make one server's databases differ from those of the other servers, and Raft
+//! would not notice. So a background task fetches the database checksums (*digests*) of every server that
+//! replicates the log, and [compares](super::comparison) them. It does so twice in each period of the node's
+//! background check of its files, which is every 12 hours by default. Each of these servers runs the check,
+//! so the alarm does not depend on the faulty server.
+//!
+//! The alarm appears in the log, in the status tables and in the metrics. It ends once each server that
+//! differed has been found equal again, or has stopped being a replicating member.
 
 use super::comparison::{Period, Periods, compare_all};
 use super::names::distinct;
@@ -14,12 +22,14 @@ use crate::wire::tuple::Value;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Longest time between two comparisons during an alarm, which ends soon after the remedy.
+/// Longest interval between two comparisons while the alarm lasts, so that the alarm ends soon after the
+/// operator has fixed the problem.
 const ALARM_PERIOD: Duration = Duration::from_secs(60);
-/// Time limit for the table of one server.
+/// Timeout for fetching the digests of one server.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Compares twice in each `period` until the node stops. Zero turns that off.
+/// Compares the digests of all voters and stand-bys twice in each `period`, until the node stops. A zero
+/// `period` disables the check.
 pub async fn compare_replicas(shared: Shared, period: Duration) {
     let own = shared.membership.own();
     let mut wrong: Vec<String> = Vec::new();
@@ -42,7 +52,7 @@ pub async fn compare_replicas(shared: Shared, period: Duration) {
             }
         }
         let found = compare_all(&periods);
-        // A server that differed, and could not be compared this time, keeps the alarm.
+        // A server that differed earlier, and could not be compared this time, keeps the alarm raised.
         wrong.retain(|address| servers.iter().any(|server| server.address == *address));
         wrong.retain(|address| !found.is_same.contains_key(address));
         wrong.extend(found.is_same.into_iter().filter(|(_, is_same)| !is_same).map(|(address, _)| address));
@@ -67,7 +77,8 @@ fn own_rows(shared: &Shared) -> Vec<(String, Period)> {
     digest_rows(&shared.records, &shared.resources.registry).iter().filter_map(decode).collect()
 }
 
-/// Returns the table `dqlite_digests` of another server. C dqlite has none.
+/// Fetches the table `dqlite_digests` from the server at `address`. Returns `None` if that fails, as it does
+/// with C dqlite, which has no such table.
 async fn ask(shared: &Shared, address: &str) -> Option<Vec<(String, Period)>> {
     let number = STATUS_TABLES.iter().position(|name| *name == "dqlite_digests")?;
     let mut caller = shared.call(address, Instant::now() + ANSWER_TIMEOUT).await.ok()?;

@@ -1,58 +1,66 @@
-//! Record of elections from outside of the Raft core: whom this server has asked for votes, who answered, and
-//! whom it has refused. It serves to explain why there is no leader.
+//! Records the latest vote requests and replies of a server, so that the server can explain to an operator
+//! why there is no leader.
+//!
+//! The Raft state machine keeps only what it needs for correctness. It does not remember which server refused
+//! a vote, or why it refused a vote itself. [`Elections`] watches the messages that enter and leave the state
+//! machine, and keeps these details: whom this server last asked for votes, what each of them replied, and
+//! which request this server last refused. [`explanation`](super::explanation) turns the record into
+//! sentences. The record has no influence on Raft.
 
 use crate::config::PROBLEM_SIZE_MAX;
 use crate::raft::message::{Message, RequestVote, RequestVoteResult};
 use crate::raft::{Output, Raft, ServerId, Term, Time, VoteObstacle};
 use std::collections::BTreeMap;
 
-/// Latest election events of a server.
+/// The latest election activity of one server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Elections {
-    /// Latest requests of this server for votes.
+    /// This server's latest election or pre-vote.
     pub campaign: Option<Campaign>,
-    /// Latest vote that this server has refused.
+    /// The latest vote request that this server has refused.
     pub refused: Option<Refused>,
-    /// Reasons why messages of servers could not be used, until they send others.
+    /// For each server, why its last message could not be used. A usable message from that server clears the
+    /// entry.
     pub problems: BTreeMap<ServerId, String>,
-    /// Latest request of another server for the vote of this one.
+    /// The latest vote request that this server has received, kept in order to find the reason if it is
+    /// refused.
     request: Option<RequestVote>,
 }
 
-/// Requests for votes in one election or pre-vote.
+/// The vote requests that this server has sent in one election or pre-vote.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Campaign {
-    /// Time of the requests.
+    /// Time at which the requests were sent.
     pub at: Time,
     /// Term of the election.
     pub term: Term,
     is_pre_vote: bool,
-    /// Servers that were asked, with their answers.
+    /// The servers that were asked, each with its reply if one has arrived.
     pub asked: BTreeMap<ServerId, Option<Answer>>,
 }
 
-/// Answer to a request for a vote.
+/// Another server's reply to a vote request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Answer {
     /// Whether the vote was granted.
     pub is_granted: bool,
-    /// Term of the other server.
+    /// Term of the replying server.
     pub term: Term,
 }
 
-/// Vote that this server has refused.
+/// A vote request that this server has refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Refused {
     /// Time of the refusal.
     pub at: Time,
-    /// Server that asked.
+    /// Server that asked for the vote.
     pub candidate: ServerId,
-    /// Reason; `None` if it has passed meanwhile.
+    /// Reason for the refusal, or `None` if the reason did not apply any more when it was looked up.
     pub why: Option<VoteObstacle>,
 }
 
 impl Elections {
-    /// Notes a message before the core handles it.
+    /// Records an incoming message. Must be called before the Raft core handles the message.
     pub fn received(&mut self, from: ServerId, message: &Message) {
         self.problems.remove(&from);
         match message {
@@ -73,7 +81,7 @@ impl Elections {
         }
     }
 
-    /// Notes an output of the core.
+    /// Records an output of the Raft core, if the output sends a vote request or refuses a vote.
     #[inline]
     pub fn sent(&mut self, core: &Raft, output: &Output, now: Time) {
         match output {
@@ -110,14 +118,15 @@ impl Elections {
         self.refused = Some(Refused { at: now, candidate, why });
     }
 
-    /// Notes why a message of a server could not be used.
+    /// Records why a message from the server `id` could not be used. The text is cut to [`PROBLEM_SIZE_MAX`]
+    /// bytes.
     pub fn note_problem(&mut self, id: ServerId, mut problem: String) {
         let end = (0..=PROBLEM_SIZE_MAX).rfind(|end| problem.is_char_boundary(*end));
         problem.truncate(end.unwrap_or(0));
         self.problems.insert(id, problem);
     }
 
-    /// Forgets servers that are not in the cluster any more.
+    /// Forgets the problems of the servers that have left the cluster.
     pub fn retain(&mut self, is_member: impl Fn(ServerId) -> bool) {
         self.problems.retain(|id, _| is_member(*id));
     }

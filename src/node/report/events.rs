@@ -1,11 +1,17 @@
-//! Sentences about what the Raft core and the store do, for the log and the table `dqlite_events`.
+//! Translates Raft and disk events into sentences for operators.
+//!
+//! The Raft state machine and the storage layer report what they do as Rust values. This module picks the
+//! values that matter to an operator, such as a new leader, a configuration change, a snapshot or a full
+//! disk, and describes each in one sentence. The sentences go into the node's [`Journal`] of recent events,
+//! which clients can read as the table `dqlite_events`. Routine events, such as appending an entry, are
+//! ignored.
 
 use super::Journal;
 use crate::config::SERVERS_NAMED_MAX;
 use crate::raft::{Configuration, Output, Peer, ServerState};
 use crate::store;
 
-/// Records what an output of the Raft core means for operators.
+/// Logs an output of the Raft core and adds it to the journal, if the output matters to operators.
 #[inline]
 pub fn note_output(journal: &Journal, output: &Output) {
     match output {
@@ -45,8 +51,8 @@ fn members(configuration: &Configuration) -> String {
     format!("servers of the cluster: {}{more}", named.join(", "))
 }
 
-/// Records what a report of the store means for operators. The replica has logged the problems, which are
-/// only kept here.
+/// Adds an event of the store to the journal, if the event matters to operators. Problems are not logged
+/// here, because the replica has already logged them.
 pub fn note_store(journal: &Journal, event: &store::Event) {
     use store::Event;
     match event {

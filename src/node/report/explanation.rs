@@ -1,43 +1,56 @@
-//! Explanation of a node why there is no leader: what it believes, whom it has asked, who refused and why,
-//! when it last heard from whom, and what it waits for.
+//! Explains in plain sentences why a node has no leader.
+//!
+//! "No leader" has many possible causes, such as stopped servers, a network that is cut in one direction, a
+//! full disk or a paused process. Finding the cause in the logs of several machines is slow. So each node
+//! describes what it sees itself, in five parts:
+//!
+//! 1. which leader it knows, or since when it has known none;
+//! 2. which servers it has asked for votes, or why it has asked none;
+//! 3. how each of these servers replied, and which vote it has refused itself;
+//! 4. when it last heard from each server;
+//! 5. what it is waiting for.
+//!
+//! The text is computed from a copy of the node's Raft state ([`View`]). It appears in the table
+//! `dqlite_status`, and is logged once the node has had no leader for 10 s.
 
 use super::View;
 use super::elections::{Answer, Campaign};
 use crate::config::SERVERS_NAMED_MAX;
 use crate::raft::{CampaignObstacle, Role, Server, ServerId, ServerState, Time, VoteObstacle};
 
-/// Time after the last message of a server for which its network counts as working, in milliseconds.
+/// Time after a server's last message for which the network from that server counts as working, in
+/// milliseconds.
 const HEARD_LATELY_MS: u64 = 5000;
 
-/// Knowledge of a node from which it explains its state.
+/// The inputs from which a node's state is explained.
 pub struct Facts<'a> {
-    /// State of the Raft thread.
+    /// Published state of the Raft thread.
     pub view: &'a View,
-    /// Fault that has stopped the node.
+    /// Reason why the node has halted, if it has.
     pub fault: Option<String>,
     /// Current time.
     pub now: Time,
 }
 
-/// Explanation in sentences. All but the first are absent while there is a leader.
+/// The five parts of an explanation. While there is a leader, only `belief` is set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Explanation {
-    /// Leader that the server believes in, or since when there is none.
+    /// Says which server is believed to lead, or since when there has been no leader.
     pub belief: String,
-    /// Servers that it has asked for their votes, or why it has asked nobody.
+    /// Says which servers this server has asked for votes, or why it has asked none.
     pub asked: Option<String>,
-    /// Answers, and the latest vote that the server itself has refused.
+    /// Describes the replies of these servers, and the latest vote that this server has refused.
     pub answers: Option<String>,
-    /// Time of the last message from each server.
+    /// Says when the last message from each server arrived.
     pub heard: Option<String>,
-    /// Event that would end this state.
+    /// Says what must happen for this server to get a leader.
     pub waits_for: Option<String>,
 }
 
 const SPARE: &str = "This server is a spare, which leaders do not contact.";
 
 impl Explanation {
-    /// Returns the explanation of a spare, which takes no part in elections.
+    /// Returns the explanation for a spare, which takes no part in elections.
     pub fn of_spare() -> Explanation {
         Explanation { belief: SPARE.into(), ..Explanation::default() }
     }
@@ -82,20 +95,22 @@ impl Facts<'_> {
         self.view.configuration.get(self.view.own).map(|server| server.role)
     }
 
-    /// Returns the name of a server with its address.
+    /// Returns the id and the address of a server as text.
     fn name(&self, id: ServerId) -> String {
         let address = self.view.configuration.get(id).map(|server| format!(" at {}", server.address));
         format!("server {id}{}", address.unwrap_or_default())
     }
 
-    /// Returns a list of servers that is short enough for a log line.
+    /// Names the servers for which `is_named` is true, but at most [`SERVERS_NAMED_MAX`], so that the list
+    /// fits into a log line.
     fn list(&self, is_named: impl Fn(&Server) -> bool) -> String {
         let all: Vec<_> = self.servers().iter().filter(|server| is_named(server)).collect();
         let named: Vec<_> = all.iter().take(SERVERS_NAMED_MAX).map(|server| self.name(server.id)).collect();
         format!("{}{}", named.join(", "), if all.len() > named.len() { ", ..." } else { "" })
     }
 
-    /// Returns whom this server believes to be the leader, and whether there is one.
+    /// Returns the first part of the explanation, and whether that part is all there is to say. That is so if
+    /// this server has a leader or is a spare.
     fn belief(&self) -> (String, bool) {
         let view = self.view;
         let term = self.view.term;
@@ -126,7 +141,7 @@ impl Facts<'_> {
             );
         }
         if let Some(leader) = view.leader {
-            // A stand-by has no timer for elections, and follows its leader until there is another one.
+            // A stand-by has no election timer, so it keeps a silent leader until another leader contacts it.
             let name = sentence(self.name(leader));
             let heard = view.heard.get(&leader);
             let silence = heard.map(|heard| format!(" for {}", self.seconds_since(*heard)));
@@ -134,7 +149,8 @@ impl Facts<'_> {
             return (format!("{name} led in term {term}, but has sent nothing{silence}."), false);
         }
         let since = self.seconds_since(view.leaderless_since);
-        // After a pause, a leader waits for answers before it steps down.
+        // A pause of this process is the likely cause even if the leadership was lost somewhat later, because
+        // a leader first waits for replies before it steps down.
         let is_cause = |until: Time| until.0 + 3 * view.election_timeout_ms >= view.leaderless_since.0;
         let pause = view.paused.filter(|(until, _)| is_cause(*until));
         let pause = pause.map(|(until, ms)| {
@@ -147,7 +163,7 @@ impl Facts<'_> {
         (format!("There has been no leader for {since}, in term {term}.{}", pause.unwrap_or_default()), false)
     }
 
-    /// Whether a leader has sent nothing for so long that it cannot lead any more.
+    /// Whether `leader` has sent nothing for so long that it cannot still be leading.
     fn is_silent(&self, leader: ServerId) -> bool {
         let limit_ms = self.view.election_timeout_ms.max(HEARD_LATELY_MS);
         self.view.heard.get(&leader).is_none_or(|heard| self.now.0 >= heard.0 + limit_ms)
@@ -198,7 +214,8 @@ impl Facts<'_> {
         let name = format!("Server {id}");
         let heard = self.view.heard.get(&id);
         let is_heard = heard.is_some_and(|Time(ms)| self.now.0.saturating_sub(*ms) < HEARD_LATELY_MS);
-        // A server that is refused closes its connections too, which says less.
+        // Prefer the reason why this node refuses the server. A refused server also closes its connections,
+        // but "unreachable" would be less informative.
         let problem = self.view.elections.problems.get(&id).or_else(|| self.view.unreachable.get(&id));
         match (answer, problem) {
             (Some(Answer { is_granted: true, .. }), _) => format!("{name} agreed."),
@@ -265,12 +282,12 @@ impl Facts<'_> {
     }
 }
 
-/// Makes the first letter a capital one.
+/// Capitalises the word "server" at the beginning of a sentence.
 fn sentence(text: String) -> String {
     text.replacen("server", "Server", 1)
 }
 
-/// Returns why this server has refused its vote.
+/// Describes why this server has refused a vote.
 fn own_reason(obstacle: VoteObstacle) -> String {
     match obstacle {
         VoteObstacle::HasLeader => "it still had a leader".into(),

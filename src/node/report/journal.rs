@@ -1,5 +1,13 @@
-//! Latest events of a node, for the table `dqlite_events`. Every event is also a line of the log. The table
-//! has them even if nobody keeps the log.
+//! Keeps a node's most recent events in memory, so that an operator can read them as the table
+//! `dqlite_events`.
+//!
+//! An event is a sentence about something notable, such as a new leader or a full disk. Each event is also
+//! written to the log. But many programs that embed a node have logging turned off, and the journal still
+//! lets an operator see afterwards what has happened.
+//!
+//! The journal holds 256 events. One problem that recurs every second, such as a failing connection, could
+//! push out all other events and flood the log. So an event replaces an identical event of the last minute,
+//! and only the first five occurrences in such a series are logged.
 
 use crate::trace;
 use parking_lot::Mutex;
@@ -9,24 +17,27 @@ use std::time::{Duration, Instant};
 
 /// Number of events that a node keeps for the table `dqlite_events`.
 const EVENTS_KEPT: usize = 256;
-/// Time in which an event replaces the same one in this table, in milliseconds.
+/// Time within which an event counts as a repetition of an identical event and replaces it, in milliseconds.
 const REPEATED_EVENT_MS: u64 = 60_000;
-/// Number of lines that the log has of such an event, until it does not happen for [`REPEATED_EVENT_MS`].
+/// Largest number of log lines for a series of identical events. A series ends when the event has not
+/// occurred for [`REPEATED_EVENT_MS`].
 const REPEATED_EVENT_LINES_MAX: u32 = 5;
 
-/// Event of a node.
+/// One entry of the journal.
 #[derive(Debug)]
 pub struct Event {
-    /// Number of the event since the start, from 1 on. Gaps show that events were dropped.
+    /// Sequence number since the start of the node, beginning at 1. A gap shows that events were dropped or
+    /// replaced.
     pub number: u64,
     at: Instant,
-    /// Number of the same events before, each less than [`REPEATED_EVENT_MS`] after the previous one.
+    /// Number of identical events that directly preceded this event, each less than [`REPEATED_EVENT_MS`]
+    /// after the previous one.
     repetitions: u32,
     /// Time in UTC, as in the log.
     pub time: String,
     /// Severity: `info`, `warning` or `error`.
     pub level: &'static str,
-    /// Description, a sentence.
+    /// Sentence that describes the event.
     pub text: String,
 }
 
@@ -49,8 +60,8 @@ impl Journal {
         }
     }
 
-    /// Does the same as [`Journal::warn`]. Most programs of the C API keep no log, so the line then goes to
-    /// standard error.
+    /// Logs and keeps a warning that the operator must see. If logging is off, as it is for most users of the
+    /// C API, the line goes to standard error instead.
     pub fn alert(&self, text: String) {
         match self.record("warning", text) {
             Some(line) if tracing::enabled!(tracing::Level::WARN) => tracing::warn!("{line}"),
@@ -59,14 +70,14 @@ impl Journal {
         }
     }
 
-    /// Logs and keeps an event after which the node works no more, or data may be lost.
+    /// Logs and keeps an event after which the node stops working, or data may be lost.
     pub fn error(&self, text: String) {
         tracing::error!("{text}");
         self.keep("error", text);
     }
 
-    /// Keeps an event, and returns its line for the log. What happens again and again has a limited number of
-    /// lines, because another server can cause it as often as it likes.
+    /// Keeps an event, and returns its log line, or `None` if the event has been repeated too often. The
+    /// limit is needed because another server can cause some events as often as it likes.
     fn record(&self, level: &'static str, text: String) -> Option<String> {
         let line = text.clone();
         match self.add(level, text) {
@@ -78,14 +89,13 @@ impl Journal {
         }
     }
 
-    /// Keeps an event that the log has already.
+    /// Keeps an event without logging it, because the caller or another module logs it.
     pub fn keep(&self, level: &'static str, text: String) {
         self.add(level, text);
     }
 
-    /// Adds an event. It replaces the same one of the last [`REPEATED_EVENT_MS`]: what happens again and
-    /// again, such as a connection that fails, would displace everything else. Returns the number of its
-    /// repetitions.
+    /// Adds an event, and returns how often it has been repeated. The event replaces an identical event of
+    /// the last [`REPEATED_EVENT_MS`], so that a recurring event does not displace all other events.
     fn add(&self, level: &'static str, text: String) -> u32 {
         let time = trace::timestamp();
         let at = Instant::now();

@@ -1,5 +1,13 @@
-//! Alarm about committed entries that the cluster has lost. It lasts while the data directory has a directory
-//! in which the store has kept them, so it survives a restart, and an operator ends it by moving that away.
+//! Alerts the operator when the cluster has lost committed log entries, and keeps that alarm raised across
+//! restarts.
+//!
+//! Raft never loses a committed entry as long as disks keep their data. But if voters are restored from old
+//! backups, for example, they can elect a leader that lacks entries which this server knows to be committed.
+//! This server must then follow the leader and discard these entries. Before it does, the storage layer saves
+//! the old log in a subdirectory of the data directory, so that the lost writes can be recovered by hand.
+//!
+//! The alarm is raised for as long as such a subdirectory exists, and needs no other persistent state. The
+//! operator ends the alarm by moving the subdirectory out of the data directory.
 
 use super::Journal;
 use crate::raft::{Index, ServerId, Term};
@@ -12,16 +20,18 @@ const ADVICE: &str = "Acknowledged writes may be missing in the cluster, as afte
     old copy of its disk. To read them and end this alarm, move that directory out of the data directory, \
     and see \"Lost commits\" in recovery.md";
 
-/// Alarm of one node.
+/// State of the alarm about lost commits on one node.
 #[derive(Default)]
 pub struct LossAlarm {
     directory: OnceLock<PathBuf>,
-    /// Whether there has been an alarm since the start. Until then, reports do not touch the disk.
+    /// Whether the alarm has been raised since the start. Until then, a status query need not read the data
+    /// directory.
     was_raised: AtomicBool,
 }
 
 impl LossAlarm {
-    /// Must be called at the start with the data directory. Raises the alarm again if it was not ended.
+    /// Sets the data directory, and raises the alarm again if that directory still contains a saved log. Must
+    /// be called when the node starts.
     pub fn begin(&self, directory: &Path, journal: &Journal) {
         self.directory.get_or_init(|| directory.to_owned());
         for path in find_dropped(directory).unwrap_or_default() {
@@ -30,7 +40,7 @@ impl LossAlarm {
         }
     }
 
-    /// Raises the alarm, because `leader` lacks some of the entries up to this position.
+    /// Raises the alarm, because `leader` lacks some of the committed entries up to `index` and `term`.
     pub fn raise(&self, leader: ServerId, index: Index, term: Term, journal: &Journal) {
         self.was_raised.store(true, Ordering::Relaxed);
         let path = dropped_path(self.directory.get().map_or(Path::new(""), PathBuf::as_path), index, term);
@@ -41,7 +51,7 @@ impl LossAlarm {
         ));
     }
 
-    /// Returns the directories with such entries, with commas between them, if there are any.
+    /// Returns the paths of the saved logs, separated by commas, or `None` if the alarm is not raised.
     pub fn directories(&self) -> Option<String> {
         if !self.was_raised.load(Ordering::Relaxed) {
             return None;

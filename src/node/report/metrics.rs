@@ -1,8 +1,15 @@
-//! Metrics of a node in the text format of Prometheus, and whether the node works and is up to date. Each
-//! metric is computed from a column of a table of the report when somebody asks.
+//! Answers a node's HTTP requests for monitoring: `/metrics`, `/healthz` and `/readyz`.
 //!
-//! The format is a line for each value, so the few lines that write it are our own: the registries of the
-//! usual crates hold values that a program changes, and would have to be filled anew for each answer.
+//! `/metrics` returns metrics in the text format of Prometheus. `/healthz` fails if the node has halted after
+//! a fatal error. `/readyz` also fails if the node has no leader or is not up to date.
+//!
+//! A node already describes itself in status tables, such as `dqlite_status`, which clients read with SQL.
+//! Nearly every metric is computed from a column of these tables at the time of the request, so the metrics
+//! and the tables agree. The constant `METRICS` maps the columns to metric names.
+//!
+//! The module writes the text format itself, which is just one line for each value. The usual Prometheus
+//! crates keep a registry of values that the program updates, and that registry would have to be refilled for
+//! each request.
 
 use super::Sources;
 use super::names::distinct;
@@ -15,39 +22,43 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Way to compute a metric from the rows of a table.
+/// Rule by which a metric is computed from the rows of a table. The strings are column names.
 #[derive(Clone, Copy)]
 enum Value {
-    /// Number in a column, for each row.
+    /// One sample for each row: the number in the column.
     Number(&'static str),
-    /// Milliseconds in a column as seconds, for each row.
+    /// One sample for each row: the milliseconds in the column, converted to seconds.
     Seconds(&'static str),
-    /// The value 1 with the texts of these columns as labels, for each row.
+    /// One sample for each row: the value 1, with the contents of these columns as labels.
     Names(&'static [&'static str]),
-    /// Number of rows.
+    /// The number of rows.
     Count,
-    /// Sum of a column.
+    /// The sum of the column.
     Sum(&'static str),
-    /// Largest number in a column, which never decreases.
+    /// A counter: the largest number in a column whose values never decrease.
     Total(&'static str),
-    /// Largest number of milliseconds in a column, which never decreases, as seconds.
+    /// A counter like `Total`, converted from milliseconds to seconds.
     TotalSeconds(&'static str),
-    /// Largest number of milliseconds in a column as seconds.
+    /// The largest number of milliseconds in the column, converted to seconds.
     LongestSeconds(&'static str),
-    /// Smallest number of milliseconds in the first column as seconds, for each text in the second one.
+    /// One sample for each distinct text in the second column: the smallest number of milliseconds in the
+    /// first column, converted to seconds.
     ShortestSecondsBy(&'static str, &'static str),
-    /// Whether a column has a value, for each row.
+    /// One sample for each row: 1 if the column is not NULL, and 0 otherwise.
     IsSet(&'static str),
 }
 use Value::{
     Count, IsSet, LongestSeconds, Names, Number, Seconds, ShortestSecondsBy, Sum, Total, TotalSeconds,
 };
 
-/// Number of servers or databases that have metrics of their own, which limits the size of an answer.
+/// Largest number of rows of one table, such as servers or databases, that get samples of their own. This
+/// limits the size of a response.
 const METRICS_ROWS_MAX: usize = 1000;
 
-/// Metrics of a table: its name, the columns that are labels of values for each row, and the metrics with
-/// their descriptions. Names never change, because dashboards and alarms use them.
+/// The metrics that are derived from one table: the table's name, the columns that label the samples of each
+/// row, and the name, rule and help text of each metric.
+///
+/// The names of metrics must never change, because dashboards and alerts rely on them.
 type Metrics = (&'static str, &'static [&'static str], &'static [(&'static str, Value, &'static str)]);
 
 const METRICS: [Metrics; 7] = [
@@ -209,16 +220,16 @@ const METRICS: [Metrics; 7] = [
     ("dqlite_events", &[], &[("dqlite_events_total", Total("number"), "Events since the start.")]),
 ];
 
-/// Answers requests for the metrics and the state of a node.
+/// Computes the responses of the node's HTTP endpoint.
 pub struct Monitor {
-    /// Parts of the node.
+    /// The parts of the node that are reported on.
     pub sources: Sources,
-    /// Tables of its report, in the order of [`STATUS_TABLES`].
+    /// The node's status tables, in the order of [`STATUS_TABLES`].
     pub tables: Vec<Arc<Table>>,
 }
 
 impl Monitor {
-    /// Answers a request for a path.
+    /// Returns the response to an HTTP request for `path`.
     pub fn answer(&self, path: &str) -> Answer {
         let state = |problem: Option<String>| match problem {
             None => Answer::line(200, "ok"),
@@ -264,7 +275,7 @@ impl Monitor {
     }
 }
 
-/// Rows of a table.
+/// The rows of one status table, computed once for all its metrics.
 struct Content {
     columns: Vec<&'static str>,
     rows: Rows,
@@ -277,7 +288,8 @@ impl Content {
         let mut content =
             Content { columns: table.columns().collect(), rows: table.rows(), labels: Vec::new() };
         if labels == ["name"] {
-            // A lock has no backup, and only its damage is worth an alert.
+            // Leave out the internal databases that hold the locks of `dqlite run`, unless they are damaged.
+            // They have no backups, and nothing else about them is worth an alert.
             let rows = std::mem::take(&mut content.rows).into_iter().filter(|row| {
                 let is_lock = matches!(content.cell(row, "name"), Cell::Text(name) if is_lock_database(name));
                 !is_lock || content.number(row, "damaged_page").is_some()
@@ -301,13 +313,14 @@ impl Content {
         }
     }
 
-    /// Returns labels with the values of these columns. They may be names that clients have chosen.
+    /// Formats these columns of `row` as Prometheus labels. The values must be escaped, because they may be
+    /// names that clients have chosen.
     fn encode_labels(&self, row: &[Cell], columns: &[&str]) -> String {
         let label = |column: &&str| {
             let value = match self.cell(row, column) {
                 Cell::Null => String::new(),
                 Cell::Integer(number) => number.to_string(),
-                // The format has an escape for the end of a line, and none for other control characters.
+                // The format has an escape sequence for a newline, but none for other control characters.
                 Cell::Text(text) => distinct(text, |c| c == '\n' || !c.is_control()),
             };
             let value = value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
@@ -334,7 +347,7 @@ impl Content {
         let all = |column| self.rows.iter().filter_map(move |row| self.number(row, column));
         match value {
             Count => return line(out, name, "", self.rows.len() as f64),
-            // The method `sum` returns -0 for no numbers.
+            // `Iterator::sum` would return -0 for an empty column.
             Sum(column) => return line(out, name, "", all(column).fold(0.0, |sum, n| sum + n)),
             Total(column) => return line(out, name, "", all(column).fold(0.0, f64::max)),
             LongestSeconds(column) | TotalSeconds(column) => {

@@ -1,8 +1,26 @@
-//! Report of a node about itself. Clients read it as tables, from the leader with SQL, and from every other
-//! server with the request CLUSTER (`wire/request.rs`). docs/status.md describes the columns.
+//! Collects what a node knows about itself, and presents it to operators as status tables, metrics and a
+//! journal of events.
 //!
-//! Reading never waits for the Raft thread: that publishes a [`View`] of its state ([`Watcher`]). Sessions
-//! and events are recorded where they happen.
+//! An operator needs this information most when the cluster is in trouble, so reading it must not depend on a
+//! leader, and must not wait for the thread that runs Raft. That thread therefore publishes a copy of its
+//! state from time to time (a [`View`]). All other facts are recorded in [`Records`] by the thread on which
+//! they occur. The tables are computed from both whenever somebody reads them.
+//!
+//! A client reads the tables of the leader with SQL, and those of any server with an extension of the
+//! protocol request CLUSTER (`wire/request.rs`). `docs/status.md` describes the columns.
+//!
+//! | module | job |
+//! |---|---|
+//! | `tables`, `metrics` | compute the status tables; derive Prometheus metrics from them |
+//! | `view`, `watcher` | define and publish the copy of the Raft thread's state |
+//! | `journal`, `events` | keep the recent events; describe Raft and disk events in words |
+//! | `elections`, `explanation` | record votes; explain why there is no leader |
+//! | `readiness` | decides whether the node is ready to serve |
+//! | `sessions`, `slow` | list the client connections; report slow requests |
+//! | `comparison`, `divergence` | compare the database checksums of the servers; repeat that periodically |
+//! | `damage`, `loss_alarm` | remember damaged files; warn of committed entries that the cluster has lost |
+//! | `backups` | remembers the age of each database's newest backup |
+//! | `names` | converts database names to valid UTF-8 |
 
 mod backups;
 pub mod comparison;
@@ -43,22 +61,22 @@ use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// Data that the threads of a node record for its report.
+/// Facts that the threads of a node record for its status tables.
 #[derive(Default)]
 pub struct Records {
-    /// Latest events.
+    /// Recent events.
     pub journal: Journal,
-    /// Alarm about committed entries that a leader lacks.
+    /// Alarm about committed entries that a leader did not have.
     pub loss_alarm: LossAlarm,
-    /// Damaged files.
+    /// Damaged files that were found in the data directory.
     pub damage: Damage,
-    /// Connections of clients.
+    /// Open client connections.
     pub sessions: Arc<Sessions>,
-    /// Reports of backups.
+    /// Age of the newest backup of each database.
     pub backups: Backups,
-    /// Certificate of the node, if it has one.
+    /// TLS configuration of the node, if it uses TLS.
     pub tls: OnceLock<Arc<Tls>>,
-    /// Difference between the data of the servers that the last comparison has found.
+    /// Description of a difference between the servers' databases, as long as that alarm lasts.
     divergence: Mutex<Option<String>>,
     view: Mutex<Arc<View>>,
     sighting: Mutex<Option<Arc<Sighting>>>,
@@ -66,7 +84,8 @@ pub struct Records {
 }
 
 impl Records {
-    /// Adds the session of a client with this address and certificate.
+    /// Registers the session of a client with this address and certificate. The session is listed until the
+    /// result is dropped.
     pub fn begin_session(&self, address: &str, mut certificate: Option<ShownCertificate>) -> SessionEntry {
         if let (Some(tls), Some(certificate)) = (self.tls.get(), &mut certificate) {
             tls.omit_cluster_name(certificate);
@@ -74,7 +93,8 @@ impl Records {
         self.sessions.begin(address.into(), certificate)
     }
 
-    /// Records that a session is ended for its memory, which it must still hold.
+    /// Records in the journal that a session is evicted because of its memory use. Call this before the
+    /// session frees its memory, because the event states the amount.
     pub fn note_eviction(&self, activity: &sessions::Activity) {
         if activity.account.get().is_some_and(|account| account.note_eviction()) {
             let kibibytes = (activity.memory(Pool::Heap) + activity.memory(Pool::Buffers)) >> 10;
@@ -86,14 +106,16 @@ impl Records {
         }
     }
 
-    /// Records and reports a damaged file that the running node has found.
+    /// Records a damaged file that the running node has found, and alerts the operator. `is_replaced` says
+    /// that the file has already been rewritten. Otherwise a snapshot will replace it.
     pub fn note_damage(&self, reason: String, is_replaced: bool) {
         let outcome = if is_replaced { "it was written again" } else { "a snapshot replaces it" };
         self.journal.alert(format!("a file of the data directory is damaged, and {outcome}: {reason}"));
         self.damage.note(reason, if is_replaced { Fate::Replaced } else { Fate::Waiting });
     }
 
-    /// Records and reports a damaged file that the running node has tried to write again.
+    /// Records a damaged file that the running node has tried to rewrite, with the result of that attempt,
+    /// and alerts the operator.
     pub fn note_rewritten(&self, reason: String, written: Result<(), String>) {
         let Err(error) = written else { return self.note_damage(reason, true) };
         self.journal
@@ -101,38 +123,40 @@ impl Records {
         self.damage.note(reason, Fate::Unwritten);
     }
 
-    /// Returns the latest view of the Raft thread.
+    /// Returns the state that the Raft thread has last published.
     pub fn view(&self) -> Arc<View> {
         self.view.lock().clone()
     }
 
-    /// Returns what this server has found out about its cluster, if it is a spare.
+    /// Returns the leader and the servers that this server has found by polling. Returns `None` unless this
+    /// server is a spare.
     pub fn sighting(&self) -> Option<Arc<Sighting>> {
         self.sighting.lock().clone()
     }
 
-    /// Replaces the sighting.
+    /// Stores the result of a spare's latest poll.
     pub fn set_sighting(&self, sighting: Option<Sighting>) {
         *self.sighting.lock() = sighting.map(Arc::new);
     }
 
-    /// Notes that this server is about to stop, and must not be counted on.
+    /// Records that this server is about to stop. The server then refuses health checks, so that it is not
+    /// promoted.
     pub fn begin_leaving(&self) {
         *self.leaving_since.lock() = Some(Instant::now());
     }
 
-    /// Whether this server is about to stop. This ends by itself, because a program may go on after a
-    /// handover.
+    /// Whether this server is about to stop. The state expires after [`HANDOVER_WAIT_MS`], because the host
+    /// application may keep the node running after a handover.
     pub fn is_leaving(&self) -> bool {
         let longest = Duration::from_millis(HANDOVER_WAIT_MS);
         self.leaving_since.lock().is_some_and(|since| since.elapsed() < longest)
     }
 
-    /// Replaces the view.
+    /// Replaces the published state of the Raft thread.
     fn publish(&self, view: View) {
         let view = Arc::new(view);
         let before = std::mem::replace(&mut *self.view.lock(), view);
-        // The lock is free while the memory of the old view is released.
+        // Free the old view only after the lock has been released.
         drop(before);
     }
 }

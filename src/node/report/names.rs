@@ -1,9 +1,17 @@
-//! Names that clients have chosen, as texts for readers that accept only UTF-8.
+//! Converts names that clients have chosen, such as database names, to valid UTF-8 without making different
+//! names equal.
+//!
+//! A database name may be any sequence of bytes, but Prometheus and other readers of a node's status accept
+//! only UTF-8. `String::from_utf8_lossy` would turn all invalid bytes into the same character, so two
+//! databases could end up with the same name and the same metric labels. [`distinct`] instead writes each
+//! invalid byte as the replacement character U+FFFD followed by the byte's value in hexadecimal.
 
 use std::char::REPLACEMENT_CHARACTER;
 
-/// Converts a name so that different names stay different. Each byte that is not UTF-8, or belongs to a
-/// character that is not kept, becomes U+FFFD and two hexadecimal digits. So do the bytes of U+FFFD itself.
+/// Converts `name` to UTF-8 so that different names stay different.
+///
+/// Each byte that is not valid UTF-8, or belongs to a character for which `is_kept` is false, becomes U+FFFD
+/// followed by two hexadecimal digits. The bytes of a U+FFFD in `name` are escaped in the same way.
 pub fn distinct(name: &[u8], is_kept: impl Fn(char) -> bool) -> String {
     let escaped = |byte: &u8| format!("{REPLACEMENT_CHARACTER}{byte:02x}");
     let mut text = String::new();

@@ -1,5 +1,12 @@
-//! Readiness of a node: it hears a leader, has the data of its cluster and gives votes. So it can serve
-//! clients, and a rolling restart may go on with the next node.
+//! Decides whether a node is ready, for the HTTP check `/readyz` and for the status tables.
+//!
+//! A load balancer needs to know whether a node can serve clients. A rolling restart needs to know whether it
+//! may stop the next node without losing the quorum. A process that merely runs satisfies neither. So a node
+//! is ready only if it has recently heard from a leader, has applied nearly all committed entries, and does
+//! not withhold its vote, as it does after losing its data directory.
+//!
+//! A *spare* is a member that neither votes nor replicates the log, and only redirects clients. It is ready
+//! if it has recently found a leader by polling the other servers.
 
 use super::{Records, Sighting, View};
 use crate::config::{READY_LAG_MAX, READY_SILENCE_MS};
@@ -7,14 +14,15 @@ use crate::db::clock_ms;
 use crate::raft::{Arrears, Time};
 
 impl Records {
-    /// Returns why this server is not ready, if there is a reason other than a fault.
+    /// Returns why this server is not ready, or `None` if it is ready. The caller must check separately
+    /// whether the node has halted.
     pub fn why_not_ready(&self) -> Option<String> {
         obstacle(&self.view(), self.sighting().as_deref(), Time(clock_ms()))
     }
 }
 
 fn obstacle(view: &View, sighting: Option<&Sighting>, now: Time) -> Option<String> {
-    // A spare has no data that could be old. It only shows clients the way.
+    // A spare has no data that could be stale. It only needs to know a leader to which it can send clients.
     if let Some(Sighting { leader, at, .. }) = sighting {
         let is_led = leader.is_some() && now.0.saturating_sub(at.0) <= READY_SILENCE_MS;
         return (!is_led).then(|| "this server is a spare and finds no leader".into());
@@ -41,7 +49,7 @@ fn obstacle(view: &View, sighting: Option<&Sighting>, now: Time) -> Option<Strin
     Some(reason.into())
 }
 
-/// Says that there is no leader, with the cause if the view has one.
+/// Returns the text for a server that knows no leader, with the cause if `view` shows one.
 fn without_leader(view: &View) -> String {
     let text = "this server knows no leader";
     if !view.configuration.servers.is_empty() && !view.configuration.contains(view.own) {

@@ -1,5 +1,12 @@
-//! Connections of clients, for the tables `dqlite_connections` and `dqlite_blockers`. Each session writes to
-//! its own [`Activity`] without a lock, so that this costs a few nanoseconds for each request.
+//! Tracks what each client connection of a node is doing, so that operators can see it.
+//!
+//! The status table `dqlite_connections` lists every connection with its database, its program and its latest
+//! request. The table `dqlite_blockers` lists the transactions that keep other writers waiting. Both are
+//! computed from the list in [`Sessions`], where a *session* is the task that serves one connection.
+//!
+//! Tracking must not slow requests down. So each session has its own [`Activity`], and what changes with each
+//! request is stored there in atomic variables, which costs a few nanoseconds. The shared list is locked only
+//! when a connection opens or closes, and when somebody reads the list.
 
 use super::slow::printable;
 use crate::db::{Blocker, ClientName, Progress, RunningRequest, WatchedClient, WriteTransaction};
@@ -14,35 +21,36 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-/// Open sessions by their numbers, which grow and are never used again.
+/// The open sessions of a node, by session number. The numbers increase, and are never reused.
 #[derive(Default)]
 pub struct Sessions {
     open: Mutex<BTreeMap<u64, Arc<Activity>>>,
     count: AtomicU64,
 }
 
-/// Activity of a session. Only the session writes to it.
+/// Current state of one session. Only that session writes to it, and any thread may read it.
 pub struct Activity {
-    /// Address of the client, or an empty text for a Unix socket.
+    /// Address of the client, or an empty string for a Unix socket.
     pub address: String,
     /// Certificate of the client, if the connection is encrypted.
     pub certificate: Option<ShownCertificate>,
-    /// Memory of the session.
+    /// Account to which the session's memory is charged.
     pub account: OnceLock<Arc<Account>>,
-    /// Means to close its connection.
+    /// Handle with which another task can close the session's connection.
     pub socket: OnceLock<Weak<dyn WatchedClient>>,
-    /// Program that the client has named last.
+    /// Name and process id that the client has most recently sent.
     program: Mutex<Option<Program>>,
-    /// Write transactions of its SQL connection and of its page connection. It may have both.
+    /// Write transactions of the session's SQL connection and of its page connection, in this order. A
+    /// session may have both.
     transactions: Mutex<[Weak<WriteTransaction>; 2]>,
     since: Instant,
-    /// Name of the database that was last opened.
+    /// Name of the database that was opened last.
     database: Mutex<Bytes>,
-    /// Progress of the requests that use it.
+    /// Progress of the current request on that database.
     progress: Mutex<Option<Arc<Progress>>>,
-    /// Whether that database is open. It is closed when the leadership ends.
+    /// Whether that database is still open. It is closed when this node loses the leadership.
     has_database: AtomicBool,
-    /// Whether the client has used a database by its pages.
+    /// Whether the client has opened a database as a page client.
     uses_pages: AtomicBool,
     requests: AtomicU64,
     /// Time of the last request, in milliseconds after `since`.
@@ -52,16 +60,16 @@ pub struct Activity {
     write_lock_ns: Arc<AtomicU64>,
 }
 
-/// State of a session at one moment.
+/// Copy of a session's state at one moment.
 #[derive(Debug, PartialEq, Eq)]
 pub struct SessionState {
-    /// Open database.
+    /// Name of the open database, if there is one.
     pub database: Option<Bytes>,
     /// Whether the client is a page client.
     pub uses_pages: bool,
-    /// Time since the client has connected.
+    /// Time since the client connected.
     pub connected: Duration,
-    /// Number of requests.
+    /// Number of requests so far.
     pub requests: u64,
     /// Time since the last request arrived; `None` before the first one.
     pub last_request: Option<Duration>,
@@ -69,19 +77,19 @@ pub struct SessionState {
     pub is_busy: bool,
     /// Whether the client had an open transaction before the current request.
     pub is_in_transaction: bool,
-    /// Time for which its ended transactions have held the write lock.
+    /// Total time for which the session's finished transactions have held the write lock.
     pub write_lock: Duration,
 }
 
-/// Blocker with its session.
+/// A transaction that keeps other writers waiting, together with its session.
 pub struct SessionBlocker {
     /// Number of the session.
     pub number: u64,
-    /// Activity of the session.
+    /// State of the session.
     pub activity: Arc<Activity>,
-    /// Means to end the blocker.
+    /// Handle with which an operator's request can end the transaction.
     pub transaction: Arc<WriteTransaction>,
-    /// Facts about the blocker.
+    /// Id, database and age of the transaction.
     pub blocker: Blocker,
 }
 
@@ -95,7 +103,7 @@ impl fmt::Display for SessionBlocker {
     }
 }
 
-/// Session in the list, which is removed when this object is dropped.
+/// A session's entry in [`Sessions`]. Dropping this value removes the session from the list.
 pub struct Entry {
     sessions: Arc<Sessions>,
     number: u64,
@@ -118,7 +126,7 @@ impl Drop for Entry {
 }
 
 impl Sessions {
-    /// Adds the session of a client with this address and certificate.
+    /// Adds a session for a client with this address and certificate.
     pub fn begin(self: &Arc<Sessions>, address: String, certificate: Option<ShownCertificate>) -> Entry {
         let activity = Arc::new(Activity {
             address,
@@ -149,7 +157,8 @@ impl Sessions {
         self.open.lock().iter().map(|(number, activity)| (*number, activity.clone())).collect()
     }
 
-    /// Returns the transactions that keep other writers out. A database has at most one.
+    /// Returns the transactions that have kept other writers waiting for some time. Each database has at most
+    /// one.
     pub fn blockers(&self) -> Vec<SessionBlocker> {
         let mut blockers = Vec::new();
         for (number, activity) in self.all() {
@@ -164,7 +173,7 @@ impl Sessions {
 }
 
 impl Activity {
-    /// Notes that a request has arrived.
+    /// Records that a request has arrived.
     pub fn begin_request(&self, now: Instant) {
         let ms = now.saturating_duration_since(self.since).as_millis();
         self.last_request_ms.store(ms.try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
@@ -172,14 +181,14 @@ impl Activity {
         self.is_busy.store(true, Ordering::Relaxed);
     }
 
-    /// Notes that the session waits for a request.
+    /// Records that the session has finished a request and waits for the next.
     pub fn wait_for_request(&self, has_database: bool, is_in_transaction: bool) {
         self.is_busy.store(false, Ordering::Relaxed);
         self.has_database.store(has_database, Ordering::Relaxed);
         self.is_in_transaction.store(is_in_transaction, Ordering::Relaxed);
     }
 
-    /// Notes the program that the client names.
+    /// Records the program name and process id that the client has sent.
     pub fn set_program(&self, program: Program) {
         if self.program.lock().replace(program) != Some(program) {
             self.progress
@@ -189,23 +198,23 @@ impl Activity {
         }
     }
 
-    /// Returns that program.
+    /// Returns the program name and process id that the client has most recently sent.
     pub fn program(&self) -> Option<Program> {
         *self.program.lock()
     }
 
-    /// Describes the client, for an event.
+    /// Returns the client's address, certificate and program, for naming the client in an event.
     pub fn client(&self) -> ClientName {
         let certificate = self.certificate.as_ref().map(|certificate| certificate.names.join(","));
         ClientName { address: self.address.clone(), certificate, program: self.program() }
     }
 
-    /// Returns how many bytes of a pool the session holds.
+    /// Returns how many bytes of the memory pool `pool` the session holds.
     pub fn memory(&self, pool: Pool) -> u64 {
         self.account.get().map_or(0, |account| account.size(pool))
     }
 
-    /// Notes that the client has opened a database for SQL.
+    /// Records that the client has opened the database `name` for SQL.
     pub fn open_sql(&self, name: &Bytes, progress: &Arc<Progress>, transaction: &Arc<WriteTransaction>) {
         self.transactions.lock()[0] = Arc::downgrade(transaction);
         self.open_database(name, progress);
@@ -214,24 +223,24 @@ impl Activity {
     fn open_database(&self, name: &Bytes, progress: &Arc<Progress>) {
         progress.set_client(self.client(), &self.write_lock_ns);
         *self.progress.lock() = Some(progress.clone());
-        // The name is copied, because a slice would keep the whole request in memory.
+        // Copy the name, because a slice of the request would keep the whole request in memory.
         *self.database.lock() = Bytes::copy_from_slice(name);
         self.has_database.store(true, Ordering::Relaxed);
     }
 
-    /// Notes that the client has opened a database as a page client.
+    /// Records that the client has opened the database `name` as a page client.
     pub fn open_pages(&self, name: &Bytes, progress: &Arc<Progress>, transaction: &Arc<WriteTransaction>) {
         self.transactions.lock()[1] = Arc::downgrade(transaction);
         self.uses_pages.store(true, Ordering::Relaxed);
         self.open_database(name, progress);
     }
 
-    /// Returns the request that uses a database, if there is one.
+    /// Returns the request that the session is executing on its database, if any.
     pub fn running(&self) -> Option<RunningRequest> {
         self.progress.lock().clone()?.running()
     }
 
-    /// Returns the state of the session.
+    /// Returns a copy of the session's current state.
     pub fn state(&self) -> SessionState {
         let connected = self.since.elapsed();
         let requests = self.requests.load(Ordering::Relaxed);

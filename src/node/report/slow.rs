@@ -1,4 +1,9 @@
-//! Reports of slow requests in the log and in the table `dqlite_events`.
+//! Reports slow client requests in the log and in the status table `dqlite_events`.
+//!
+//! A report says where the request has spent its time, for example waiting for other writers, in SQLite or in
+//! the commit. If the disk is slow, every request is slow, and reporting each of them would flood the log and
+//! push all other events out of the table. So the first slow request is reported at once. After that, only
+//! the slowest request of each 10 s interval is reported, together with the number of other slow requests.
 
 use super::Records;
 use crate::db::{RunningRequest, Stage};
@@ -6,15 +11,15 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Shortest time between two such reports, in milliseconds.
+/// Shortest interval between two reports of slow requests, in milliseconds.
 const SLOW_REQUEST_REPORT_MS: u64 = 10_000;
 
-/// Reporter of slow requests. It reports the first one at once, and then the slowest of each
-/// [`SLOW_REQUEST_REPORT_MS`]: if the disk is slow, all requests are, and would drive every other event out
-/// of the table.
+/// Rate-limited reporter of slow requests. It reports the first request at once, and then the slowest request
+/// of each [`SLOW_REQUEST_REPORT_MS`].
 pub struct SlowRequests {
     records: Arc<Records>,
-    /// Requests since the last report, while an interval runs.
+    /// The slow requests since the last report. `None` while no interval is running, so that the next slow
+    /// request is reported at once.
     interval: Mutex<Option<Interval>>,
 }
 
@@ -30,7 +35,7 @@ impl SlowRequests {
         Arc::new(SlowRequests { records, interval: Mutex::default() })
     }
 
-    /// Reports a request that has ended.
+    /// Reports a slow request that has finished, or counts it for the current interval.
     pub fn report(self: &Arc<Self>, request: RunningRequest) {
         let mut interval = self.interval.lock();
         if let Some(Interval { slowest, count }) = &mut *interval {
@@ -38,7 +43,7 @@ impl SlowRequests {
             *slowest = slowest.take().into_iter().chain([request]).max_by_key(own_time);
             return;
         }
-        // Without a runtime, the node is stopping.
+        // If there is no runtime, the node is stopping, and no interval is needed.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             *interval = Some(Interval::default());
             runtime.spawn(self.clone().report_intervals());
@@ -47,7 +52,7 @@ impl SlowRequests {
         self.records.journal.warn(describe(&request));
     }
 
-    /// Reports the slowest request of each interval, until one has none.
+    /// Reports the slowest request of each interval, until an interval has no slow request.
     async fn report_intervals(self: Arc<Self>) {
         loop {
             tokio::time::sleep(Duration::from_millis(SLOW_REQUEST_REPORT_MS)).await;
@@ -64,7 +69,7 @@ impl SlowRequests {
     }
 }
 
-/// Returns the time of a request without that in which its client did not read.
+/// Returns the duration of a request, without the time spent waiting for the client to read the response.
 fn own_time(request: &RunningRequest) -> Duration {
     request.running.saturating_sub(request.spent[Stage::Client as usize])
 }
@@ -92,8 +97,8 @@ fn describe(request: &RunningRequest) -> String {
     if request.sql.is_empty() { text } else { format!("{text}: {}", printable(&request.sql)) }
 }
 
-/// Returns a text of a client as a part of a line. Control characters could forge lines of the log, or change
-/// the terminal that shows it.
+/// Converts a client's text for use in a log line, by replacing control characters with spaces. Control
+/// characters could forge further log lines, or manipulate the terminal that shows the log.
 pub(super) fn printable(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text);
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()

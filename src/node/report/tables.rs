@@ -1,4 +1,13 @@
-//! Tables of the report. docs/status.md describes them.
+//! Defines the read-only status tables through which a node describes itself, such as `dqlite_status`,
+//! `dqlite_servers` and `dqlite_connections`.
+//!
+//! The tables store nothing. Each has a list of columns, and a function that computes the rows from the
+//! node's current state whenever a client reads the table. On the leader, clients query the tables with SQL.
+//! Other servers normally execute no SQL, so a client can also fetch a whole table from any server with an
+//! extension of the protocol request CLUSTER, whose response [`answer`] encodes. The Prometheus metrics are
+//! derived from the same tables.
+//!
+//! `docs/status.md` describes every column.
 
 use super::Records;
 use super::explanation::{Explanation, Facts};
@@ -23,28 +32,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Parts of a node from which its tables are computed.
+/// The parts of a node from which its status tables are computed.
 #[derive(Clone)]
 pub struct Sources {
-    /// Time of the start.
+    /// Time at which the node started.
     pub started: Instant,
-    /// Data that the threads of the node record.
+    /// Facts that the threads of the node have recorded.
     pub records: Arc<Records>,
-    /// Configuration and leader.
+    /// Configuration, leader and id of the cluster.
     pub membership: Arc<Membership>,
-    /// Ids of the newest transactions. Its databases must be taken from `vfs`.
+    /// Supplies the applied index and the ids of recent transactions. The databases must be read through
+    /// `registry.vfs()`, because a table is computed while an SQLite connection is locked, and the registry's
+    /// own lock must not be taken then.
     pub registry: Arc<Registry>,
-    /// Numbers of the commits of page clients.
+    /// Counters of the commits of page clients.
     pub page_commits: Arc<PageCommits>,
-    /// Space on the disk.
+    /// Whether the disk is nearly full.
     pub disk_space: Arc<DiskSpace>,
-    /// Durations of requests and their stages.
+    /// Durations of requests and of their stages.
     pub latency: Arc<Latency>,
     /// Settings that can change while the node runs.
     pub timeouts: Arc<Timeouts>,
-    /// Figures about read leases.
+    /// Counters about read leases.
     pub leases: Arc<LeaseFigures>,
-    /// Fault that has stopped the node.
+    /// Holds the reason why the node has halted, if it has.
     pub fence: Arc<Fence>,
 }
 
@@ -216,7 +227,7 @@ const LATENCY: &[(&str, &str)] = &[
 const DIGESTS: &[(&str, &str)] =
     &[("database", "TEXT"), ("first_index", "INTEGER"), ("last_index", "INTEGER"), ("digest", "TEXT")];
 
-/// Returns the tables of a node, in the order of [`STATUS_TABLES`].
+/// Creates the status tables of a node, in the order of [`STATUS_TABLES`].
 pub fn tables(sources: &Sources) -> Vec<Arc<Table>> {
     type Compute = fn(&Sources) -> Rows;
     let contents: [(_, Compute); STATUS_TABLES.len()] = [
@@ -242,7 +253,7 @@ fn milliseconds(duration: Duration) -> Cell {
     Cell::Integer(duration.as_millis().try_into().unwrap_or(i64::MAX))
 }
 
-/// Returns the milliseconds until a time; 0 if it has passed.
+/// Returns the number of milliseconds until the time `until`, or 0 if that time has passed.
 fn remaining(until: SystemTime) -> Cell {
     milliseconds(until.duration_since(SystemTime::now()).unwrap_or_default())
 }
@@ -260,7 +271,7 @@ fn text_or_null(text: &[u8]) -> Cell {
     if text.is_empty() { Cell::Null } else { Cell::Text(text.into()) }
 }
 
-/// Returns the columns `certificate`, `program` and `pid`.
+/// Returns the cells of the columns `certificate`, `program` and `pid` for one session.
 fn identity(activity: &Activity) -> [Cell; 3] {
     let names = activity.certificate.as_ref().map(|certificate| certificate.names.join(","));
     let program = activity.program();
@@ -271,12 +282,14 @@ fn identity(activity: &Activity) -> [Cell; 3] {
     ]
 }
 
-/// Converts the id of a server. One that exceeds SQLite's integers is a text, because it would be negative.
+/// Converts a server id to a cell. An id above `i64::MAX` becomes text, because it would be negative as an
+/// SQLite integer.
 fn id_cell(id: ServerId) -> Cell {
     i64::try_from(id.0).map_or_else(|_| id.to_string().into(), Cell::Integer)
 }
 
-/// Returns the servers of the cluster and their leader. The log of a spare does not have them.
+/// Returns the servers of the cluster and their leader. A spare receives no log, so it uses the result of
+/// polling the other servers.
 fn cluster(sources: &Sources) -> (Vec<Server>, Option<Peer>) {
     match sources.records.sighting() {
         Some(sighting) => (sighting.servers.clone(), sighting.leader.clone()),
@@ -284,8 +297,10 @@ fn cluster(sources: &Sources) -> (Vec<Server>, Option<Peer>) {
     }
 }
 
-/// Returns an applied index that includes every commit which this node has acknowledged. The view alone may
-/// be older, and a client that notes the index after its commit would get a state without that.
+/// Returns an applied index that covers every commit which this node has acknowledged to a client.
+///
+/// The published view of the Raft thread is not enough, because it may be older. A client that reads the
+/// index after its own commit would then get an index from before that commit.
 fn applied_index(records: &Records, registry: &Registry) -> u64 {
     records.view().applied_index.0.max(registry.applied())
 }
@@ -464,8 +479,8 @@ fn blockers(sources: &Sources) -> Rows {
     sources.records.sessions.blockers().into_iter().map(row).collect()
 }
 
-/// Returns the committed sizes. Reads them from the VFS, because the lock of the registry must not be taken
-/// while a connection is locked.
+/// Returns the rows of `dqlite_databases`, with the committed sizes. The databases are read from the VFS,
+/// because the registry's lock must not be taken while an SQLite connection is locked.
 fn databases(sources: &Sources) -> Rows {
     let bytes = |pages: u32| Cell::from(u64::from(pages) * PAGE_SIZE as u64);
     let databases = sources.registry.vfs().databases();
@@ -546,7 +561,7 @@ fn totals(sources: &Sources) -> Rows {
     all.filter(|totals| !is_lock_database(&totals.subject.database)).map(row).collect()
 }
 
-/// Returns the measured stages with their names.
+/// Returns the latency histogram of each measured stage of a request, with the stage's name.
 pub fn stages(latency: &Latency) -> Vec<(&'static str, &Histogram)> {
     let of_requests = Stage::ALL.into_iter().map(Stage::name).zip(&latency.stages);
     let mut stages: Vec<_> = [("request", &latency.request)].into_iter().chain(of_requests).collect();
@@ -573,9 +588,9 @@ fn latency(sources: &Sources) -> Rows {
     stages(&sources.latency).into_iter().map(row).collect()
 }
 
-/// Returns the content of the table `dqlite_digests`.
+/// Returns the rows of the table `dqlite_digests`.
 pub fn digest_rows(records: &Records, registry: &Registry) -> Rows {
-    // Must be read before the digests. Later entries may change a database at any moment.
+    // The index must be read before the digests, because later entries may change a database at any moment.
     let applied = applied_index(records, registry);
     let mut rows = Rows::new();
     for database in registry.vfs().databases() {
@@ -591,7 +606,7 @@ pub fn digest_rows(records: &Records, registry: &Registry) -> Rows {
     rows
 }
 
-/// Appends the content of a table to `out`, as the response to CLUSTER.
+/// Appends the rows of `table` to `out`, as the response to a CLUSTER request for that table.
 pub fn answer(table: &Table, out: &mut BytesMut) -> Result<(), Failure> {
     let convert = |row: Vec<Cell>| table.columns().zip(row).map(for_programs).collect::<Vec<_>>();
     let mut rows = table.rows().into_iter().map(convert).peekable();
@@ -615,8 +630,8 @@ pub fn answer(table: &Table, out: &mut BytesMut) -> Result<(), Failure> {
     }
 }
 
-/// Converts the cell of a column for the response to CLUSTER, whose readers expect the 64 bits of an id as an
-/// integer, and texts in UTF-8.
+/// Converts a cell for the response to CLUSTER. Readers of that response expect a server id as a 64-bit
+/// integer, even above `i64::MAX`, and expect all text to be valid UTF-8.
 fn for_programs((column, cell): (&str, Cell)) -> Cell {
     let Cell::Text(text) = cell else { return cell };
     let text = distinct(&text, |_| true);

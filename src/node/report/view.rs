@@ -1,4 +1,11 @@
-//! State of the Raft thread at one moment, as other threads see it.
+//! Defines the copy of a node's Raft state that other threads can read.
+//!
+//! The Raft state belongs to one thread and has no locks, so other threads cannot look at it, and asking that
+//! thread could mean waiting. The Raft thread therefore publishes a [`View`] from time to time, from which
+//! the status tables and the readiness check are computed. A view may be up to half a second old.
+//!
+//! A *spare*, a member that neither votes nor replicates the log, gets no Raft messages, so its view says
+//! little. A spare polls the other servers instead, and stores the result as a [`Sighting`].
 
 use super::elections::Elections;
 use crate::raft::{
@@ -8,12 +15,12 @@ use crate::raft::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// State of the Raft thread at one moment.
+/// Copy of the Raft thread's state at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct View {
     /// Id of this server.
     pub own: ServerId,
-    /// Raft state.
+    /// Whether this server is a follower, a candidate or the leader.
     pub state: ServerState,
     /// Current term.
     pub term: Term,
@@ -27,55 +34,59 @@ pub struct View {
     pub stored_index: Index,
     /// Highest index known to be committed.
     pub commit_index: Index,
-    /// Highest index that the leader has told this server to be committed. The log may lack that entry.
+    /// Highest commit index that the leader has sent. This server's log may not have that entry yet.
     pub leader_commit: Index,
-    /// Highest index that is in the databases.
+    /// Highest index that is applied to the databases.
     pub applied_index: Index,
     /// Last index of the newest snapshot.
     pub snapshot_index: Index,
-    /// Whether this server hands the leadership over.
+    /// Whether this server is transferring its leadership.
     pub is_transferring: bool,
-    /// Replication to the other servers, if this server is the leader.
+    /// Progress of the replication to each other server. Empty unless this server is the leader.
     pub replication: Vec<Replication>,
-    /// Time at which this leader has applied the oldest entry that a server lacks.
+    /// For each lagging server, the time at which this leader applied the oldest entry that the server lacks.
     pub behind_since: BTreeMap<ServerId, Time>,
-    /// Addresses that servers claim to have, if the configuration has different ones.
+    /// The address that a server states as its own, for each server whose address in the configuration is
+    /// different.
     pub moved: BTreeMap<ServerId, String>,
-    /// Time of the last message from each server.
+    /// Time at which the last message from each server arrived.
     pub heard: BTreeMap<ServerId, Time>,
-    /// Time since when no leader is known. Has no meaning while there is one.
+    /// Time since which no leader has been known. Meaningless while there is a leader.
     pub leaderless_since: Time,
-    /// Latest time at which the thread continued after a pause, and the length of the pause in milliseconds.
+    /// The latest pause of the whole process: the time at which the Raft thread resumed, and the length of
+    /// the pause in milliseconds.
     pub paused: Option<(Time, u64)>,
-    /// Reason why the cluster cannot count on this server.
+    /// Reason why this server is not yet a fully usable member, for example because it is still catching up.
     pub arrears: Option<Arrears>,
-    /// Reason why this server does not ask for votes.
+    /// Reason why this server does not campaign.
     pub campaign_obstacle: Option<CampaignObstacle>,
-    /// Time at which this server asks for votes again.
+    /// Time of this server's next campaign, while there is no leader.
     pub next_campaign: Option<Time>,
-    /// Time after which followers doubt a silent leader, in milliseconds.
+    /// Election timeout in milliseconds.
     pub election_timeout_ms: u64,
-    /// Latest requests for votes.
+    /// The latest vote requests and replies.
     pub elections: Elections,
-    /// Reasons why there are no connections to some servers.
+    /// For each server to which this server has no connection, the reason. Updated only while there is no
+    /// leader.
     pub unreachable: BTreeMap<ServerId, String>,
-    /// Whether writes are refused for lack of space.
+    /// Whether writes are refused for lack of disk space.
     pub is_disk_full: bool,
 }
 
-/// State of the cluster of a spare, which has asked the other servers for it.
+/// The leader and the servers of the cluster, as a spare has found them by polling.
 #[derive(Debug, Clone)]
 pub struct Sighting {
-    /// Leader, or `None` if the last look has found none.
+    /// The leader, or `None` if the latest poll has found none.
     pub leader: Option<Peer>,
-    /// Servers of the cluster, as the last leader has listed them.
+    /// Servers of the cluster, as listed by the last leader that was found.
     pub servers: Vec<Server>,
-    /// Time of that list.
+    /// Time at which that list was received.
     pub at: Time,
 }
 
 impl View {
-    /// Whether the server gives no votes because its directory is new, damaged or replaced.
+    /// Whether this server has amnesia: it does not vote, because its data directory is new, damaged or
+    /// replaced.
     pub fn has_amnesia(&self) -> bool {
         match self.leader {
             Some(_) => self.arrears == Some(Arrears::Amnesia),
@@ -83,8 +94,9 @@ impl View {
         }
     }
 
-    /// Whether this server leads, or has a message of its leader that is at most `silence_ms` old. A stand-by
-    /// never asks for votes, so it keeps a leader that is gone.
+    /// Whether this server is the leader, or has received a message from its leader within the last
+    /// `silence_ms`. Checking `leader` alone is not enough, because a stand-by never campaigns, and so keeps
+    /// a leader that is long gone.
     pub fn hears_leader(&self, now: Time, silence_ms: u64) -> bool {
         let heard = |leader| self.heard.get(&leader).map_or(0, |heard| heard.0);
         self.leader

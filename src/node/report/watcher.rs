@@ -1,9 +1,19 @@
-//! Part of the Raft thread that publishes its state for the report of the node.
+//! Publishes a copy of the Raft thread's state, from which other threads compute a node's status tables and
+//! readiness.
 //!
-//! The thread publishes before it waits for the next event: at once after a change of its role, its readiness
-//! or its snapshot, and otherwise at most every [`VIEW_INTERVAL_MS`]. If the last events came too early for
-//! that, a timer wakes the thread after [`VIEW_DELAY_MS`]. So the view is never older than that, and an idle
-//! thread sleeps.
+//! Only the Raft thread may read the Raft state, and copying that state after every event would be too
+//! expensive. So the Raft thread calls [`Watcher::refresh`] before it waits for its next event, and that
+//! method decides whether to publish a new [`View`]:
+//!
+//! * It publishes at once after an important change, such as a new leader, a new configuration, a change of
+//!   readiness or a new snapshot.
+//! * Otherwise it publishes at most every 100 ms ([`VIEW_INTERVAL_MS`]).
+//! * If an update was skipped, a timer wakes the thread within 500 ms ([`VIEW_DELAY_MS`]) to publish it.
+//!
+//! So a view is never more than 500 ms out of date, and an idle thread is not woken at all.
+//!
+//! The watcher also records facts that Raft itself does not keep, such as when each server was last heard,
+//! and writes notable events to the node's list of recent events.
 
 use super::explanation::Facts;
 use super::{Records, View, events};
@@ -18,46 +28,51 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Sleep;
 
-/// Shortest time between two publications of the Raft thread's state for operators, in milliseconds.
+/// Shortest interval between two routine publications of the view, in milliseconds.
 const VIEW_INTERVAL_MS: u64 = 100;
-/// Longest delay of such a publication after an event, in milliseconds. It is long, so that an idle server is
-/// seldom woken for it.
+/// Longest delay between an event and the publication of its effects, in milliseconds. The delay is long, so
+/// that a nearly idle server is seldom woken just to publish.
 const VIEW_DELAY_MS: u64 = 500;
-/// Time without a leader after which a server logs the reasons, in milliseconds. Elections take less.
+/// Time without a leader after which a server logs an explanation, in milliseconds. A normal election takes
+/// less.
 const LEADERLESS_LOGGED_MS: u64 = 10_000;
-/// Delay of the Raft thread that is reported as a pause of the process, in milliseconds.
+/// Lateness of the Raft thread from which a pause of the whole process is reported, in milliseconds.
 const PAUSE_NOTED_MS: u64 = 2000;
-/// Shortest time between two such reports, in milliseconds.
+/// Shortest interval between two reports of a slow disk, in milliseconds.
 const SLOW_DISK_REPORT_MS: u64 = 60_000;
 
-/// State of the Raft thread that the core does not have, and the publication of both.
+/// Collects the facts that the Raft core does not keep, and publishes them together with the core's state.
+/// The Raft thread owns this value.
 #[derive(Default)]
 pub struct Watcher {
     records: Arc<Records>,
-    /// Next view to be published. The events update it; the rest is copied from the core.
+    /// The next view to publish. Events update some of its fields, and the other fields are copied from the
+    /// Raft core at publication.
     view: View,
     now: Time,
     published_at: Time,
     /// Whether the next publication must not be delayed.
     is_urgent: bool,
-    /// Whether the log has the explanation why there is no leader.
+    /// Whether the explanation for the current lack of a leader has been logged.
     is_explained: bool,
     /// Time until which no further slow write is reported.
     slow_disk_quiet_until: Option<Time>,
-    /// Time at which the core must be called.
+    /// Deadline by which the Raft core expects its next tick. Missing it by far reveals a pause of the
+    /// process.
     core_deadline: Option<Time>,
-    /// Timer for a delayed publication. It continues while other events arrive, because setting a timer for
-    /// each of them would cost more than everything else here.
+    /// Timer for a delayed publication. It keeps running while other events arrive, because setting a timer
+    /// for each event would cost more than all other work of the watcher.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Watcher {
-    /// Creates the watcher, which publishes in `records`.
+    /// Creates a watcher that publishes to `records`.
     pub fn new(records: Arc<Records>) -> Watcher {
         Watcher { records, ..Watcher::default() }
     }
 
-    /// Must be called before an event is handled. Notes whether the thread should have run much earlier.
+    /// Records the time of an event, and reports a pause of the process if the Raft core's deadline passed
+    /// long ago. Must be called before each event is handled.
     pub fn begin_event(&mut self, now: Time) {
         self.now = now;
         let late_ms = self.core_deadline.take().map_or(0, |deadline| now.0.saturating_sub(deadline.0));
@@ -71,14 +86,16 @@ impl Watcher {
         }
     }
 
-    /// Notes that the core is not called in time on purpose.
+    /// Forgets the Raft core's deadline, because the caller skips it on purpose. Missing the deadline is then
+    /// not reported as a pause.
     pub fn forget_deadline(&mut self) {
         self.core_deadline = None;
     }
 
-    /// Notes a new connection of another server. Strangers are not noted, because they could fill the
-    /// journal. The address is that of the configuration, because the other side can claim a new one each
-    /// time.
+    /// Records a new connection from another server.
+    ///
+    /// Servers outside the configuration are ignored, because they could flood the journal. The event names
+    /// the address from the configuration, because the other side could state a new address each time.
     pub fn connected(&mut self, peer: &Peer) {
         let Some(Server { id, address, .. }) = self.view.configuration.get(peer.id) else { return };
         self.records.journal.info(format!("server {id} at {address} has connected to this one"));
@@ -90,56 +107,58 @@ impl Watcher {
         }
     }
 
-    /// Notes that another server has no connection to this one any more.
+    /// Records that the last connection from the server `id` has closed.
     pub fn disconnected(&mut self, id: ServerId) {
         if self.view.configuration.contains(id) {
             self.records.journal.info(format!("server {id} has disconnected"));
         }
     }
 
-    /// Notes a message of another server before the core handles it.
+    /// Records a message from another server. Must be called before the Raft core handles the message.
     pub fn received(&mut self, from: ServerId, message: &Message, now: Time) {
         let heard = &mut self.view.heard;
         let members = &self.view.configuration;
-        // Strangers can use any number of ids.
+        // Limit the entries for senders outside the configuration, because they can use any number of ids.
         if members.contains(from) || heard.contains_key(&from) || heard.len() < PEERS_MAX {
             heard.insert(from, now);
         }
-        // The first message of a leader arrives before this server follows it.
+        // Accept the commit index also while no leader is known, because a leader's first message arrives
+        // before this server follows that leader.
         if let Message::AppendEntries(append) = message {
             if self.view.leader.is_none_or(|leader| leader == from) {
                 self.view.leader_commit = append.leader_commit;
             }
         }
-        // A snapshot ends the whole lag of a follower at once, which is ready from then on.
+        // A snapshot removes the whole lag of a follower at once, and the follower is then ready. So publish
+        // the follower's reply without delay.
         let may_jump = |one: &Replication| one.transfer == Some(CatchUp::Snapshot) || one.match_index.0 == 0;
         self.is_urgent |= self.view.replication.iter().any(|one| one.id == from && may_jump(one));
         self.view.elections.received(from, message);
     }
 
-    /// Adds a line to the events and the log.
+    /// Logs an informational event, and adds it to the journal.
     pub fn info(&self, text: String) {
         self.records.journal.info(text);
     }
 
-    /// Adds a warning to the events and the log.
+    /// Logs a warning, and adds it to the journal.
     pub fn warn(&self, text: String) {
         self.records.journal.warn(text);
     }
 
-    /// Does the same for a warning that must be seen even without a log.
+    /// Adds a warning to the journal, and shows it even if logging is off.
     pub fn alert(&self, text: String) {
         self.records.journal.alert(text);
     }
 
-    /// Notes why the messages of a server cannot be used.
+    /// Records why the messages of the server `from` cannot be used.
     pub fn refused(&mut self, from: ServerId, problem: String) {
         if self.view.configuration.contains(from) {
             self.view.elections.note_problem(from, problem);
         }
     }
 
-    /// Notes an output of the core.
+    /// Updates the view and the journal for one output of the Raft core.
     #[inline]
     pub fn observe(&mut self, core: &Raft, output: &Output) {
         events::note_output(&self.records.journal, output);
@@ -176,7 +195,7 @@ impl Watcher {
         }
     }
 
-    /// Notes a report of the store.
+    /// Updates the view, the journal and the list of damaged files for one event of the store.
     pub fn observe_store(&mut self, event: &store::Event) {
         events::note_store(&self.records.journal, event);
         match event {
@@ -193,7 +212,8 @@ impl Watcher {
         }
     }
 
-    /// Notes a slow write to the log. Reports the first one, and then at most one in [`SLOW_DISK_REPORT_MS`].
+    /// Handles a slow write to the log. Reports the first such write, and then at most one every
+    /// [`SLOW_DISK_REPORT_MS`].
     pub fn observe_slow_write(&mut self, took_ms: u64, now: Time) {
         if self.slow_disk_quiet_until.is_none_or(|end| now >= end) {
             self.slow_disk_quiet_until = Some(Time(now.0 + SLOW_DISK_REPORT_MS));
@@ -203,12 +223,13 @@ impl Watcher {
         }
     }
 
-    /// Publishes the state if it is time. Must be called before the thread waits for an event, and
-    /// [`Watcher::delayed`] must be awaited together with the event.
+    /// Publishes the view if that is due, and otherwise starts the timer. Must be called before the Raft
+    /// thread waits for an event. The thread must then wait for [`Watcher::delayed`] too.
     pub fn refresh(&mut self, core: &Raft, now: Time, peers: &Peers, log: &LogSource) {
         self.core_deadline = core.deadline();
         self.is_urgent |= self.view.arrears != core.arrears();
-        // A backup takes a missing entry after the snapshot for a sign of another history.
+        // Publish a new snapshot index at once. If the log lacks an entry after the published snapshot index,
+        // a backup client concludes that the cluster has another history.
         self.is_urgent |= self.view.snapshot_index != core.status().snapshot_index;
         if self.is_urgent || now.0 >= self.published_at.0 + VIEW_INTERVAL_MS {
             if self.view.leaderless_since == Time(0) {
@@ -227,7 +248,7 @@ impl Watcher {
         }
     }
 
-    /// Lets [`Watcher::delayed`] return within [`VIEW_DELAY_MS`].
+    /// Makes [`Watcher::delayed`] return within [`VIEW_DELAY_MS`].
     pub fn wake_soon(&mut self) {
         self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(Duration::from_millis(VIEW_DELAY_MS))));
     }
@@ -253,7 +274,8 @@ impl Watcher {
         view.next_campaign = view.leader.is_none().then(|| core.deadline()).flatten();
     }
 
-    /// Logs why there is no leader, once until there is one.
+    /// Logs why there is no leader, once there has been none for `LEADERLESS_LOGGED_MS`. Logs only once for
+    /// each period without a leader.
     fn explain_once(&mut self, now: Time) {
         let leaderless_ms = now.0.saturating_sub(self.view.leaderless_since.0);
         let is_member = !self.view.configuration.servers.is_empty();
@@ -261,7 +283,8 @@ impl Watcher {
             return;
         }
         if leaderless_ms < LEADERLESS_LOGGED_MS {
-            // A server that is no voter gets no further event while there is no leader.
+            // Arrange to be called again, because a server that is not a voter gets no further events while
+            // there is no leader.
             return self.wake_soon();
         }
         self.is_explained = true;
@@ -271,7 +294,7 @@ impl Watcher {
         }
     }
 
-    /// Waits until a delayed publication is due. May be cancelled.
+    /// Waits until a delayed publication is due. This method is cancel safe.
     pub async fn delayed(&mut self) {
         match &mut self.timer {
             Some(timer) => timer.await,

@@ -1,54 +1,66 @@
-//! Busy polling: decides whether a session polls its socket for the next request, or sleeps until it arrives.
+//! Decides whether the task that serves a client connection (a *session*) spins on its socket while it waits
+//! for the next request, or sleeps.
 //!
-//! Waking a sleeping processor takes about 50 us, especially on virtual machines. This is as long as the rest
-//! of a point read. While a single client sends one request after the other, polling makes a read faster by a
-//! third or more on an idle machine. On a busy machine it only takes processor time from the client. So a
-//! session tries polling from time to time, and continues as long as the median time between requests is
-//! shorter by at least a tenth.
+//! Waking a sleeping processor takes about 50 µs, especially on a virtual machine. That is as long as all the
+//! other work for reading one row. If a single client sends one request after another to an otherwise idle
+//! machine, polling the socket makes each read faster by a third or more. But on a busy machine, polling only
+//! takes processor time away from the client.
+//!
+//! A session cannot know in advance which case applies, so it measures. It computes the median time between
+//! requests over windows of 32 requests. From time to time it tries polling, and it keeps polling as long as
+//! the median is at least a tenth shorter than it was while sleeping.
 //!
 //! ```text
-//!               one active client, short median, and the pause has ended
-//!   sleeping ───────────────────────────────────────────────────────────▶ polling
-//!      ▲                not clearly faster, or other clients are active      │
-//!      └─────────────────────────────────────────────────────────────────────┘
+//!            no other client is active, requests come quickly, and a trial is due
+//!   sleeping ───────────────────────────────────────────────────────────────────▶ polling
+//!      ▲               not clearly faster, or other clients are active               │
+//!      └─────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! A session also polls while other writers wait for its transaction, because its round trips then limit the
-//! throughput of the database. It pauses if its client is too far away for that.
+//! For example, a session measures a median of 100 µs while it sleeps, and tries polling after four windows.
+//! If the median drops to 65 µs, the session polls for 64 windows, and then sleeps for one window to measure
+//! again. If the median is 95 µs instead, the session sleeps again at once. Each further failed trial doubles
+//! the pause before the next trial, up to 1024 windows.
+//!
+//! A session also polls while other writers wait for its open transaction, because its round trips then limit
+//! the throughput of the whole database. It suspends that polling if its client is too far away for a poll to
+//! succeed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// Longest median time between requests for which polling is tried, in microseconds. With longer times there
-/// is too little to gain.
+/// Longest median time between requests for which polling is tried, in microseconds. With longer times, the
+/// gain is too small.
 const POLLED_MEDIAN_MAX_US: u64 = 400;
-/// Number of measuring windows after which polling is compared with sleeping again.
+/// Number of windows of polling after which the session measures sleeping again.
 const POLLING_WINDOWS: u32 = 64;
-/// Number of windows without polling before the first trial.
+/// Number of windows without polling before the first trial, and after the first failed trial.
 const POLLING_PAUSE_WINDOWS_MIN: u32 = 4;
-/// Largest number of windows without polling, reached after trials that failed.
+/// Largest number of windows between two trials, which is reached after repeated failures.
 const POLLING_PAUSE_WINDOWS_MAX: u32 = 1024;
 
-/// Number of polls in a row that must fail before a transaction sleeps between its requests.
+/// Number of consecutive unsuccessful polls after which a transaction that blocks other writers stops
+/// polling.
 const TRANSACTION_MISSES_MAX: u32 = 4;
-/// Number of requests for which it then sleeps before the next poll.
+/// Such a transaction then polls again only once in this number of requests.
 const TRANSACTION_PAUSE_REQUESTS: u32 = 64;
 
 /// Number of requests in a measuring window.
 const WINDOW: usize = 32;
 
-/// Number of requests that all sessions of a node have served. Each session adds whole windows.
+/// Number of requests that all sessions of a node have served, from which a session learns whether other
+/// clients are active. Each session adds only whole windows.
 #[derive(Debug, Clone, Default)]
 pub struct RequestCounter(Arc<AtomicU64>);
 
-/// Measurements of one session, and the decision based on them.
+/// One session's measurements, and its current decision whether to poll.
 #[derive(Debug, Default)]
 pub struct BusyPolling {
     served: RequestCounter,
-    /// Number of requests that other sessions had served at the start of the window.
+    /// Number of requests that other sessions had served when the current window began.
     served_by_others: u64,
-    /// Number of requests that this session has served.
+    /// Number of requests that this session has added to `served`.
     served_here: u64,
     is_active: bool,
     /// Whether no other session has completed a window during the last window of this session.
@@ -56,14 +68,14 @@ pub struct BusyPolling {
     last_request: Option<Instant>,
     /// Times between the requests of the current window, in microseconds.
     times_us: Vec<u32>,
-    /// Median time between requests in the last window without polling, in microseconds. The median ignores
-    /// single writes among reads.
+    /// Median time between requests in the last window without polling, in microseconds. Unlike a mean, the
+    /// median is not distorted by an occasional write among reads.
     sleeping_us: u64,
-    /// Number of windows until the next trial, or, while polling, until the next comparison with sleeping.
+    /// Number of windows until the next trial or, while polling, until sleeping is measured again.
     windows_left: u32,
-    /// Number of windows without polling after a trial that fails. Doubles with each of them.
+    /// Number of windows without polling after the next failed trial. Doubles with each failure.
     pause_windows: u32,
-    /// Number of requests that have blocked other writers since a poll last found one.
+    /// Number of waits in a blocking transaction since a poll last found a request.
     transaction_misses: u32,
 }
 
@@ -83,8 +95,8 @@ impl BusyPolling {
         self.is_active
     }
 
-    /// Calls `poll` if that is promising for a transaction that blocks other writers. `poll` returns whether
-    /// the next request has arrived.
+    /// Calls `poll` for a transaction that blocks other writers, unless recent polls have failed. `poll` must
+    /// return whether the next request has arrived.
     pub fn poll_in_transaction(&mut self, poll: impl FnOnce() -> bool) {
         let misses = self.transaction_misses;
         let polls = misses < TRANSACTION_MISSES_MAX || misses % TRANSACTION_PAUSE_REQUESTS == 0;
@@ -96,7 +108,7 @@ impl BusyPolling {
         self.is_alone
     }
 
-    /// Records the arrival of a request. Must be called for each of them.
+    /// Records the arrival of a request. Must be called for every request.
     pub fn note_request(&mut self, now: Instant) {
         let Some(last) = self.last_request.replace(now) else { return };
         self.times_us.push(u32::try_from(now.duration_since(last).as_micros()).unwrap_or(u32::MAX));
@@ -109,7 +121,8 @@ impl BusyPolling {
         }
     }
 
-    /// Ends the window in the counter. Returns whether no other session has completed a window meanwhile.
+    /// Adds the completed window to the node's counter. Returns true if no other session has completed a
+    /// window since this session's previous window.
     fn ends_alone(&mut self) -> bool {
         let own = WINDOW as u64;
         self.served_here += own;
@@ -128,7 +141,7 @@ impl BusyPolling {
         } else if self.is_alone && median_us * 10 < self.sleeping_us * 9 {
             self.pause_windows = POLLING_PAUSE_WINDOWS_MIN;
             if self.windows_left == 0 {
-                // The next window shows whether polling is still faster.
+                // Sleep for one window, which shows whether polling is still faster.
                 self.sleep_for(1);
             }
         } else {

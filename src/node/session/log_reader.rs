@@ -1,8 +1,16 @@
-//! Committed entries of the log, for sessions whose clients follow the changes of a database.
+//! Lets the tasks that serve clients (*sessions*) read committed entries of the Raft log, for example to
+//! stream changes to a continuous backup.
 //!
-//! Sessions ask the Raft thread, which answers at once: with entries that are in memory, or by passing the
-//! question on to the thread `dqlite/read`. It keeps nothing for them. A client that reads slowly therefore
-//! costs a few entries, and only [`LOG_READERS_MAX`] sessions have some at a time.
+//! Only the Raft thread may touch the log, and that thread must never wait for a disk or for a client. So a
+//! session sends a request through [`LogReader`], and the Raft thread handles it at once in [`LogSource`].
+//! Entries that are in memory are returned directly. For older entries, the request is passed on to the
+//! thread `dqlite/read`, which reads them from the disk and replies to the session.
+//!
+//! The Raft thread keeps no cursor or buffer for a session. A slow client therefore costs only the one batch
+//! of entries that its session holds, and at most [`LOG_READERS_MAX`] sessions hold a batch at a time.
+//!
+//! The same queue carries three other requests that need the Raft thread: to copy a database together with
+//! its exact log position, to write a snapshot, and to apply an entry that is known to be committed.
 
 use crate::config::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, LOG_READERS_MAX, ORDERS_MAX};
 use crate::db::ReplicatedDatabase;
@@ -18,28 +26,29 @@ use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-/// Pause after the Raft thread has copied a database for a client, as a multiple of the time for the copy. So
-/// copies take at most a tenth of the time of this thread.
+/// Pause after the Raft thread has copied a database for a client, as a multiple of the time that the copy
+/// took. So copies take at most a tenth of that thread's time.
 const COPY_PAUSE_FACTOR: u32 = 9;
-/// Exactness of the time of a committed entry, in milliseconds.
+/// Precision of the recorded commit times, in milliseconds.
 const COMMIT_TIME_STEP_MS: u64 = 1000;
-/// Number of such times that are kept. In a busy cluster they reach back for an hour.
+/// Number of commit times that are kept. In a busy cluster, they reach back about an hour.
 const COMMIT_TIMES_MAX: usize = 4096;
-/// Pause between two questions of a session that waits for a snapshot.
+/// Interval at which a session asks whether the snapshot that it waits for has been written.
 const SNAPSHOT_POLL_PERIOD: Duration = Duration::from_millis(500);
 
-/// Access of sessions to the log.
+/// The sessions' end of the queue to the Raft thread.
 #[derive(Clone)]
 pub struct LogReader {
     questions: mpsc::Sender<Question>,
-    /// Notification that entries were applied.
+    /// Notifies waiting sessions that entries were applied.
     news: Arc<watch::Sender<()>>,
     places: Arc<Semaphore>,
-    /// Time before which the Raft thread copies no further database.
+    /// Earliest time for the next copy of a database. A session holds this lock until the Raft thread has
+    /// made its copy.
     next_copy: Arc<Mutex<Instant>>,
 }
 
-/// Part of the Raft thread that answers sessions.
+/// The Raft thread's end of the queue, which answers the sessions' requests.
 pub struct LogSource {
     questions: mpsc::Receiver<Question>,
     news: Arc<watch::Sender<()>>,
@@ -47,31 +56,34 @@ pub struct LogSource {
     times: CommitTimes,
 }
 
-/// Question of a session to the Raft thread.
+/// Request from a session or task to the Raft thread.
 pub enum Question {
-    /// Asks for the entries after an index, whose entry must have this term if there is one.
+    /// Asks for the committed entries that follow the index `after`. If `term` is given, the entry at `after`
+    /// must have that term.
     Entries { after: Index, term: Option<Term>, answer: oneshot::Sender<Found> },
-    /// Asks for the committed state of a database, and its position.
+    /// Asks for the committed state of a database, together with its log position.
     Copy {
         database: Arc<ReplicatedDatabase>,
         next_copy: OwnedMutexGuard<Instant>,
         answer: oneshot::Sender<Copied>,
     },
-    /// Says that an entry is committed. It has no answer.
+    /// Reports that the entry at this position is committed. There is no reply.
     Committed(Position),
-    /// Asks whether a snapshot contains an applied entry, and for such a snapshot otherwise.
+    /// Asks whether the newest snapshot includes the applied entry `index`. If it does not, also requests a
+    /// new snapshot.
     Snapshot { index: Index, answer: oneshot::Sender<bool> },
 }
 
-/// Answer to the question for entries.
+/// Reply to a request for entries.
 pub enum Found {
-    /// Committed entries after the position.
+    /// The committed entries that follow the requested position.
     Entries(CommittedEntries),
-    /// All committed entries are known to the client.
+    /// This server has applied no entry after the requested position.
     NothingNew,
-    /// The log does not have the position.
+    /// The log does not have the requested position, because the entry was compacted or belongs to another
+    /// history.
     PositionUnknown,
-    /// The disk cannot be read. This was logged.
+    /// The entries could not be read from the disk. The error has been logged.
     Unreadable,
 }
 
@@ -79,30 +91,32 @@ pub enum Found {
 pub struct CommittedEntries {
     /// Index of the first entry.
     pub first: Index,
-    /// At least one entry.
+    /// The entries. The list is never empty.
     pub entries: Vec<Entry>,
     times: Vec<(Index, Time)>,
 }
 
-/// Committed state of a database.
+/// Copy of the committed state of a database.
 pub struct Copied {
-    /// Position of the state.
+    /// Position of the last log entry that the copy includes.
     pub position: Position,
     /// Pages of the database.
     pub image: Image,
-    /// See [`capture_for_client`](crate::vfs::VfsDatabase::capture_for_client).
+    /// The copy must be dropped once the database's count of written pages exceeds this limit. See
+    /// [`capture_for_client`](crate::vfs::VfsDatabase::capture_for_client).
     pub written_max: u64,
 }
 
-/// Times at which entries were applied, a few per second at most. The log itself has no times.
+/// Approximate times at which entries were applied, because the log itself has no timestamps. At most a few
+/// samples per second are kept.
 #[derive(Default)]
 struct CommitTimes {
-    /// Last index that was applied by each time, oldest first.
+    /// Samples, oldest first. Each has a time, and the last index that was applied by that time.
     marks: VecDeque<(Index, Time)>,
 }
 
 impl LogReader {
-    /// Creates the access for sessions, and its counterpart for the Raft thread.
+    /// Creates the queue, and returns the sessions' end and the Raft thread's end.
     pub fn new() -> (LogReader, LogSource) {
         let (questions, asked) = mpsc::channel(ORDERS_MAX);
         let news = Arc::new(watch::Sender::new(()));
@@ -117,27 +131,30 @@ impl LogReader {
         (LogReader { questions, news, places, next_copy }, source)
     }
 
-    /// Returns a receiver that is notified when entries are applied from now on.
+    /// Returns a receiver that is notified whenever further entries are applied.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.news.subscribe()
     }
 
-    /// Waits until this session may have entries in memory. It must drop them before the permit.
+    /// Waits until this session may hold a batch of entries in memory. The session must drop the entries
+    /// before it drops the permit.
     pub async fn permit(&self) -> Option<OwnedSemaphorePermit> {
         self.places.clone().acquire_owned().await.ok()
     }
 
-    /// Whether further sessions must wait for a permit.
+    /// Whether all permits are in use, so that further sessions must wait.
     pub fn is_crowded(&self) -> bool {
         self.places.available_permits() == 0
     }
 
-    /// Returns the entries after a position; `None` if the node is stopping.
+    /// Returns a batch of the committed entries that follow the position `after`. Returns `None` if the node
+    /// is stopping.
     pub async fn entries(&self, after: Position) -> Option<Found> {
         self.ask_for_entries(Index(after.index), Some(Term(after.term))).await
     }
 
-    /// Does the same for an index that is known to be committed.
+    /// Returns entries like [`LogReader::entries`], but without checking a term. The entry at `index` must be
+    /// known to be committed.
     pub async fn entries_after(&self, index: u64) -> Option<Found> {
         self.ask_for_entries(Index(index), None).await
     }
@@ -148,7 +165,8 @@ impl LogReader {
         found.await.ok()
     }
 
-    /// Requests a snapshot that contains an applied entry, and waits for it; `None` if the node is stopping.
+    /// Waits until a snapshot includes the applied entry `index`, and requests such a snapshot if necessary.
+    /// Returns `None` if the node is stopping.
     pub async fn snapshot_with(&self, index: u64) -> Option<()> {
         loop {
             let (answer, is_there) = oneshot::channel();
@@ -160,14 +178,17 @@ impl LogReader {
         }
     }
 
-    /// Tells the Raft thread of a committed entry, which it then applies as soon as the log has it.
+    /// Reports to the Raft thread that the entry at `committed` is committed. The Raft thread then applies
+    /// the log up to that entry, as soon as the log has it.
     pub async fn announce(&self, committed: Position) {
         // Sending fails only if the node is stopping.
         let _ = self.questions.send(Question::Committed(committed)).await;
     }
 
-    /// Returns the committed state of a database; `None` if the node is stopping. The Raft thread needs some
-    /// milliseconds for each gigabyte, so sessions take turns, with a pause after each.
+    /// Returns a copy of the committed state of a database. Returns `None` if the node is stopping.
+    ///
+    /// The Raft thread needs a few milliseconds for each gigabyte. So sessions take turns, and each copy is
+    /// followed by a pause.
     pub async fn copy(&self, database: Arc<ReplicatedDatabase>) -> Option<Copied> {
         let next_copy = self.next_copy.clone().lock_owned().await;
         tokio::time::sleep_until(*next_copy).await;
@@ -178,8 +199,8 @@ impl LogReader {
 }
 
 impl CommittedEntries {
-    /// Returns the entries with their positions and the times by which they were committed, on the clock of
-    /// [`clock_ms`](crate::db::clock_ms).
+    /// Returns the entries, each with its position and a time by which it was committed. The times are on the
+    /// clock of [`clock_ms`](crate::db::clock_ms).
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (Position, Time, &Entry)> {
         self.entries.iter().enumerate().map(|(offset, entry)| {
             let index = Index(self.first.0 + offset as u64);
@@ -191,12 +212,13 @@ impl CommittedEntries {
 }
 
 impl LogSource {
-    /// Returns the next question.
+    /// Waits for the next request.
     pub async fn next(&mut self) -> Option<Question> {
         self.questions.recv().await
     }
 
-    /// Notes the last applied entry. Sessions that wait for news are woken.
+    /// Records the applied index with the current time. If the index has changed, wakes the sessions that
+    /// wait for new entries.
     #[inline]
     pub fn note_applied(&mut self, applied: Index, now: Time) {
         if self.applied != applied {
@@ -208,13 +230,14 @@ impl LogSource {
         }
     }
 
-    /// Returns the time by which an entry was applied, or a later one for a very old entry. Returns `None` if
-    /// the entry is not applied yet.
+    /// Returns a time by which the entry `index` was applied. For a very old entry, that is the oldest time
+    /// that is still kept. Returns `None` if the entry is not applied yet.
     pub fn applied_at(&self, index: Index) -> Option<Time> {
         self.times.between(index, index).first().map(|(_, time)| *time)
     }
 
-    /// Answers a question, or lets the store answer it. Does not wait.
+    /// Answers a request for entries or for a copy, without blocking. If the entries are only on disk, the
+    /// store answers instead.
     pub fn answer(&self, question: Question, replica: &Replica<Applier>, store: &Store) {
         match question {
             Question::Entries { after, term, answer } if !answer.is_closed() => {
@@ -230,7 +253,7 @@ impl LogSource {
                 *next_copy = Instant::now() + begin.elapsed() * COPY_PAUSE_FACTOR;
                 let _ = answer.send(Copied { position: position(applied, term), image, written_max });
             }
-            // The session has ended.
+            // The session has closed, so nobody waits for the reply.
             Question::Entries { .. } | Question::Copy { .. } => {}
             Question::Committed(_) | Question::Snapshot { .. } => unreachable!("an event of the replica"),
         }
@@ -247,7 +270,9 @@ impl LogSource {
         let applied = replica.applied();
         let index = Index(after.index);
         let status = core.status();
-        // Another server may have more entries than this one. But a leader has all that were ever committed.
+        // A position beyond the applied index may still be valid, because the client may have it from a
+        // server that is ahead of this server. Only a leader can rule that out, because its log has every
+        // entry that was ever committed.
         let may_follow = index > applied && !(core.is_ready_to_execute() && index > status.last_index);
         let first = Index(after.index.saturating_add(1));
         let found = if may_follow {
@@ -264,7 +289,8 @@ impl LogSource {
                 let found = read.map(|entries| Found::Entries(CommittedEntries { first, entries, times }));
                 let _ = answer.send(found.unwrap_or_else(|error| {
                     tracing::warn!(%first, %error, "old entries cannot be read for a client");
-                    // A full disk keeps no entries before the snapshot, although the core knows their terms.
+                    // When the disk is full, the store keeps no entries before the snapshot, although the
+                    // Raft core still knows their terms.
                     match error {
                         store::Error::Disk(_) if is_in_snapshot => Found::PositionUnknown,
                         _ => Found::Unreadable,
@@ -281,12 +307,12 @@ impl LogSource {
     }
 }
 
-/// Returns the position of an entry as clients know it.
+/// Converts an index and a term to a position of the client protocol.
 pub fn position(index: Index, term: Term) -> Position {
     Position { index: index.0, term: term.0 }
 }
 
-/// Returns as many entries as fit in a message between servers, at least one.
+/// Takes as many entries as fit into one message between servers, but at least one entry.
 fn take_piece<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<Entry> {
     let mut size = 0;
     let fits = |entry: &&Entry| {
@@ -309,7 +335,7 @@ impl CommitTimes {
         self.marks.push_back((applied, now));
     }
 
-    /// Returns the marks that are needed for these entries.
+    /// Returns the samples that are needed to find the times of the entries `first` to `last`.
     fn between(&self, first: Index, last: Index) -> Vec<(Index, Time)> {
         let place = |index| self.marks.partition_point(|(applied, _)| *applied < index);
         let end = (place(last) + 1).min(self.marks.len());

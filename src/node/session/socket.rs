@@ -1,11 +1,24 @@
-//! Socket of a client, with its input buffer. The session uses it to read requests and send responses. During
-//! a long statement, SQLite's progress handler also checks whether the client still waits.
+//! Reads requests from a client's socket and writes responses to it, while limiting what a slow or vanished
+//! client can cost the node.
 //!
-//! When a client sends an end of file, it may still read: after `shutdown(SHUT_WR)` it waits for responses,
-//! but after `close` it does not. Over TCP, the two cannot be distinguished until something is sent to the
-//! client. So all its requests are executed and answered, as in C, with two limits that C does not have. From
-//! then on, each response or part of one may take at most [`HALF_CLOSED_TIMEOUT_MS`]. And a long statement
-//! is interrupted as soon as the socket is known to be closed in both directions.
+//! [`Client`] holds the socket and its input buffer. The task that serves the connection uses it for all I/O.
+//! During a long statement, SQLite's progress handler also uses it, to check whether the client has
+//! interrupted the statement or has gone.
+//!
+//! A client may stay silent between requests for as long as it likes. But a half-sent request or a very large
+//! response occupies memory, so both must make steady progress. Large requests also share one memory limit
+//! for the whole node ([`RequestMemory`]), and are not read until memory is available.
+//!
+//! # End of file
+//!
+//! An end of file does not prove that the client has gone. After `shutdown(SHUT_WR)` the client still waits
+//! for its responses, and after `close` it does not. Over TCP, the node cannot tell the two apart until it
+//! sends something. So the node executes and answers all requests that it has received, as C dqlite
+//! (Canonical's original implementation) does. It adds two limits that C dqlite does not have:
+//!
+//! * After the end of file, each response, or each part of a response, may take at most
+//!   [`HALF_CLOSED_TIMEOUT_MS`].
+//! * A long statement is interrupted as soon as the socket is known to be closed in both directions.
 
 use crate::config::{
     ANSWER_MEMORY_MAX, CLIENT_DEAD_AFTER_MS, HALF_CLOSED_TIMEOUT_MS, LARGE_ALLOCATION,
@@ -28,22 +41,24 @@ use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// Time for which a session polls its socket before it sleeps, in microseconds. A client that polls too has
+/// Time for which a session polls its socket before it sleeps, in microseconds. A client that also polls has
 /// sent its next request by then, even on a slow machine.
 const BUSY_POLLING_US: u64 = 100;
-/// Size above which a response must be read without long pauses, in bytes. It is more than a session collects
-/// from ordinary rows, so the client is in the middle of a large value.
+/// Size in bytes above which the client must read a response without long pauses. A session never buffers
+/// this much from ordinary rows, so the client must be in the middle of one large value.
 const UNTIMED_ANSWER_SIZE_MAX: usize = 2 * crate::config::HELD_ROWS_SIZE_MAX;
-/// Number of bytes for which a client has [`CLIENT_DEAD_AFTER_MS`] while it reads such a response or sends a
-/// large request. Even a slow line needs less than two seconds. For a response, the time is longer if the
-/// kernel has a large buffer.
+/// Number of bytes that a client must transfer within [`CLIENT_DEAD_AFTER_MS`] while it sends a request or
+/// reads a very large response. Even a slow link needs less than two seconds for that.
+///
+/// For a response, the time is longer if the kernel has a large send buffer: see [`Client::send_timeout`].
 const SLOW_PIECE_SIZE: usize = 256 << 10;
 
-/// End of a connection, because the client disconnected, the socket failed, or the input was malformed.
+/// Error which says that the connection is over, because the client has disconnected, the socket has failed,
+/// or the input was malformed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Closed;
 
-/// Memory for the large requests of all clients of a node.
+/// Limits the total memory that the large requests of all clients of a node take.
 #[derive(Clone)]
 pub struct RequestMemory {
     /// Free memory, in units of [`LARGE_ALLOCATION`].
@@ -53,23 +68,23 @@ pub struct RequestMemory {
     budget: Arc<MemoryBudget>,
 }
 
-/// Memory for one large request.
+/// Memory that is reserved for one large request.
 struct Reserved {
     _units: OwnedSemaphorePermit,
     charge: Option<Charge>,
     waiting: Arc<AtomicUsize>,
-    /// Time by which the request must be complete if others wait.
+    /// Time by which the request must have arrived completely, if other clients are waiting for memory.
     due: Instant,
 }
 
 impl Reserved {
-    /// Whether the request arrives so slowly that clients which wait for its memory have priority.
+    /// Whether the request has missed its deadline while other clients are waiting for memory.
     fn is_overdue(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0 && Instant::now() >= self.due
     }
 }
 
-/// Counts a client as waiting until it is dropped.
+/// Guard that counts a client as waiting for memory until the guard is dropped.
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl Waiting<'_> {
@@ -86,13 +101,14 @@ impl Drop for Waiting<'_> {
 }
 
 impl RequestMemory {
-    /// Creates the memory of a node with this budget.
+    /// Creates the limit for one node. Large requests are also charged to `budget`.
     pub fn new(budget: Arc<MemoryBudget>) -> RequestMemory {
         let free = Semaphore::new(LARGE_REQUESTS_SIZE_MAX as usize / LARGE_ALLOCATION);
         RequestMemory { free: Arc::new(free), waiting: Arc::default(), budget }
     }
 
-    /// Waits until there is memory for a request of `size` bytes, at most for [`LARGE_REQUEST_WAIT_MS`].
+    /// Reserves memory for a request of `size` bytes. Fails if none becomes available within
+    /// [`LARGE_REQUEST_WAIT_MS`].
     async fn reserve(&self, size: usize) -> Result<Reserved, Closed> {
         let units = size.div_ceil(LARGE_ALLOCATION) as u32;
         let waiting = Waiting::new(&self.waiting);
@@ -109,22 +125,25 @@ impl RequestMemory {
     }
 }
 
-/// Connection of a client.
+/// The node's end of a client's connection.
 pub struct Client {
-    /// Address of the client; empty for a Unix socket.
+    /// Address of the client, or an empty string for a Unix socket.
     pub address: String,
     /// Certificate of the client, if the connection is encrypted.
     pub certificate: Option<ShownCertificate>,
-    /// Rights of the client.
+    /// Access rights of the client, which are fixed for the lifetime of the connection.
     pub rights: Rights,
     memory: RequestMemory,
     socket: ClientSocket,
     input: Mutex<Input>,
-    /// Whether the connection fails if the client reads nothing for [`crate::config::CLIENT_DEAD_AFTER_MS`].
+    /// Whether the connection is set to fail if the client reads nothing for
+    /// [`crate::config::CLIENT_DEAD_AFTER_MS`]. See [`Client::set_urgent`].
     urgent: AtomicBool,
-    /// Number of pieces of responses that the client has accepted.
+    /// Number of chunks of responses that the socket has accepted, which shows whether sending makes
+    /// progress.
     pieces_sent: AtomicU64,
-    /// Whether the client has given up this connection, and has said so on another one.
+    /// Whether another task has asked to close this connection with [`WatchedClient::dismiss`], for example
+    /// because the client has abandoned it or its rights have changed.
     is_dismissed: AtomicBool,
     dismissal: Notify,
 }
@@ -132,22 +151,22 @@ pub struct Client {
 #[derive(Default)]
 struct Input {
     buffer: ReadBuffer,
-    /// INTERRUPT that was the next request in the buffer. It is taken out as soon as it is complete. The
-    /// beginning of one must not end a query, because the session would have to wait for the rest.
+    /// An INTERRUPT request that was next in the buffer. It is moved here as soon as it is complete. An
+    /// incomplete INTERRUPT must not stop a query, because the session would then have to wait for its rest.
     interrupt: Option<Frame>,
-    /// Time at which the session began to wait for the rest of the next request, or at which a further
-    /// [`SLOW_PIECE_SIZE`] of it had arrived, and the size of the buffer at that time.
+    /// Progress of an incomplete request: the time at which the wait for it began, or at which the last
+    /// [`SLOW_PIECE_SIZE`] bytes of it were complete, and the size of the buffer at that time.
     last_piece: Option<(Instant, usize)>,
-    /// Memory for the next request, if it is large.
+    /// Memory reserved for the next request, if that request is large.
     reserved: Option<Reserved>,
-    /// Memory for the request that is being served, if it is large.
+    /// Memory reserved for the request that is being served, if that request is large.
     in_use: Option<Reserved>,
-    /// Time of the end of the input, or of the last response after it. `None` while the client can send more.
+    /// Time of the end of file, or of the latest progress after it. `None` while the client can still send.
     ended: Option<Instant>,
 }
 
 impl Input {
-    /// Records the result of a read. Returns `false` if no further read is useful, because the input has
+    /// Records the result of a read. Returns `false` if another read would be useless, because the input has
     /// ended or the buffer is full.
     fn note(&mut self, read: io::Result<ReadOutcome>) -> bool {
         match read {
@@ -161,14 +180,16 @@ impl Input {
         }
     }
 
-    /// Restarts the time limit for a client that sends no more, after it has received a part of a response.
+    /// Restarts the time limit that applies after an end of file. Called when the session takes the next
+    /// request, or has sent part of a response.
     fn note_progress(&mut self) {
         if let Some(since) = &mut self.ended {
             *since = Instant::now();
         }
     }
 
-    /// Returns the time limit for a client that sends no more.
+    /// Returns the time at which the connection is closed after an end of file. Returns `None` while the
+    /// client can still send.
     fn deadline(&self) -> Option<Instant> {
         self.ended.map(|since| since + Duration::from_millis(HALF_CLOSED_TIMEOUT_MS))
     }
@@ -176,7 +197,8 @@ impl Input {
     /// Whether the next request is a complete INTERRUPT.
     fn interrupted(&mut self) -> bool {
         if self.interrupt.is_none() && self.buffer.peek_header().is_some_and(Header::is_interrupt) {
-            // If the frame is too large, the buffer returns the same error for the next request.
+            // If the frame is too large, ignore the error here. The buffer returns the same error when the
+            // next request is read.
             self.interrupt = self.buffer.next_frame().unwrap_or_default();
         }
         self.interrupt.is_some()
@@ -194,7 +216,7 @@ impl Input {
         Ok(frame)
     }
 
-    /// Returns what the next request needs first.
+    /// Returns what the incomplete next request is waiting for.
     fn missing(&mut self) -> Missing {
         let Some(header) = self.buffer.peek_header() else { return Missing::Header };
         let large = header.request_size().ok().filter(|size| *size > LARGE_ALLOCATION);
@@ -210,24 +232,25 @@ impl Input {
         Missing::Rest { end: *since + Duration::from_millis(CLIENT_DEAD_AFTER_MS) }
     }
 
-    /// Whether other clients get the memory of the incomplete request.
+    /// Whether the incomplete request must give up its memory, because it arrives too slowly and other
+    /// clients are waiting.
     fn is_overdue(&self) -> bool {
         self.reserved.as_ref().is_some_and(Reserved::is_overdue)
     }
 }
 
-/// Thing that the next request needs before it is complete.
+/// The next thing that an incomplete request needs.
 enum Missing {
-    /// Its header. A client may be silent for ever before it.
+    /// The header has not arrived. There is no time limit for that.
     Header,
-    /// Memory, because it is large. It is not read before.
+    /// The request is large, and is not read further until memory is reserved for it.
     Memory { size: usize },
-    /// Further bytes, of which each [`SLOW_PIECE_SIZE`] may take [`CLIENT_DEAD_AFTER_MS`].
+    /// More bytes of the body must arrive. The next [`SLOW_PIECE_SIZE`] bytes are due by `end`.
     Rest { end: Instant },
 }
 
 impl Client {
-    /// Creates the client of an accepted connection, with all rights.
+    /// Wraps an accepted connection. The client has all rights, unless [`Client::with_rights`] limits them.
     pub fn new(stream: Stream, memory: RequestMemory) -> Client {
         Client {
             address: stream.peer_address(),
@@ -243,7 +266,7 @@ impl Client {
         }
     }
 
-    /// Limits the rights of the client.
+    /// Replaces the client's access rights.
     pub fn with_rights(self, rights: Rights) -> Client {
         Client { rights, ..self }
     }
@@ -258,10 +281,13 @@ impl Client {
         }
     }
 
-    /// Reads the next request. May be cancelled. A client may be silent before a request for ever, but not
-    /// within one: the first part would stay in memory, and a transaction open. A large request is not read
-    /// before there is memory for it. While others wait for memory, it must arrive at
-    /// [`LARGE_REQUEST_RATE_MIN`]. A request that exceeds the memory budget is returned without its body.
+    /// Reads the next request. This method is cancel safe.
+    ///
+    /// A client may stay silent before a request indefinitely, but not in the middle of a request, because
+    /// the first part would stay in memory and a transaction might stay open. A large request is not read
+    /// until memory is reserved for it. While other clients wait for memory, it must arrive at a rate of at
+    /// least [`LARGE_REQUEST_RATE_MIN`]. A request that exceeds the node's memory budget is returned without
+    /// its body.
     pub async fn next_frame(&self) -> Result<(Header, Bytes), Closed> {
         loop {
             if let Some(frame) = self.take_frame()? {
@@ -288,7 +314,8 @@ impl Client {
         if self.has_arrived() { self.take_frame() } else { Ok(None) }
     }
 
-    /// Reads a further part of an incomplete request. Fails at `end`, or if others wait for its memory.
+    /// Reads more of an incomplete request. Fails at the time `end`, or if the request is overdue while other
+    /// clients wait for memory.
     async fn receive_rest(&self, end: Instant) -> Result<(), Closed> {
         let next_check = Instant::now() + Duration::from_millis(LARGE_REQUEST_GRACE_MS);
         match tokio::time::timeout_at(end.min(next_check), self.receive()).await {
@@ -314,8 +341,8 @@ impl Client {
         Ok(frame.map(|frame| (frame.header, frame.body)))
     }
 
-    /// Polls the socket for a request, for at most [`BUSY_POLLING_US`]. Between two attempts, other threads
-    /// can run, since the client may need the same processor. Returns whether something has arrived.
+    /// Polls the socket for a request, for at most [`BUSY_POLLING_US`]. Returns whether anything has arrived.
+    /// The thread yields between two attempts, because the client may need the same processor.
     pub fn poll_for_request(&self) -> bool {
         self.socket.unregister();
         let begin = Instant::now();
@@ -359,8 +386,9 @@ impl Client {
         stream.readable().await.map_err(|_| Closed)
     }
 
-    /// Waits until the input has ended and the time limit after it is exceeded. Meanwhile, reads further
-    /// requests into the buffer until it is full. Must be polled while a request is executed.
+    /// Completes when the client has sent an end of file and the time limit after that has expired.
+    /// Meanwhile, reads further requests into the buffer until the buffer is full. The session must poll this
+    /// future while it executes a request.
     pub async fn gone(&self) {
         loop {
             let deadline = self.input.lock().deadline();
@@ -377,12 +405,12 @@ impl Client {
         }
     }
 
-    /// Waits until [`WatchedClient::dismiss`] was called. Only the session may wait for this.
+    /// Waits until [`WatchedClient::dismiss`] has been called. Only the session itself may wait for this.
     pub async fn dismissed(&self) {
         self.dismissal.notified().await;
     }
 
-    /// Waits until the next request is an INTERRUPT, or the client sends no more.
+    /// Waits until the next request is an INTERRUPT, or the client has sent an end of file.
     pub async fn interrupted_or_ended(&self) {
         loop {
             let takes_no_more = self.read_ahead();
@@ -406,9 +434,11 @@ impl Client {
         !input.note(read)
     }
 
-    /// Sets whether the client blocks other writers. If it does, its connection fails when it reads nothing
-    /// for [`CLIENT_DEAD_AFTER_MS`] although data was sent to it. Other clients may stop reading for longer,
-    /// which the kernel cannot distinguish from a failure of their host.
+    /// Sets whether this client holds a lock that blocks other writers. If so, the connection fails when the
+    /// client accepts none of the data sent to it for [`CLIENT_DEAD_AFTER_MS`].
+    ///
+    /// This limit is not always on, because other clients are allowed to stop reading for longer, and the
+    /// kernel cannot distinguish that from a failure of their machine.
     pub fn set_urgent(&self, urgent: bool) {
         if self.urgent.swap(urgent, Ordering::Relaxed) != urgent {
             // If the socket has failed, its next use returns the error.
@@ -421,20 +451,23 @@ impl Client {
         self.input.lock().interrupted()
     }
 
-    /// Removes the INTERRUPT that has stopped a query from the input, since both get a single response.
+    /// Removes the INTERRUPT that has stopped a query from the input, because the query and the INTERRUPT get
+    /// a single response.
     pub fn take_interrupt(&self) -> Result<(), Closed> {
         let mut input = self.input.lock();
-        // Without an INTERRUPT, the query was stopped because the client had disconnected.
+        // If there is no INTERRUPT, the query was stopped because the client has disconnected.
         if input.interrupted() { input.next_frame().map(drop).map_err(|_| Closed) } else { Err(Closed) }
     }
 
-    /// Returns the socket and the unprocessed input, so that another runtime can continue with them.
+    /// Returns the socket and the unprocessed input, so that the Raft thread's runtime can continue with
+    /// them.
     pub fn hand_over(&self) -> Result<(Detached, BytesMut), Closed> {
         let stream = self.socket.registered().and_then(|stream| stream.detach()).map_err(|_| Closed)?;
         Ok((stream, self.input.lock().buffer.take_rest()))
     }
 
-    /// Waits until the response has made no progress for this time. For ever without a limit.
+    /// Completes when sending has made no progress for the time `limit`. Never completes if `limit` is
+    /// `None`.
     pub async fn stalled(&self, limit: Option<Duration>) {
         let Some(limit) = limit else { return std::future::pending().await };
         loop {
@@ -446,16 +479,19 @@ impl Client {
         }
     }
 
-    /// Returns how long the socket may refuse the next [`SLOW_PIECE_SIZE`] although the client reads. The
-    /// kernel has a buffer of up to some megabytes for a TCP connection, and when it was full, accepts more
-    /// only after a third of it is free.
+    /// Returns how long the socket may refuse the next [`SLOW_PIECE_SIZE`] bytes even though the client is
+    /// reading.
+    ///
+    /// The kernel's send buffer for a TCP connection has up to several megabytes. Once that buffer is full,
+    /// the kernel accepts more data only after a third of it has become free.
     pub fn send_timeout(&self) -> Duration {
         let pieces = 1 + self.socket.send_buffer_size() / 3 / SLOW_PIECE_SIZE;
         Duration::from_millis(CLIENT_DEAD_AFTER_MS) * pieces as u32
     }
 
-    /// Sends as much of a small buffer as possible without waiting, and removes that part. Returns whether
-    /// the buffer is empty then.
+    /// Sends as much of `out` as the socket accepts without waiting, and removes that part. Returns whether
+    /// `out` is empty afterwards. Sends nothing if `out` has a large allocation, which [`Client::send`] must
+    /// free.
     pub fn try_send(&self, out: &mut BytesMut) -> bool {
         if out.capacity() > ANSWER_MEMORY_MAX {
             return false;
@@ -469,9 +505,11 @@ impl Client {
         out.is_empty()
     }
 
-    /// Sends the content of the buffer and clears it. Frees its memory if it is larger than
-    /// [`ANSWER_MEMORY_MAX`]. The client may pause while it reads. But if the buffer is larger than
-    /// [`UNTIMED_ANSWER_SIZE_MAX`], it must accept each [`SLOW_PIECE_SIZE`] within [`Client::send_timeout`].
+    /// Sends the content of `out` and clears it. Frees the allocation of `out` if it is larger than
+    /// [`ANSWER_MEMORY_MAX`].
+    ///
+    /// The client may normally pause while it reads. But if `out` is larger than [`UNTIMED_ANSWER_SIZE_MAX`],
+    /// the client must accept each [`SLOW_PIECE_SIZE`] bytes within [`Client::send_timeout`].
     pub async fn send(&self, out: &mut BytesMut) -> Result<(), Closed> {
         let is_large = out.len() > UNTIMED_ANSWER_SIZE_MAX;
         let mut sent = Ok(());
@@ -517,7 +555,7 @@ impl WatchedClient for Client {
     }
 
     fn has_input(&self) -> bool {
-        // A lock that is taken means that the session reads at this moment.
+        // If the lock is taken, the session is reading at this moment, which counts as input.
         self.input.try_lock().is_none_or(|input| input.buffer.size() > 0) || self.socket.has_input()
     }
 }

@@ -1,4 +1,13 @@
-//! Requests that change the configuration or the leader, which a session passes on to the Raft thread.
+//! Handles the client requests that administer the cluster: adding and removing servers, assigning roles,
+//! changing a server's address, and transferring the leadership.
+//!
+//! Only the thread that runs Raft can make these changes, and only on the leader. So the task that serves the
+//! client passes each request to that thread and waits for the result. It then translates a refusal into the
+//! error code and text of C dqlite, Canonical's original implementation, because existing clients rely on
+//! them.
+//!
+//! This file also handles two requests that any node answers by itself. IDENTIFY asks the node who it is.
+//! ADMIT lets an operator force the node to accept a server at a new address.
 
 use std::time::Duration;
 
@@ -15,9 +24,10 @@ use crate::wire::request::Server;
 use crate::wire::{failure, response};
 
 impl Session {
-    /// Changes the configuration. While another change is in progress, waits for its end, at most for
-    /// [`CHANGE_WAIT_MS`]. C refuses the request at once. But go-dqlite takes this for the failure of its
-    /// handover, and would stop a voter that the others need for a majority.
+    /// Changes the configuration. If another change is in progress, retries for at most [`CHANGE_WAIT_MS`].
+    ///
+    /// C dqlite refuses such a request at once. But go-dqlite treats that refusal as the failure of its
+    /// handover, and would then stop a voter that the other servers need for a majority.
     pub(super) async fn change(&mut self, change: MembershipChange) -> Result<(), Failure> {
         let deadline = tokio::time::Instant::now() + Duration::from_millis(CHANGE_WAIT_MS);
         let result = loop {
@@ -35,7 +45,8 @@ impl Session {
             _ => None,
         };
         match result {
-            // Another client has made the same change after this one had asked for the roles.
+            // The server already has the role, but had another role when this client last looked. So another
+            // client has just made the same change, which counts as success.
             Err(Refusal::AlreadyInRole(_)) if known.as_ref().is_some_and(|(known, role)| *known != role) => {}
             result => result.map_err(refused)?,
         }
@@ -44,7 +55,9 @@ impl Session {
         Ok(())
     }
 
-    /// Answers a request about a server that has moved.
+    /// Executes one of the requests about address changes. IDENTIFY returns this node's identity. MOVE
+    /// changes a server's address in the configuration. ADMIT accepts a server at a new address without any
+    /// check, or ends this node's own hold.
     pub(super) async fn answer_moves(&mut self, action: MoveAction, server: Server) -> Result<(), Failure> {
         let address = String::from_utf8(server.address.to_vec()).ok();
         let is_valid =
@@ -77,10 +90,11 @@ impl Session {
         Ok(())
     }
 
-    /// Transfers the leadership.
+    /// Transfers the leadership to the server `to`. With `None`, the Raft core chooses a voter.
     pub(super) async fn transfer(&mut self, to: Option<ServerId>) -> Result<(), Failure> {
         match self.order(OrderKind::Transfer(to)).await? {
-            // Leadership went to another server than requested. C reports success in this case.
+            // The leadership has gone to a different server than requested. C dqlite reports success in this
+            // case.
             Err(Refusal::NotTransferred) if !self.gateway.resources.leadership.is_leading() => {}
             result => result.map_err(refused)?,
         }
@@ -88,8 +102,8 @@ impl Session {
         Ok(())
     }
 
-    /// Sends an order to the Raft thread and waits for its result. Page clients finish writing before an
-    /// order that ends the leadership.
+    /// Sends a request to the Raft thread, and waits for its result. If the request will end this node's
+    /// leadership, first lets page clients finish their write transactions.
     async fn order(&mut self, kind: OrderKind) -> Result<Result<(), Refusal>, Failure> {
         self.gateway.membership.probation_ended().await;
         self.require_leadership()?;
@@ -111,7 +125,7 @@ impl Session {
     }
 }
 
-/// Returns the failure that C sends for the same refusal.
+/// Returns the failure that C dqlite sends for the same refusal.
 fn refused(refusal: Refusal) -> failure::Failure {
     match refusal {
         Refusal::NotLeader => failure::SERVER_NOT_LEADER,

@@ -1,11 +1,17 @@
-//! EXEC_SQL with a list of statements, whose response is charged to the memory budget.
+//! Handles a *batch*: a request with a list of SQL statements, which lets a client run a whole transaction in
+//! one round trip.
+//!
+//! The database layer executes the statements (`src/db/connection/batch.rs`). The results of all statements,
+//! including their rows, go into one response, which can become large. So this handler has the response
+//! charged to the node's memory budget as it grows, and a batch that exceeds the budget fails instead of
+//! exhausting the node's memory.
 
 use super::Session;
 use crate::db::{BatchAnswer, Failure};
 use crate::wire::batch::Batch;
 
 impl Session {
-    /// Executes a batch.
+    /// Executes a batch, and appends its response to `out`.
     pub(super) async fn batch(&mut self, batch: Batch) -> Result<(), Failure> {
         self.require_sql()?;
         let budget = self.gateway.resources.registry.vfs().memory_budget();

@@ -1,7 +1,13 @@
-//! END_TRANSACTION, in the session of the operator and in that of the blocker: see [`WriteTransaction`].
+//! Handles END_TRANSACTION, the request with which an operator aborts another client's transaction that
+//! blocks all other writers of a database.
 //!
-//! A SQL client is treated as after the transaction timeout. Its current or next request gets an error, and
-//! then its connection is closed. So statements that it has meant for the transaction cannot commit alone.
+//! Two *sessions*, the tasks that serve client connections, are involved. The operator's session looks the
+//! transaction up by its id, flags it through [`WriteTransaction`], and waits. Only the session that owns the
+//! transaction can roll it back, which it does as soon as it notices the flag.
+//!
+//! An SQL client whose transaction was aborted still believes that the transaction is open. Its remaining
+//! statements would then be committed one by one. To prevent that, its current or next request gets an error,
+//! and then its connection is closed, just as after a transaction timeout.
 
 use std::sync::Arc;
 
@@ -11,7 +17,8 @@ use crate::db::{Failure, WriteTransaction};
 use crate::wire::{failure, response};
 
 impl Session {
-    /// Executes END_TRANSACTION.
+    /// Executes END_TRANSACTION in the operator's session: ends the blocking transaction `id`, and records in
+    /// the journal who has ended it.
     pub(super) async fn end_transaction(&mut self, id: u64) -> Result<(), Failure> {
         let records = &self.gateway.records;
         let found = records.sessions.blockers().into_iter().find(|found| found.blocker.id == id);
@@ -22,7 +29,7 @@ impl Session {
         Ok(())
     }
 
-    /// Ends the transaction of this session if an operator has ordered that. No query may be open.
+    /// Rolls back this session's transaction if an operator has asked for that. No query may be open.
     pub(super) fn end_if_ordered(&mut self) {
         if let Some(pages) = &mut self.databases.pages {
             pages.end_if_ordered();
@@ -34,12 +41,12 @@ impl Session {
 }
 
 impl Databases {
-    /// Returns a future that ends when an operator orders the end of the SQL transaction.
+    /// Returns a future that completes when an operator asks to end this session's SQL transaction.
     pub(super) fn sql_ordered_to_end(&self) -> impl Future<Output = ()> + use<> {
         ordered_to_end(self.sql.as_ref().filter(|sql| sql.holds_lane()).map(|sql| sql.transaction().clone()))
     }
 
-    /// Does the same for the transaction of a page client.
+    /// Returns a future that completes when an operator asks to end this session's page client transaction.
     pub(super) fn pages_ordered_to_end(&self) -> impl Future<Output = ()> + use<> {
         let writer = self.pages.as_ref().filter(|pages| pages.holds_lane());
         ordered_to_end(writer.map(|pages| pages.transaction().clone()))
@@ -48,7 +55,7 @@ impl Databases {
 
 async fn ordered_to_end(transaction: Option<Arc<WriteTransaction>>) {
     match transaction {
-        // The box keeps the wait out of the future of every request.
+        // Box the wait, so that it does not enlarge the future of every request.
         Some(transaction) => Box::pin(transaction.ordered_to_end()).await,
         None => std::future::pending().await,
     }

@@ -1,8 +1,17 @@
-//! Request CHANGES, by which a client follows the committed transactions of a database. Every node answers
-//! it.
+//! Handles CHANGES, the request with which a client, such as a continuous backup, streams the committed
+//! transactions of a database.
 //!
-//! The client asks again after each response, so the session remembers nothing, and a client that reads
-//! slowly delays only itself.
+//! The client first fetches a copy of the database together with its position in the Raft log. Each further
+//! request names the position that the client has reached. The response contains the pages that later
+//! transactions have changed, which are read from the log, and a new position. If nothing is new, the request
+//! waits for the next commit (long polling). Followers answer these requests too.
+//!
+//! The client sends its position each time, so the node keeps no state between requests, and a client that
+//! reads slowly delays only itself. If the log does not have the position, the request fails, and the client
+//! must fetch a new copy.
+//!
+//! This file also handles two related requests. DIGEST returns the checksum that a database had at an earlier
+//! log index, with which a client verifies its copy. BACKUP_STORED reports a finished backup, for monitoring.
 
 use super::databases::Mode;
 use super::staged_changes::StagedChange;
@@ -21,13 +30,15 @@ use bytes::{Bytes, BytesMut};
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep_until};
 
-/// Pause before a session looks for changes again, in milliseconds. Without it, every transaction of a busy
-/// database would wake the session, and be a response of its own.
+/// Pause before a session searches the log again, in milliseconds. Without the pause, every transaction of a
+/// busy database would wake the session and get a response of its own.
 const CHANGES_PAUSE_MS: u64 = 5;
-/// Largest number of pages that a change has among those of all databases, which it would delay.
+/// Largest transaction, in pages, that is sent with its pages when a client streams all databases. A larger
+/// transaction would delay the other databases, so it is listed without pages, and the client fetches it
+/// separately.
 const SHARED_CHANGE_PAGES_MAX: usize = 2048;
 
-/// Transaction that has changed the database.
+/// Committed transaction that will be sent to the client.
 struct Transaction {
     position: Position,
     time: SystemTime,
@@ -35,19 +46,22 @@ struct Transaction {
     pages: Vec<(u32, Bytes)>,
 }
 
-/// Transactions of a database in consecutive entries.
+/// The wanted transactions from a run of consecutive log entries.
 #[derive(Default)]
 struct Batch {
     changes: Vec<Transaction>,
-    /// Transaction after them, which needs a response of its own.
+    /// Staged transaction that follows `changes`, and needs a response of its own.
     staged: Option<StagedChange>,
-    /// Whether the entries have pieces for any database, so that the log grows as fast as the disk allows.
+    /// Whether the entries include pieces of a staged transaction, for any database. The log then grows as
+    /// fast as the disk allows, so the session must not pause.
     has_pieces: bool,
 }
 
 impl Session {
-    /// Answers with a copy of a database, preceded by its position. A client that may not read with SQL has
-    /// no other way to get the newest state than to ask for it here.
+    /// Responds with a copy of a database, preceded by its log position.
+    ///
+    /// With `is_newest`, the node first confirms that it leads, so that the copy includes every commit. A
+    /// client without the right to run SQL queries has no other way to make sure of that.
     pub(super) async fn copy(&mut self, name: &Bytes, is_newest: bool) -> Result<(), Unanswered> {
         if is_newest && matches!(self.databases.mode, Mode::Leader(_)) {
             let resources = &self.gateway.resources;
@@ -61,14 +75,15 @@ impl Session {
         self.dump(name, true).await
     }
 
-    /// Answers the request BACKUP_STORED.
+    /// Executes BACKUP_STORED: records that a backup of `database` has everything up to `age_ms` ago.
     pub(super) fn note_backup(&mut self, database: &[u8], age_ms: u64) {
         let registry = &self.gateway.resources.registry;
         self.gateway.records.backups.note(registry, database, Duration::from_millis(age_ms));
         response::empty(&mut self.out);
     }
 
-    /// Answers the request DIGEST.
+    /// Executes DIGEST: responds with the digest that `database` had after the entry `index`. The response is
+    /// a RESULT whose row id is the digest, and whose row count is 1 if the digest is known.
     pub(super) fn past_digest(&mut self, index: u64, database: &Bytes) {
         let database = self.gateway.resources.registry.get(database);
         let digest = database.and_then(|database| database.vfs.past_digest(index));
@@ -76,7 +91,8 @@ impl Session {
         response::result(&mut self.out, ExecResult { last_insert_id, rows_affected });
     }
 
-    /// Answers with the transactions after a position. If there are none, waits for the first one.
+    /// Responds with the transactions of `database` that follow the position `after`. If there are none,
+    /// waits up to `wait_ms` for the first.
     pub(super) async fn changes(
         &mut self,
         after: Position,
@@ -121,7 +137,7 @@ impl Session {
                 }
                 Found::NothingNew => is_waiting = true,
                 Found::PositionUnknown => return Err(failure::POSITION_UNKNOWN.into()),
-                // The client continues with another server.
+                // Closing the connection makes the client continue with another server.
                 Found::Unreadable => return Err(Unanswered::Closed),
             }
             drop(permit);
@@ -144,8 +160,8 @@ impl Session {
         }
     }
 
-    /// Appends the response to the buffer. Sends a large one in pieces, which the client must accept
-    /// promptly, because its pages stay in memory meanwhile.
+    /// Appends the response with `changes` to `out`. A large response is sent in chunks, which the client
+    /// must accept promptly, because the pages stay in memory until then.
     async fn send_changes(
         &mut self,
         position: Position,
@@ -164,7 +180,7 @@ impl Session {
         Ok(())
     }
 
-    /// Appends pages to the response, and sends it so far whenever it is large.
+    /// Appends the contents of `pages` to `out`, and sends `out` whenever it has grown large.
     pub(super) async fn send_images(&mut self, pages: Vec<(u32, Bytes)>) -> Result<(), Unanswered> {
         for (_, content) in pages {
             self.out.extend_from_slice(&content);
@@ -176,8 +192,9 @@ impl Session {
     }
 }
 
-/// Waits until a client has taken too long for a response of `size` bytes, and others need its permit. The
-/// limit is that of large requests.
+/// Completes when a client has taken too long to read a response of `size` bytes, and all permits for reading
+/// the log are in use, so that other sessions may be waiting. The minimum rate is the same as for large
+/// requests.
 async fn overdue(log: &LogReader, size: usize) {
     tokio::time::sleep(Duration::from_millis(size as u64 * 1000 / LARGE_REQUEST_RATE_MIN)).await;
     loop {
@@ -188,8 +205,9 @@ async fn overdue(log: &LogReader, size: usize) {
     }
 }
 
-/// Returns the wanted transactions up to the first staged one. Moves `end` to the entry before that,
-/// or else to the last one.
+/// Extracts the wanted transactions from `entries`, and stops at the first staged transaction that must be
+/// sent with its pages. Sets `end` to the position of the entry before that transaction, or else of the last
+/// entry.
 fn transactions(
     entries: &CommittedEntries,
     is_wanted: impl Fn(&Bytes) -> bool,

@@ -1,4 +1,14 @@
-//! Databases that a session has open, and the mode that says whether they outlive a leadership.
+//! Holds the database connections that one client has open, and closes them when this node loses the
+//! leadership.
+//!
+//! A client may have an SQL connection and a *page connection*, through which a client that runs its own
+//! SQLite reads and writes database pages. Normally both work only on the leader. When the node stops
+//! leading, their open transactions can never commit, and their locks would keep the node from applying the
+//! next leader's entries. So [`Databases`] watches the leadership, and closes both connections when the
+//! leadership ends.
+//!
+//! The exception is a client that has asked to read this node's copy of the data, whether the node leads or
+//! not ([`Mode::FollowerReads`]). Its connections survive a change of the leader.
 
 use crate::db::{DatabaseConnection, Failure, Leadership, LockClaim, PageConnection, ReplicatedDatabase};
 use crate::vfs::VersionClaim;
@@ -7,30 +17,34 @@ use crate::wire::reads::Freshness;
 use std::sync::Weak;
 use tokio::sync::watch;
 
-/// Node on which a session executes SQL.
+/// Determines on which nodes a session may execute SQL.
 pub(super) enum Mode {
-    /// The leader. The receiver is notified when this node loses the leadership.
+    /// The session works only while this node leads. The receiver is notified when the node loses the
+    /// leadership.
     Leader(watch::Receiver<u64>),
-    /// This node, whatever its role, for follower reads of at least this freshness.
+    /// The session reads this node's copy, leader or not, provided that the copy is at least this fresh.
     FollowerReads(Freshness),
 }
 
-/// Connections of a session. The protocol lets a client have both kinds at the same time.
+/// The database connections of a session. The protocol lets a client have an SQL connection and a page
+/// connection at the same time.
 pub(super) struct Databases {
     pub mode: Mode,
-    /// Connection that OPEN has made.
+    /// SQL connection, which the request OPEN creates.
     pub sql: Option<DatabaseConnection>,
-    /// Its database, if that holds a lock of `dqlite run`.
+    /// The database of `sql`, if it is one of the internal databases that hold the locks of `dqlite run`.
     pub lock: Weak<ReplicatedDatabase>,
-    /// Connection of a page client.
+    /// Page connection, which the first request of a page client creates.
     pub pages: Option<PageConnection>,
-    /// Versions of the last KEEP, which outlive a leadership in each mode.
+    /// Old database versions that the client's last KEEP request has asked to retain. They survive a change
+    /// of the leader in either mode.
     pub kept: Option<VersionClaim>,
-    /// Claim of that KEEP on the write lock.
+    /// Reservation of the database's write lock, if that KEEP request has asked for one.
     pub lock_claim: Option<LockClaim>,
 }
 
 impl Databases {
+    /// Creates the state of a new session, which has no connections and works only on the leader.
     pub fn new(leadership: &Leadership) -> Databases {
         Databases {
             mode: Mode::Leader(leadership.period()),
@@ -42,15 +56,16 @@ impl Databases {
         }
     }
 
-    /// Waits for the end of a leadership that the connections must not outlive. The caller must then drop its
-    /// query and call [`Databases::close`].
+    /// Waits until this node loses the leadership. Never completes for a session that does follower reads.
+    /// Afterwards, the caller must drop its query and call [`Databases::close`].
     pub async fn leadership_ended(&mut self) {
         let Mode::Leader(period) = &mut self.mode else { return std::future::pending().await };
-        // This fails only if the sender was dropped, which outlives the sessions.
+        // Waiting fails only if the sender was dropped, and the sender outlives all sessions.
         let _ = period.changed().await;
     }
 
-    /// Closes the connections if such a leadership has ended since the last look.
+    /// Closes the connections if this node has lost the leadership since the last check, unless the session
+    /// does follower reads.
     pub fn close_if_leadership_ended(&mut self) {
         let Mode::Leader(period) = &mut self.mode else { return };
         if period.has_changed().unwrap_or(false) {
@@ -59,14 +74,13 @@ impl Databases {
         }
     }
 
-    /// Closes the connections, which rolls their transactions back. At the end of a leadership, their locks
-    /// would otherwise prevent this node from following the next leader.
+    /// Closes both connections, which rolls back their transactions and releases their locks.
     pub fn close(&mut self) {
         self.sql = None;
         self.pages = None;
     }
 
-    /// Returns the SQL connection with the id of a request. There is only the id 0.
+    /// Returns the SQL connection that a request names with the id `db`. The only valid id is 0.
     pub fn connection(&mut self, db: u64) -> Result<&mut DatabaseConnection, Failure> {
         match &mut self.sql {
             Some(connection) if db == 0 => Ok(connection),
@@ -74,23 +88,24 @@ impl Databases {
         }
     }
 
-    /// Releases the write lane of a page client.
+    /// Releases the write lane if the page connection holds it.
     pub fn unlock_pages(&mut self) {
         self.pages.iter_mut().for_each(PageConnection::unlock);
     }
 
-    /// Whether one of the connections holds the write lane.
+    /// Whether either connection holds its database's write lane.
     pub fn holds_lane(&self) -> bool {
         self.sql.as_ref().is_some_and(DatabaseConnection::holds_lane) || self.has_page_lock()
     }
 
-    /// Whether other writers wait for the next request of this client.
+    /// Whether other writers are waiting for a write lane that this session holds, and therefore for this
+    /// client's next request.
     pub fn blocks_writers(&self) -> bool {
         self.sql.as_ref().is_some_and(DatabaseConnection::blocks_writers)
             || self.pages.as_ref().is_some_and(PageConnection::blocks_writers)
     }
 
-    /// Whether the client has an open transaction, or the lock of a page client.
+    /// Whether the client has an open SQL transaction, or holds the write lock as a page client.
     pub fn is_in_transaction(&self) -> bool {
         self.sql.as_ref().is_some_and(DatabaseConnection::is_in_transaction) || self.has_page_lock()
     }

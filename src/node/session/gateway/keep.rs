@@ -1,5 +1,15 @@
-//! KEEP: the versions that the long transactions of a page client read. Followers keep them too, and they
-//! outlive a leadership, so that a slow reader can continue on the next leader.
+//! Handles KEEP, the request with which a client asks a node to retain old versions of a database for its
+//! long transactions.
+//!
+//! A *page client* runs its own SQLite, and fetches database pages from the cluster as it needs them. Each of
+//! its transactions reads one fixed version of the database. If other clients keep writing, a node eventually
+//! discards the pages of that version, and a slow transaction would fail. So the client lists the versions
+//! that it still reads in a KEEP request, and the node retains them until the next KEEP on that connection
+//! replaces the list.
+//!
+//! Followers accept KEEP too, and the retained versions survive a change of the leader, so a slow transaction
+//! can continue on the next leader. With a flag, KEEP also reserves the database's write lock, so that a
+//! client which has lost that lock can take it again before another writer does.
 
 use super::Session;
 use crate::db::{Failure, LockClaim};
@@ -8,13 +18,14 @@ use crate::wire::rights::Right;
 use crate::wire::{failure, response};
 
 impl Session {
-    /// Executes KEEP.
+    /// Executes KEEP: replaces the versions and the lock reservation of this session's previous KEEP.
     pub(super) fn keep_versions(&mut self, request: &Keep) -> Result<(), Failure> {
         if self.is_brief {
             return Err(failure::TOO_MANY_CLIENTS.into());
         }
         let versions = request.versions.iter().map(|version| (version.index, version.digest)).collect();
-        // The one page of a database that does not exist is always known.
+        // Nothing needs to be retained for a database that does not exist, because its single page is always
+        // known.
         let database = self.gateway.resources.registry.get(&request.name);
         let kept = database.as_ref().map(|database| database.vfs.keep_versions(versions));
         if let Some(earlier) = std::mem::replace(&mut self.databases.kept, kept) {

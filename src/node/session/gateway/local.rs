@@ -1,5 +1,17 @@
-//! Requests of clients that read the copy of this node, and of followers that ask for their readers. See
-//! [`crate::wire::reads`].
+//! Handles the requests for *follower reads*, which let a client query any node's copy of a database instead
+//! of only the leader's.
+//!
+//! A follower's copy may lag behind the leader's, so the client states how stale the data may be, and the
+//! node delays each read until its copy is fresh enough. Three requests are involved:
+//!
+//! * LOCAL switches the client's connection to follower reads, and sets the maximum staleness.
+//! * AGE changes the maximum staleness for later reads.
+//! * INDEX is sent by a follower to the leader, to ask how far the follower must apply the log. This is
+//!   Raft's ReadIndex.
+//!
+//! The node can also report the log index that a query's result reflects, in a SEEN message. The client
+//! passes that index to the next node that it reads from, so that it never sees an older state than before.
+//! [`crate::wire::reads`] has the formats.
 
 use super::Session;
 use super::databases::Mode;
@@ -31,7 +43,8 @@ impl Session {
                 self.databases.sql.iter_mut().for_each(|connection| connection.set_freshness(freshness));
             }
             ReadRequest::Index { asker, leader } => {
-                // Another server may have taken the address of the leader.
+                // The follower may have reached the wrong server, because another server may have taken over
+                // the leader's address.
                 if ServerId(leader) != self.gateway.membership.own_id() {
                     return Err(failure::NOT_LEADER.into());
                 }
@@ -46,7 +59,8 @@ impl Session {
         Ok(())
     }
 
-    /// Waits until the copy of a database is as fresh as the client has asked with LOCAL, if it has.
+    /// If the client has sent LOCAL, waits until this node's copy of the database `name` is as fresh as the
+    /// client has asked.
     pub(super) async fn reach_local(&mut self, name: &[u8]) -> Result<(), Failure> {
         let Mode::FollowerReads(freshness) = self.databases.mode else { return Ok(()) };
         self.gateway.membership.probation_ended().await;
@@ -54,7 +68,9 @@ impl Session {
         self.gateway.resources.reach_database(name, freshness).await
     }
 
-    /// Executes VERSION with a maximum staleness, which any node answers.
+    /// Executes a page client's VERSION request, which asks for the database's current version, if the
+    /// request tolerates a staleness of `max_age_ms`. Any node can answer it. `held` is the version that the
+    /// client has.
     pub(super) async fn version_of_copy(
         &mut self,
         held: Version,
@@ -63,7 +79,7 @@ impl Session {
         self.require_arrival()?;
         let name = self.databases.pages.as_ref().ok_or(failure::NOT_LEADER)?.database().name.clone();
         match self.gateway.resources.reach_database(&name, Freshness { max_age_ms, seen: held.index }).await {
-            // Page clients try another server after this code.
+            // Use the code for "not the leader", because that code makes a page client try another server.
             Err(Failure { text, .. }) if text != failure::NO_SUCH_DATABASE.text => {
                 Err(Failure { code: failure::CODE_NOT_LEADER, text })
             }
@@ -71,12 +87,14 @@ impl Session {
         }
     }
 
-    /// Refuses readers while this node is on its way to a new address.
+    /// Fails while this node has a new address and the leader has not reached it there yet, because its copy
+    /// is then not being updated.
     fn require_arrival(&self) -> Result<(), Failure> {
         if self.gateway.membership.is_arriving() { Err(failure::COPY_BEHIND.into()) } else { Ok(()) }
     }
 
-    /// Checks that this node executes the SQL of this session.
+    /// Checks that this node may execute the session's SQL: either the node leads, or the session does
+    /// follower reads.
     pub(super) fn require_sql(&self) -> Result<(), Failure> {
         match self.databases.mode {
             Mode::Leader(_) => self.require_leadership(),
@@ -84,7 +102,8 @@ impl Session {
         }
     }
 
-    /// Opens the database of this session.
+    /// Opens an SQL connection to the database `name`, for follower reads or for the leader, as the session's
+    /// mode says.
     pub(super) fn open_connection(&self, name: &Bytes) -> Result<DatabaseConnection, Failure> {
         let resources = &self.gateway.resources;
         let client = self.client.clone();
@@ -96,7 +115,8 @@ impl Session {
         }
     }
 
-    /// Puts SEEN in front of the frames in the buffer, if the client wants it and does not know it yet.
+    /// Inserts a SEEN message before the response in `out`, if the client has asked for such messages and the
+    /// index has changed since the last one.
     pub(super) fn report_seen(&mut self) {
         let seen = match &self.databases.sql {
             Some(connection) if self.options.reports_seen => connection.seen(),
@@ -111,7 +131,8 @@ impl Session {
             seen.encode(&mut self.out);
             return self.out.rotate_left(size);
         }
-        // Many rows are moved only if the socket is full.
+        // Avoid moving a large response within the buffer: send SEEN directly, and fall back to moving only
+        // if the socket is full.
         let mut frame = BytesMut::new();
         seen.encode(&mut frame);
         if !self.client.try_send(&mut frame) {

@@ -1,7 +1,14 @@
-//! Memory of a session: its tenant, and the orders to free it.
+//! Accounts for the memory that one client connection uses, and frees that memory when the node asks for it.
 //!
-//! An evicted client is treated as after the transaction timeout. Its next request gets an error, and then
-//! its connection is closed. So statements that it has meant for its transaction cannot commit alone.
+//! A node has a budget for the memory that its clients can make it allocate. Each connection has an
+//! [`Account`] in that budget. Accounts are grouped into *tenants*, by database or by TLS certificate, so
+//! that a user gains nothing by spreading work over many connections. This file assigns the tenant, and keeps
+//! the account up to date.
+//!
+//! When memory runs short, the node tells a connection to empty its caches, or *evicts* it, which closes its
+//! databases and rolls back its transaction. An evicted client still believes that its transaction is open,
+//! so its remaining statements would be committed one by one. To prevent that, its next request gets an
+//! error, and then its connection is closed, just as after a transaction timeout.
 
 use std::sync::{Arc, Weak};
 
@@ -10,13 +17,14 @@ use crate::db::{DatabaseConnection, WatchedClient};
 use crate::memory_budget::{Account, Order, Pool};
 use crate::wire::failure;
 
-/// Share of its limit by which the heap changes between two estimates, for which SQLite walks all statements.
+/// A connection's memory is estimated again only when SQLite's heap has changed by its limit divided by this
+/// number. An estimate is expensive, because SQLite walks all statements.
 const ESTIMATE_STEP_DIVISOR: u64 = 256;
 
-/// Account of a session, which is closed with it.
+/// A session's account in the memory budget. Dropping this value closes the account.
 pub(super) struct Memory {
     pub account: Arc<Account>,
-    /// Size of the heap of the process when the SQL connection was last estimated; 0 if it never was.
+    /// Size of SQLite's whole heap when the SQL connection was last estimated, or 0 if it never was.
     estimated_at: u64,
 }
 
@@ -33,7 +41,8 @@ impl Drop for Memory {
 }
 
 impl Session {
-    /// Shows the account to operators, and makes the certificate its tenant.
+    /// Makes the session's account and socket available to the status tables and to eviction. Sets the
+    /// client's certificate as the tenant.
     pub(super) fn open_account(&self) {
         self.activity.account.get_or_init(|| self.memory.account.clone());
         self.activity.socket.get_or_init(|| Arc::downgrade(&self.client) as Weak<dyn WatchedClient>);
@@ -42,14 +51,16 @@ impl Session {
             .set_tenant(self.client.certificate.as_ref().map(|certificate| &certificate.names));
     }
 
-    /// Makes a database the tenant of the session, unless the certificate is limited to some databases.
+    /// Sets `database` as the session's tenant. If the client has rights only on particular databases, its
+    /// certificate remains the tenant.
     pub(super) fn note_tenant(&self, database: &[u8]) {
         if self.client.rights.everywhere().is_some() {
             self.memory.account.set_tenant(database);
         }
     }
 
-    /// Updates the account of a connection whose allocations cannot be counted.
+    /// Updates the account with an estimate of the SQL connection's memory. This is needed only if SQLite's
+    /// allocations cannot be counted exactly.
     pub(super) fn estimate_memory(&mut self) {
         let Memory { account, estimated_at } = &mut self.memory;
         let limit = self.gateway.resources.registry.vfs().memory_budget().limit_of(Pool::Heap);
@@ -60,7 +71,7 @@ impl Session {
         size.into_iter().for_each(|size| account.set_heap_size(size));
     }
 
-    /// Carries out an order. No query may be open.
+    /// Carries out the node's request to shrink the caches or to evict this session. No query may be open.
     pub(super) fn free_memory(&mut self, order: Order) {
         match order {
             Order::ShrinkCaches => self.databases.sql.iter().for_each(DatabaseConnection::shrink_caches),

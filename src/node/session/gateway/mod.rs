@@ -1,8 +1,35 @@
-//! Sessions of clients. A session reads the requests of one connection and answers them one after the other.
+//! Runs the *session* of a client: the task that reads the requests of one connection and answers them one
+//! after another.
 //!
-//! It is a task on the client runtime, and a point read is executed completely on one thread. The session
-//! gets the leader and the configuration of the cluster from [`Membership`], where the Raft thread publishes
-//! them.
+//! A session reads the protocol version, and then loops. It decodes a request, checks the client's access
+//! rights, calls the request's handler, and sends the response. The handler runs on the thread that has read
+//! the request, so a short query needs no thread switch. While a session waits for its client, it occupies no
+//! thread. If the peer turns out to be another server, the session hands the socket over to the Raft thread.
+//!
+//! A session also makes sure that its client cannot hold database locks indefinitely. While it waits, it
+//! rolls back the client's transaction if this node loses the leadership, if the transaction timeout expires,
+//! or if an operator asks for that.
+//!
+//! This file has the loop, the dispatch, and the handlers for SQL statements and database dumps. In the table
+//! of submodules, a *page client* is a client that runs its own SQLite and exchanges database pages, not SQL,
+//! with the cluster.
+//!
+//! | module | job |
+//! |---|---|
+//! | `databases` | holds the database connections that a session has open |
+//! | `batch` | executes several statements in one request |
+//! | `local` | answers queries from this node's copy, even on a follower |
+//! | `wait` | waits for the next commit to a database |
+//! | `options` | negotiates protocol extensions |
+//! | `outcome` | tells a client whether a write with a lost response was committed |
+//! | `pages` | serves the reads and commits of page clients |
+//! | `watch` | lets page clients use their caches until a database is about to change |
+//! | `keep` | retains old database versions for long transactions of page clients |
+//! | `changes`, `staged_changes` | stream committed transactions, for example to a backup |
+//! | `admin` | changes the configuration, or transfers the leadership |
+//! | `blockers` | lets an operator end a transaction that blocks other writers |
+//! | `memory` | accounts for the session's memory, and frees it on demand |
+//! | `visible` | hides other users' databases in the node's status tables |
 
 mod admin;
 mod batch;
@@ -61,41 +88,43 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Heartbeat timeout that the WELCOME response announces, in milliseconds. It has no effect, as in C.
+/// Heartbeat timeout that the WELCOME response announces, in milliseconds. As in C dqlite, it has no effect.
 const CLIENT_HEARTBEAT_TIMEOUT_MS: u64 = 15_000;
-/// Time for which further requests are read and discarded after an error that closes the connection, in
-/// milliseconds. Closing at once could destroy the error message before the client reads it.
+/// Time for which a session reads and discards further requests after it has sent a fatal error, in
+/// milliseconds. Closing the socket at once could destroy the error before the client has read it.
 const DISMISSAL_MS: u64 = 100;
-/// Longest time for which a client may use one of the last descriptors, in milliseconds. It is enough to ask
-/// which server leads.
+/// Longest lifetime of a session that uses one of the process's last file descriptors, in milliseconds. It is
+/// long enough to ask which server leads.
 const BRIEF_SESSION_MS: u64 = 1000;
-/// Number of requests that a session serves before other sessions of the same thread. A client that asks
-/// again at once finds its session in the processor's caches: with one request at a time, readers are a
-/// quarter slower. With more, the others wait longer for their turn.
+/// Number of requests that a session serves before it yields to the other sessions of its thread.
+///
+/// A client that sends its next request at once finds its session's data still in the processor's caches.
+/// Yielding after every request makes readers a quarter slower. With a higher number, the other sessions wait
+/// longer for their turn.
 const REQUESTS_IN_A_ROW_MAX: u32 = 4;
-/// The limit for a session while no other client is active. Each time a session yields, the runtime wakes
-/// another thread, which takes the session over about 100 us later.
+/// Replaces [`REQUESTS_IN_A_ROW_MAX`] while no other client is active. Each time a session yields, the
+/// runtime wakes another thread, which takes the session over about 100 µs later.
 const LONE_REQUESTS_IN_A_ROW_MAX: u32 = 64;
-/// Longest address that another server may claim to have, in bytes. Host names have up to 253, and paths of
-/// sockets up to 107.
+/// Longest address that another server may state as its own, in bytes. Host names have up to 253 bytes, and
+/// socket paths up to 107.
 const SERVER_ADDRESS_MAX: usize = 4096;
-/// Number of pages in one write of a DUMP response.
+/// Number of pages that a DUMP response sends in one write.
 const DUMP_CHUNK_PAGES: usize = 64;
 
 const NO_CERTIFICATE: &str = "this node does not encrypt, because it was given no certificate";
 
-/// Parts of a node that the sessions of its clients use.
+/// Handles to the parts of a node that client sessions use. Each session has a clone.
 #[derive(Clone)]
 pub struct Gateway {
-    /// Parts of the node that database connections use.
+    /// The databases, and the state that database connections share.
     pub resources: Arc<Resources>,
     /// Configuration and leader of the cluster.
     pub membership: Arc<Membership>,
-    /// Orders to the Raft thread.
+    /// Queue for asking the Raft thread to change the configuration or to transfer the leadership.
     pub orders: Orders,
-    /// Access to committed log entries.
+    /// Reads committed log entries through the Raft thread.
     pub log: LogReader,
-    /// Channel for connections of other servers to the Raft thread.
+    /// Passes connections from other servers to the Raft thread.
     pub inbound: mpsc::Sender<Inbound>,
     /// Storage for the snapshots that other servers send.
     pub spools: Arc<dyn SpoolSource>,
@@ -103,26 +132,30 @@ pub struct Gateway {
     pub served: RequestCounter,
     /// Failure domain and weight of this server.
     pub metadata: Arc<Mutex<Metadata>>,
-    /// Records for the tables about the node.
+    /// Facts for the node's status tables, including the list of sessions.
     pub records: Arc<Records>,
-    /// Permission to grant read leases; `None` if they are turned off.
+    /// Says whether read leases may be granted yet. `None` if read leases are turned off.
     pub lease_permit: Option<Arc<LeasePermit>>,
 }
 
-/// Serves a client until it disconnects or violates the protocol, or the task is dropped. With
-/// [`Room::Brief`], the client cannot open a database and is disconnected after [`BRIEF_SESSION_MS`]. That is
-/// enough to ask for the leader. The limits do not apply to connections of other servers, which are handed
-/// over to the Raft thread.
+/// Serves a client until it disconnects or violates the protocol, or until the task is dropped.
+///
+/// `room` says how many file descriptors the process has left. With [`Room::Brief`], the client cannot open a
+/// database, and is disconnected after [`BRIEF_SESSION_MS`], which is enough to ask for the leader. These
+/// limits do not affect connections from other servers, which are handed over to the Raft thread.
 pub async fn serve(client: Client, room: Room, gateway: Gateway) {
     serve_in(Arc::new(client), room, gateway).await;
 }
 
-/// Does the same for a client with a certificate, until its rights change. It then connects again, so that no
-/// transaction, lock or statement outlives the rights with which it began.
+/// Serves a TLS client like [`serve`], with the access rights in `grant`.
+///
+/// If the client's rights change, the connection is closed and the client must reconnect. So no transaction,
+/// lock or statement outlives the rights with which it began.
 pub async fn serve_granted(client: Client, grant: Grant, room: Room, gateway: Gateway) {
     let client = Arc::new(client.with_rights(grant.rights.clone()));
     let watched = Arc::downgrade(&client);
-    // A long statement occupies the task of its session. The set ends this other task when it is dropped.
+    // Watch the rights in a separate task, because a long statement occupies the session's own task. Dropping
+    // the `JoinSet` aborts that task.
     let mut watcher = JoinSet::new();
     watcher.spawn(async move {
         grant.outdated().await;
@@ -139,7 +172,7 @@ async fn serve_in(client: Arc<Client>, room: Room, gateway: Gateway) {
         Room::Ample => serve_session(client, false, gateway).await,
         Room::Brief => {
             let limit = Duration::from_millis(BRIEF_SESSION_MS);
-            // Without a database, a client loses nothing when the session ends.
+            // The client has no database open, so it loses nothing when the timeout closes the session.
             let _ = timeout(limit, serve_session(client, true, gateway)).await;
         }
         Room::None => {}
@@ -182,35 +215,36 @@ async fn serve_session(client: Arc<Client>, is_brief: bool, gateway: Gateway) {
     }
 }
 
+/// State of one client connection.
 struct Session {
     client: Arc<Client>,
     gateway: Gateway,
     protocol: Protocol,
-    /// Whether the client must not open a database.
+    /// Whether the process is short of file descriptors, so that this client must not open a database.
     is_brief: bool,
     databases: Databases,
     memory: memory::Memory,
-    /// Read lease that the last response has granted.
+    /// Read lease that the last response has granted to the client.
     lease: Option<db::PageLease>,
-    /// Roles of the servers as the client knows them.
+    /// Roles of the servers as this client last saw them, in a CLUSTER response or by its own changes.
     known_roles: Vec<(ServerId, Role)>,
     polling: BusyPolling,
     activity: report::SessionEntry,
-    /// Reason why the node has rolled the transaction back, which the client does not know yet.
+    /// Reason why the node has rolled back the client's transaction, if the client has not been told yet.
     rollback: Option<failure::Failure>,
     out: BytesMut,
-    /// Charge for the largest piece of rows that the current request has had in `out`.
+    /// Charge against the memory budget for the largest size that `out` has had during the current request.
     rows_charge: Option<Charge>,
-    /// Extensions of the protocol for which the client has asked.
+    /// Protocol extensions that the client has turned on.
     options: Options,
     reported: Reported,
 }
 
-/// Reason why a request does not get the response that it asks for.
+/// Reason why a request does not get its normal response.
 enum Unanswered {
     /// The client gets this failure instead.
     Failed(Failure),
-    /// The session ends.
+    /// The connection must be closed.
     Closed,
 }
 
@@ -226,7 +260,7 @@ impl From<Closed> for Unanswered {
     }
 }
 
-/// Way in which a query has stopped to yield rows.
+/// Reason why a query has stopped producing rows.
 enum QueryEnd {
     Done,
     Interrupted,
@@ -234,7 +268,7 @@ enum QueryEnd {
 }
 
 impl Session {
-    /// Returns how many requests the session serves before it yields to others.
+    /// Returns how many requests the session serves before it yields to other sessions.
     fn requests_in_a_row(&self) -> u32 {
         if self.polling.is_alone() { LONE_REQUESTS_IN_A_ROW_MAX } else { REQUESTS_IN_A_ROW_MAX }
     }
@@ -266,7 +300,9 @@ impl Session {
         }
         let request = match Request::decode(header, body) {
             _ if is_discarded => {
-                // It may be a COMMIT, after which a page client takes the lane for released.
+                // The body was discarded because it exceeds the memory budget. The request may have been a
+                // page client's COMMIT, after which the client assumes that it has released the write lane.
+                // So release the lane.
                 self.databases.unlock_pages();
                 Err(failure::OVER_BUDGET.into())
             }
@@ -294,8 +330,8 @@ impl Session {
             },
         };
         let client = self.client.clone();
-        // A client that has closed its sending side has only limited time. This also applies while its
-        // request waits for other writers, or for the client to read rows.
+        // A client that has closed its sending side has only a limited time left. That limit also applies
+        // while its request waits for other writers, or for the client to read rows.
         tokio::select! {
             biased;
             served = self.serve(request) => served,
@@ -305,7 +341,8 @@ impl Session {
 
     async fn serve(&mut self, request: Result<Request, Failure>) -> Result<(), Closed> {
         let mut executes_sql = matches!(request, Ok(Request::Batch(_)));
-        // A client sends these between two statements, for instance after a pause.
+        // The responses to these requests also update the log index that the client uses for OUTCOME, because
+        // a client sends them between two statements, for example after a pause.
         let takes_index = matches!(request, Ok(Request::Leader | Request::Prepare { .. }));
         let outcome = match request {
             Ok(mut request) => {
@@ -333,14 +370,15 @@ impl Session {
             return Err(Closed);
         }
         if let Some(Failure { code, text }) = failure {
-            // The shutdown of this node has interrupted the statement. The client must not take this for an
-            // error of the statement: when the connection is closed, it continues with another server.
+            // The statement was interrupted because this node is stopping. The client must not mistake that
+            // for an error of the statement. Closing the connection makes the client continue with another
+            // server.
             if code == INTERRUPT && self.gateway.resources.turns.are_stopped() {
                 return Err(Closed);
             }
-            // The refusal waits for the end of a transfer of the leadership: clients then search for the new
-            // leader, and give up after a few attempts. Changes of the cluster have another text, and are
-            // refused at once.
+            // Delay this failure until a leadership transfer has finished. The client reacts by searching for
+            // the new leader, and gives up after a few attempts. Refusals of configuration changes have
+            // another text, and are sent at once.
             if text == failure::NOT_LEADER.text {
                 self.databases.close_if_leadership_ended();
                 self.gateway.resources.leadership.transfer_ended().await;
@@ -355,39 +393,48 @@ impl Session {
         }
         let _charge = self.rows_charge.take();
         self.suspend();
-        // Nearly every response fits in the socket. Preparing to wait would cost a short read some percent.
+        // Nearly every response fits into the socket's buffer. Setting up the wait in `send` would make a
+        // short read a few percent slower.
         if self.client.try_send(&mut self.out) { Ok(()) } else { self.send().await }
     }
 
-    /// Notes that the session executes nothing until its client has acted.
+    /// Records that the session executes nothing until its client has acted. If the session holds a write
+    /// lane, also makes the connection fail sooner when the client is dead.
     fn suspend(&self) {
         self.databases.sql.iter().for_each(DatabaseConnection::suspend);
         self.client.set_urgent(self.databases.holds_lane());
     }
 
-    /// Sends the content of the buffer, and waits until the client has accepted it.
+    /// Sends the content of `out`, and waits until the socket has accepted all of it.
     async fn send(&mut self) -> Result<(), Closed> {
-        // Only a query can be cancelled, so all of the buffer is sent.
+        // A failure can only cancel a query. There is no query here, so the whole buffer has been sent even
+        // then.
         match self.send_rows(None, &mut Duration::MAX.clone()).await {
             Ok(_) | Err(Unanswered::Failed(_)) => Ok(()),
             Err(Unanswered::Closed) => Err(Closed),
         }
     }
 
-    /// Does the same for a part of a response that needs much memory. The client must accept it within
-    /// [`Client::send_timeout`].
+    /// Sends `out` like [`Session::send`], but closes the connection if that takes longer than
+    /// [`Client::send_timeout`]. Used for the parts of a response that keeps much memory in use.
     async fn send_promptly(&mut self) -> Result<(), Closed> {
         timeout(self.client.send_timeout(), self.send()).await.unwrap_or(Err(Closed))
     }
 
-    /// Sends the content of the buffer. Returns the query that produced it, so that it can be continued.
+    /// Sends the content of `out`. Takes the `query` that has produced the content, and returns it so that
+    /// the caller can continue it.
     ///
-    /// If leadership ends meanwhile, closes the database connection with the query: locks of a client that
-    /// does not read must not prevent this node from following the next leader. If the query writes outside
-    /// of a transaction, it blocks other writers. Then it is rolled back when one of them has failed and
-    /// `grace` is over, which is reduced by the time that sending has taken. A transaction of the client
-    /// is rolled back if the client accepts nothing for as long as the transaction timeout, and any if an
-    /// operator orders that.
+    /// The client may read slowly while the query or its transaction holds locks. So the following events
+    /// cancel the query. The buffer is still sent completely, and then a failure is returned.
+    ///
+    /// * This node loses the leadership. The database connection is closed, because its locks would prevent
+    ///   the node from applying the next leader's entries.
+    /// * The client has a transaction open, and accepts no data for the length of the transaction timeout.
+    ///   The transaction is rolled back.
+    /// * An operator asks to end the transaction.
+    /// * The query is a write outside an explicit transaction, another writer has failed because of it, and
+    ///   `grace` has run out. The query is rolled back. Each call subtracts the time that it has spent
+    ///   sending from `grace`.
     async fn send_rows(
         &mut self,
         query: Option<Query>,
@@ -440,7 +487,8 @@ impl Session {
         Err(failure.into())
     }
 
-    /// Returns the next request if it can be served without sleeping.
+    /// Returns the next request if it is available without sleeping. Polls the socket for a moment first, if
+    /// [`BusyPolling`] recommends that.
     fn try_next_frame(&mut self) -> Result<Option<(Header, Bytes)>, Closed> {
         self.note_waiting();
         if self.polling.is_active() {
@@ -451,10 +499,12 @@ impl Session {
         if self.rollback.is_some() { Ok(None) } else { self.client.try_next_frame() }
     }
 
-    /// Waits for the next request. Meanwhile, rolls back an open transaction if leadership ends, the client
-    /// exceeds the transaction timeout, or an operator orders it. In the last two cases, the next request
-    /// gets an error and the connection is closed, because the client still assumes that its transaction is
-    /// open. A page client keeps its connection, because its commit is checked anyway.
+    /// Waits for the next request.
+    ///
+    /// Meanwhile, an open transaction is rolled back if this node loses the leadership, if the client exceeds
+    /// the transaction timeout, or if an operator asks for that. In the last two cases, an SQL client still
+    /// assumes that its transaction is open. So its next request gets an error, and the connection is closed.
+    /// A page client keeps its connection, because its commit is validated anyway.
     async fn next_frame(&mut self) -> Result<(Header, Bytes), Closed> {
         let mut deadline = self.transaction_deadline();
         let frame = loop {
@@ -484,9 +534,11 @@ impl Session {
         frame
     }
 
-    /// Sends an error, after which the connection must be closed. Reads and ignores everything that the
-    /// client still sends, for at most [`DISMISSAL_MS`]: if the kernel closes a connection with unread data,
-    /// the client may lose the error.
+    /// Sends an error, after which the caller must close the connection.
+    ///
+    /// Before returning, reads and discards whatever the client still sends, for at most [`DISMISSAL_MS`]. If
+    /// a socket is closed with unread data, the kernel resets the connection, and the client may lose the
+    /// error.
     async fn refuse_further_requests(&mut self, reason: failure::Failure) -> Result<(), Closed> {
         response::failure(&mut self.out, reason.code, reason.text.as_bytes());
         self.send().await?;
@@ -495,31 +547,33 @@ impl Session {
         Ok(())
     }
 
-    /// Returns when the open transaction is rolled back unless the client sends a request; `None` without a
-    /// transaction or a timeout.
+    /// Returns the time at which the open transaction is rolled back unless the client sends a request.
+    /// Returns `None` if there is no transaction or no timeout.
     fn transaction_deadline(&self) -> Option<tokio::time::Instant> {
         tokio::time::Instant::now().checked_add(self.transaction_timeout()?)
     }
 
-    /// Returns how long the client may be silent in its transaction.
+    /// Returns how long the client may stay idle in its open transaction. Returns `None` if there is no
+    /// transaction or no timeout.
     fn transaction_timeout(&self) -> Option<Duration> {
         let timeout = self.gateway.resources.timeouts.transaction()?;
         self.databases.is_in_transaction().then_some(timeout)
     }
 
-    /// Notes for operators that the session waits for a request.
+    /// Records for the status tables that the session waits for a request.
     fn note_waiting(&self) {
         let has_database = self.databases.sql.is_some() || self.databases.pages.is_some();
         self.activity.wait_for_request(has_database, self.databases.is_in_transaction());
     }
 
-    /// Executes a request, and appends its response to the buffer.
+    /// Executes a request, and appends its response to `out`.
     async fn answer(&mut self, request: Request) -> Result<(), Unanswered> {
         self.databases.close_if_leadership_ended();
         if let Some(wait) = self.wait_in(&request) {
             return Box::pin(self.wait(wait)).await;
         }
-        // The futures of rare requests are large. Without a box, every request would copy them.
+        // The futures of the rare requests are large. They are boxed, because otherwise every request would
+        // pay for copying them.
         match request {
             Request::Leader => self.leader().await,
             Request::Client { .. } => response::welcome(&mut self.out, CLIENT_HEARTBEAT_TIMEOUT_MS),
@@ -600,7 +654,7 @@ impl Session {
         if self.gateway.resources.leadership.is_leading() { Ok(()) } else { Err(failure::NOT_LEADER.into()) }
     }
 
-    /// Returns the connection that executes the SQL of a request.
+    /// Returns the SQL connection with the id `db`. Fails if this node may not execute the session's SQL.
     fn sql_connection(&mut self, db: u64) -> Result<&mut DatabaseConnection, Failure> {
         self.require_sql()?;
         self.databases.connection(db)
@@ -684,10 +738,12 @@ impl Session {
         }
     }
 
-    /// Sends the rows of a query in chunks, and continues the query when the client has accepted a chunk. So
-    /// a slow client keeps a statement open, but occupies no thread. If the statement writes, up to
-    /// [`HELD_ROWS_SIZE_MAX`] bytes are buffered until its commit. With more rows, the client blocks all
-    /// other writers while it reads: see [`HELD_ROWS_GRACE_MS`].
+    /// Sends the rows of a query in chunks, and continues the query whenever the socket has accepted a chunk.
+    /// So a slow client keeps a statement open, but occupies no thread.
+    ///
+    /// If the statement writes, up to [`HELD_ROWS_SIZE_MAX`] bytes of rows are buffered until its commit.
+    /// With more rows than that, the client blocks all other writers while it reads: see
+    /// [`HELD_ROWS_GRACE_MS`].
     async fn stream(&mut self, mut query: Query) -> Result<(), Unanswered> {
         query.is_exact = self.options.exact_values;
         let mut grace = Duration::from_millis(HELD_ROWS_GRACE_MS);
@@ -721,7 +777,7 @@ impl Session {
             QueryEnd::Failed(_) => connection.undo_query(query).await,
             QueryEnd::Done | QueryEnd::Interrupted => connection.end_query(query).await,
         };
-        // After a failure, the rows in the buffer contain changes that will never be committed.
+        // If the query could not be completed, the buffered rows show changes that will never be committed.
         ended.inspect_err(|_| self.out.clear())?;
         match end {
             QueryEnd::Done => Ok(()),
@@ -733,21 +789,25 @@ impl Session {
         }
     }
 
-    /// Appends the one response that a query and its INTERRUPT share.
+    /// Consumes the INTERRUPT that has stopped a query, and appends the single response that both requests
+    /// share.
     fn answer_interrupt(&mut self) -> Result<(), Closed> {
         self.client.take_interrupt()?;
         response::empty(&mut self.out);
         Ok(())
     }
 
-    /// Sends a copy of a database, preceded by its position if the client wants that. The pages of that
-    /// moment stay in memory until they are sent. So the client must accept each part promptly, and is
-    /// disconnected if too much is written meanwhile.
+    /// Sends a copy of the database `name`. With `with_position`, the copy is preceded by the log position
+    /// that it corresponds to.
+    ///
+    /// The pages of the copy stay in memory until they are sent, even if later transactions overwrite them.
+    /// So the client must accept each chunk promptly, and is disconnected if too much is written in the
+    /// meantime.
     async fn dump(&mut self, name: &Bytes, with_position: bool) -> Result<(), Unanswered> {
         self.reach_local(name).await?;
         let database = self.gateway.resources.registry.get(name).ok_or(failure::NO_SUCH_DATABASE)?;
         let (position, image, written_max) = if with_position {
-            // Only the Raft thread knows which entries the state includes.
+            // Only the Raft thread can tell exactly which entries a state includes.
             let copied = self.gateway.log.copy(database.clone()).await;
             let Copied { position, image, written_max } = copied.ok_or(failure::SHUTTING_DOWN)?;
             (Some(position), image, written_max)
@@ -755,7 +815,7 @@ impl Session {
             let (image, written_max) = database.vfs.capture_for_client();
             (None, image, written_max)
         };
-        // The C library keeps the second name in a buffer of 1024 bytes.
+        // Truncate the name of the WAL file as C dqlite does, which builds it in a buffer of 1024 bytes.
         let wal = [&name[..name.len().min(1019)], b"-wal"].concat();
         let files = [
             FileEntry { name: b"position", size: Position::SIZE as u64 },
@@ -791,8 +851,8 @@ impl Session {
         Ok(())
     }
 
-    /// Hands the connection over to the Raft thread, because it belongs to another server and carries Raft
-    /// messages from now on.
+    /// Hands the connection over to the Raft thread, because the peer is another server and will send only
+    /// Raft messages. Always returns `Err(Closed)`, which finishes the session.
     async fn receive_from(&mut self, server: Server, record: Option<IdRecord>) -> Result<(), Closed> {
         if server.address.len() > SERVER_ADDRESS_MAX {
             tracing::debug!(id = server.id, "connection closed: the address of the server is too long");

@@ -1,4 +1,16 @@
-//! OPTIONS, and the reports of the connection's state for which it asks.
+//! Handles OPTIONS, the request with which a client turns on protocol extensions for its connection, and
+//! sends the extra messages that two of these extensions add.
+//!
+//! Existing dqlite clients would not understand additional messages, so the node sends them only after
+//! OPTIONS has asked for them:
+//!
+//! * STATE reports the connection's last insert id, its number of changed rows, and whether a transaction is
+//!   open.
+//! * TRACKING reports a request id and a log index, with which the client can later ask whether a write was
+//!   committed if its response is lost.
+//!
+//! Each message is sent only when its content has changed, and is placed before the normal response. This
+//! file also handles PATIENCE, the request that limits how long a statement waits for other writers.
 
 use std::time::Duration;
 
@@ -12,18 +24,18 @@ use crate::wire::options::{ConnectionState, Options};
 use crate::wire::outcome::Tracking;
 use crate::wire::reads::Seen;
 
-/// Knowledge of the client about its database connection.
+/// The values that the client has last been sent about its database connection.
 #[derive(Default)]
 pub(super) struct Reported {
     state: ConnectionState,
     tracking: Tracking,
     pub seen: Seen,
-    /// Reports that are not in the buffer of the response yet.
+    /// Encoded STATE and TRACKING messages that have not been put into `out` yet.
     frames: BytesMut,
 }
 
 impl Session {
-    /// Executes OPTIONS.
+    /// Executes OPTIONS, and responds with the options that are in force.
     pub(super) fn set_options(&mut self, options: Options, last_insert_id: i64) -> Result<(), Failure> {
         self.databases.connection(0)?.set_last_insert_id(last_insert_id)?;
         let tracking = options.tracks_commits.then(|| self.track_commits()).flatten();
@@ -38,16 +50,19 @@ impl Session {
         Ok(())
     }
 
-    /// Executes PATIENCE. Without a database, the next statement fails anyway.
+    /// Executes PATIENCE, which limits how long later requests wait for other writers. Does nothing if no
+    /// database is open, because the next statement then fails anyway.
     pub(super) fn set_max_wait(&mut self, wait_ms: u32) {
         if let Some(connection) = &mut self.databases.sql {
             connection.set_max_wait(Duration::from_millis(wait_ms.into()));
         }
     }
 
-    /// Puts STATE, after a statement, and TRACKING in front of the frames in the buffer, if the client wants
-    /// them and does not know them yet. Many rows are not moved for that: it returns false then, and the
-    /// caller must call [`Session::send_reports`].
+    /// Inserts STATE and TRACKING before the response in `out`, if the client has asked for them and their
+    /// content has changed. STATE is considered only if the request has executed SQL.
+    ///
+    /// Returns false if the response is too large to be moved within the buffer. The caller must then call
+    /// [`Session::send_reports`].
     pub(super) fn report(&mut self, executes_sql: bool) -> bool {
         let Some(connection) = &self.databases.sql else { return true };
         let reported = &mut self.reported;
@@ -70,7 +85,7 @@ impl Session {
         reported.frames.is_empty()
     }
 
-    /// Sends the reports ahead of the frames in the buffer.
+    /// Sends the pending STATE and TRACKING messages on their own, and leaves the response in `out`.
     pub(super) async fn send_reports(&mut self) -> Result<(), Closed> {
         let rows = std::mem::replace(&mut self.out, self.reported.frames.split());
         self.send().await?;

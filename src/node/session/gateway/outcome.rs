@@ -1,5 +1,14 @@
-//! OUTCOME, and the ids of requests for which it asks. [`crate::db::Resources::outcome`] decides; a session
-//! adds the search in the log, which reaches further back than the ids in memory after a restart.
+//! Handles OUTCOME, the request with which a client asks the leader whether a write was committed after the
+//! response to that write was lost.
+//!
+//! Without an answer, the client could not retry safely, because the write might then be executed twice. So
+//! each SQL request of such a client has an id, which is stored in the request's log entry. The id is never
+//! sent: the node draws a random first id for the connection, and both sides count the requests from there.
+//!
+//! [`crate::db::Resources::outcome`] first makes sure that the write cannot be committed later, and then
+//! looks for its id among the recent ids that the node keeps in memory. These may not reach back far enough,
+//! for example after a restart. This file then adds a search of the Raft log. If the log does not reach back
+//! far enough either, the client is told that the outcome is unknown.
 
 use bytes::Bytes;
 use rustix::rand::{GetRandomFlags, getrandom};
@@ -14,24 +23,27 @@ use crate::wire::outcome::{Outcome, Ticket, Tracking};
 use crate::wire::rights::Right;
 
 impl Session {
-    /// Gives the requests of the database connection ids. Returns `None` if that is not possible.
+    /// Starts to give ids to the requests of the SQL connection, and returns the first id for the client.
+    /// Returns `None` if that is not possible.
     pub(super) fn track_commits(&mut self) -> Option<Tracking> {
         let mut random = [0; 8];
-        // The kernel delivers a few bytes completely or not at all.
+        // `getrandom` fills such a small buffer either completely or not at all.
         getrandom(&mut random, GetRandomFlags::empty()).ok()?;
-        // No id of the connection is 0, which means none.
+        // Keep all ids of the connection away from 0, which means "no id". Clearing the top bit keeps the
+        // counter from wrapping around.
         let first_id = (u64::from_le_bytes(random) >> 1).max(1);
         self.databases.sql.as_mut()?.track_commits(first_id, &self.client.rights)
     }
 
-    /// Counts a request as the client does: by its type alone.
+    /// Counts a request if its type executes SQL. The client counts by the type alone, so even a request that
+    /// cannot be decoded must be counted.
     pub(super) fn count_request(&mut self, header: Header) {
         if header.executes_sql() {
             self.databases.sql.iter_mut().for_each(DatabaseConnection::count_request);
         }
     }
 
-    /// Executes OUTCOME.
+    /// Executes OUTCOME for the request that `ticket` identifies.
     pub(super) async fn outcome(&mut self, ticket: Ticket) -> Result<(), Failure> {
         self.gateway.membership.probation_ended().await;
         self.require_leadership()?;
@@ -43,8 +55,8 @@ impl Session {
         Ok(())
     }
 
-    /// Searches the log from the index of the ticket on, until the ids in memory cover the rest. The
-    /// outcome is forgotten if the log does not reach back, either.
+    /// Searches the log for the ticket's request id, from the ticket's index up to the point where the ids in
+    /// memory take over. Returns [`Outcome::Forgotten`] if the log does not reach back to that index.
     async fn search_log(&mut self, ticket: Ticket) -> Result<Outcome, Failure> {
         let log = &self.gateway.log;
         let mut after = ticket.index;
@@ -70,7 +82,8 @@ impl Session {
         }
     }
 
-    /// Checks that the client may write to the database of a command.
+    /// Checks that the client may write to the database that `command` changes, and so may learn the
+    /// command's outcome.
     fn require_writer(&self, command: Bytes) -> Result<(), Failure> {
         let right = match decode_command(command) {
             Ok(Command::Frames(frames)) => self.client.rights.on(&frames.database),

@@ -1,5 +1,15 @@
-//! Requests of page clients. The first one opens its database for the session, without OPEN. The database is
-//! closed by a request for another one, and when the leadership ends.
+//! Handles the requests of *page clients*, which run their own SQLite and exchange database pages with the
+//! cluster instead of SQL.
+//!
+//! Such a client asks for the current version of a database (VERSION or WATCH), fetches pages of that version
+//! (READ), takes and releases the write lock (LOCK, UNLOCK), and sends the pages that it has changed (COMMIT,
+//! or several PART requests). [`PageConnection`] implements these operations. This file dispatches the
+//! requests to it, checks that this node leads where that is required, and charges large responses to the
+//! node's memory budget.
+//!
+//! Page clients send no request to open a database. Each request names its database, and the first request
+//! opens it. The database is closed when a request names another database, or when this node loses the
+//! leadership.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +27,7 @@ use crate::wire::rights::Right;
 use crate::wire::token::Token;
 
 impl Session {
-    /// Executes a request of a page client, and appends its response to the buffer.
+    /// Executes a request of a page client, and appends its response to `out`.
     pub(super) async fn answer_pages(&mut self, request: PageRequest) -> Result<(), Failure> {
         let PageRequest { name, operation, wants, token } = request;
         match operation {
@@ -31,7 +41,8 @@ impl Session {
             }
             _ => self.open_pages(&name, true).await?,
         }
-        // The name is a slice of the request, and would keep all pages of a commit in memory until its end.
+        // The name is a slice of the request's buffer, and would keep all pages of a commit in memory until
+        // the commit has finished.
         drop(name);
         let start = self.out.len();
         let is_lock = matches!(operation, Operation::Lock { .. });
@@ -40,7 +51,8 @@ impl Session {
         let budget = self.gateway.resources.registry.vfs().memory_budget();
         if self.out.len() > ANSWER_MEMORY_MAX && !budget.charge(&mut self.rows_charge, self.out.len()) {
             self.out = self.out[..start].into();
-            // A client retries any other request in its transaction.
+            // A client whose LOCK fails assumes that it does not hold the lock. Any other request is retried
+            // within the same transaction, so the lock must be kept.
             if is_lock {
                 self.databases.unlock_pages();
             }
@@ -109,8 +121,11 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the answer to a request without the right, if it repeats a COMMIT that is stored. A change of
-    /// rights ends the connection, also in a commit, and a refusal would leave the client in doubt.
+    /// Returns the response to a COMMIT that the client has no right to send, if that COMMIT is a retry of
+    /// one that has already been committed.
+    ///
+    /// A change of rights closes the connection, even in the middle of a commit, and the client then retries.
+    /// Refusing the retry would leave the client in doubt about the outcome.
     pub(super) fn stored_commit(&self, request: &Request) -> Option<Committed> {
         let Request::Pages(PageRequest { name, operation, .. }) = request else { return None };
         let commit = match operation {
@@ -122,8 +137,8 @@ impl Session {
         Some(Committed { index, ..Committed::default() })
     }
 
-    /// Answers a COMMIT with a wrong checksum, and ends the session: the rest of its pages may follow, and
-    /// must not be taken for requests.
+    /// Refuses a COMMIT with a wrong checksum, and closes the session. The rest of the commit's pages may
+    /// still follow, and must not be parsed as requests.
     pub(super) async fn refuse_damaged_commit(&mut self) -> Result<(), Closed> {
         tracing::warn!(client = %self.client.address, "a commit with a wrong checksum was refused");
         self.databases.pages = None;
@@ -131,7 +146,7 @@ impl Session {
         Err(Closed)
     }
 
-    /// Appends the response VERSION, with the rights of the client.
+    /// Appends a VERSION response, which also tells the client whether it may write to the database.
     pub(super) fn put_current(&mut self, current: Current) {
         Current { may_write: self.may_write_pages(), ..current }.encode(&mut self.out);
     }
@@ -141,7 +156,8 @@ impl Session {
         open.and_then(|open| self.client.rights.on(&open.database().name)) >= Some(Right::WritePages)
     }
 
-    /// Opens a database unless it is open.
+    /// Opens the database `name` for page requests, unless it is open already. Closes any other database that
+    /// is open for them. With `needs_leader`, fails unless this node leads.
     async fn open_pages(&mut self, name: &Bytes, needs_leader: bool) -> Result<(), Failure> {
         if self.databases.pages.as_ref().is_some_and(|pages| pages.is_open(name)) {
             return if needs_leader { self.require_leadership() } else { Ok(()) };
@@ -165,7 +181,7 @@ impl Session {
     }
 }
 
-/// Returns the text that operators see in the place of SQL.
+/// Returns the text that the status tables show for a page request, in place of SQL.
 fn shown_text(operation: &Operation) -> &'static str {
     match operation {
         Operation::Version { .. } => "-- pages: VERSION",

@@ -1,6 +1,15 @@
-//! Staged transactions in the response to CHANGES. Clients of all releases get one as an ordinary change, at
-//! the position of its last entry. The session reads the pieces from the log twice, for their page numbers
-//! and for their images, so it has only one in memory.
+//! Sends a very large transaction to a client that streams the changes of a database, such as a continuous
+//! backup.
+//!
+//! A large transaction is *staged*: the Raft log has its pages in several entries, called *pieces*, followed
+//! by a final entry that applies them. Clients know nothing about staging. So this file presents the pieces
+//! as one ordinary transaction, at the log position of the final entry, which clients of all releases
+//! understand.
+//!
+//! The transaction may have gigabytes, so it must not be collected in memory. But the response format lists
+//! all page numbers before the first page. Therefore the pieces are read from the log twice, first for the
+//! page numbers and then for the page contents, and only a small part of the transaction is in memory at a
+//! time.
 
 use super::{Session, Unanswered};
 use crate::config::{CHANGES_WAIT_MAX_MS, PAGE_SIZE, ROW_SIZE_MAX};
@@ -12,19 +21,20 @@ use crate::wire::failure;
 use bytes::{BufMut, Bytes};
 use std::time::{Duration, SystemTime};
 
-/// Largest number of pages in a change. Clients refuse a larger response.
+/// Largest transaction that is sent to an ordinary client, in pages. Such a client refuses a larger response.
 const CHANGE_PAGES_MAX: usize = ROW_SIZE_MAX / PAGE_SIZE;
-/// Largest number for a client that takes any size. A frame has less than 32 GiB.
+/// Largest transaction that is sent to a client that accepts any size, in pages. A protocol frame must be
+/// smaller than 32 GiB.
 const FRAME_PAGES_MAX: usize = 8_000_000;
 
-/// Staged transaction that has changed the database.
+/// Committed staged transaction, with the position and the time of its final entry.
 pub(super) struct StagedChange {
     pub position: Position,
     pub time: SystemTime,
     pub commit: StagedCommit,
 }
 
-/// Reader of the pieces of a committed transaction.
+/// Reads the pieces of a committed staged transaction from the log.
 struct Pieces<'a> {
     log: &'a LogReader,
     change: &'a StagedChange,
@@ -37,7 +47,8 @@ impl<'a> Pieces<'a> {
         Pieces { log, change, after: change.commit.first_index.saturating_sub(1) }
     }
 
-    /// Returns the pages in the next entries, which may have none; `None` after the last one.
+    /// Reads the next run of log entries, and returns the transaction's pages in them. The list is empty if
+    /// these entries belong to other transactions. Returns `None` after the last piece.
     async fn next(&mut self) -> Result<Option<Vec<(u32, Bytes)>>, Unanswered> {
         let end = self.change.position.index;
         if self.after + 1 >= end {
@@ -63,7 +74,8 @@ impl<'a> Pieces<'a> {
 }
 
 impl Session {
-    /// Answers with a staged transaction. If it is too large for a response, the client needs a new copy.
+    /// Responds to CHANGES with a staged transaction. If the transaction is too large for a response, fails
+    /// with "position unknown", so that the client fetches a new copy of the database.
     pub(super) async fn send_staged_change(
         &mut self,
         change: &StagedChange,
@@ -73,7 +85,8 @@ impl Session {
         let StagedChange { position, time, commit } = change;
         let pages_max = if extras.any_size { FRAME_PAGES_MAX } else { CHANGE_PAGES_MAX };
         if commit.pages > pages_max {
-            // Backups take an unknown position after the last snapshot for one of another history.
+            // First wait for a snapshot that includes the transaction. If a position after the latest
+            // snapshot is unknown, a backup client concludes that the cluster has another history.
             let limit = Duration::from_millis(CHANGES_WAIT_MAX_MS);
             return match tokio::time::timeout(limit, log.snapshot_with(position.index)).await {
                 Ok(Some(())) => Err(failure::POSITION_UNKNOWN.into()),
@@ -92,9 +105,10 @@ impl Session {
                 break;
             }
             pages.iter().for_each(|(number, _)| self.out.put_u64_le((*number).into()));
-            // The client would not wait in silence until gigabytes are read.
+            // Send the page numbers as they are found. The client would time out if it got nothing until
+            // gigabytes of log have been read.
             self.send_promptly().await?;
-            // No failure can follow the beginning of a response.
+            // A failure cannot be sent in the middle of a response, so the connection is closed instead.
             next = pieces.next().await.map_err(|_| Unanswered::Closed)?;
         }
         if count != commit.pages {

@@ -1,4 +1,12 @@
-//! Tables about the node, as a client sees them whose rights are all limited to databases.
+//! Filters a node's status tables for a client that has access only to particular databases.
+//!
+//! Status tables such as `dqlite_databases` and `dqlite_connections` describe the whole node, including the
+//! names and activity of all databases. A client whose TLS certificate grants access to only some databases
+//! must not learn about the other databases. Depending on the table, such a client sees everything, only
+//! harmless columns, only the rows about its own databases, or an error. [`part_of`] says which rule applies
+//! to each table, and this file builds the filtered table.
+//!
+//! A client that has any right on all databases sees the tables unfiltered.
 
 use std::sync::Arc;
 
@@ -8,7 +16,8 @@ use crate::wire::permission::{Need, TablePart, part_of};
 use crate::wire::rights::{Right, Rights};
 
 impl Session {
-    /// Returns the part of a table that the client may see, or `None` if that is all of it.
+    /// Returns a filtered version of `table` for this client, or `None` if the client may see the whole
+    /// table.
     pub(super) fn visible_part(&self, table: &Arc<Table>) -> Option<Arc<Table>> {
         let rights = &self.client.rights;
         if rights.everywhere().is_some() {
@@ -35,7 +44,7 @@ impl Session {
     }
 }
 
-/// Keeps the rows that have a database of the client at this position.
+/// Keeps only the rows whose column at `position` names a database on which the client has a right.
 fn keep_own(rows: &mut Rows, position: Option<usize>, rights: &Rights) {
     rows.retain(|row| match position.and_then(|position| row.get(position)) {
         Some(Cell::Text(database)) => rights.on(database).is_some(),

@@ -1,11 +1,18 @@
-//! `PRAGMA dqlite_wait`: answers with the index of the database's last change, as soon as that differs from
-//! the index that the client knows.
+//! Implements `PRAGMA dqlite_wait`, with which an SQL client waits for the next commit to a database instead
+//! of polling it.
 //!
-//! An index says that no later entry has changed the database. So if two answers are equal, nothing was
-//! committed between them, whichever leaders gave them. A server that has loaded a snapshot knows only the
-//! index of that, and gives another answer although nothing is new.
+//! The pragma returns the Raft log index of the database's last change. The client passes the index that it
+//! already knows, and the pragma returns as soon as the current index differs, or when a timeout expires. For
+//! example, a client gets the index 40 from a plain `PRAGMA dqlite_wait`, reads the database, and sends
+//! `PRAGMA dqlite_wait='40,10000'`. When another client commits entry 45 to that database, the pragma returns
+//! 45, and the client reads again.
 //!
-//! The session holds no lock and no thread meanwhile, and has one timer.
+//! A returned index promises that no later entry has changed the database. So if two results are equal,
+//! nothing was committed between them, even if different leaders returned them. The reverse does not hold. A
+//! server that has loaded a snapshot knows only the snapshot's index, and returns that index although nothing
+//! may have changed.
+//!
+//! A waiting client costs one timer, and holds neither a lock nor a thread.
 
 use std::mem::take;
 use std::time::Duration;
@@ -22,12 +29,12 @@ use crate::wire::response::{self, ExecResult};
 use crate::wire::rows::{RowsEnd, RowsFrame};
 use crate::wire::tuple::Value;
 
-/// Length from which waits end only at multiples of [`STEP_MS`], in milliseconds. Waking the node costs more
-/// than an answer, so many waiters of an idle node should be answered together.
+/// Timeout from which a wait's end is rounded to a multiple of [`STEP_MS`], in milliseconds. Waking an idle
+/// node costs more than sending a response, so the timeouts of many waiting clients should expire together.
 const LONG_WAIT_MS: u64 = 5000;
 const STEP_MS: u64 = 250;
 
-/// Request that executes the pragma.
+/// A request that executes `PRAGMA dqlite_wait`.
 pub(super) struct Wait {
     db: u64,
     pragma: Result<WaitPragma, failure::Failure>,
@@ -35,7 +42,8 @@ pub(super) struct Wait {
 }
 
 impl Session {
-    /// Returns the wait for which a request asks, if it does.
+    /// Returns the parsed pragma if `request` executes `PRAGMA dqlite_wait`, either as SQL text or as a
+    /// prepared statement.
     pub(super) fn wait_in(&self, request: &Request) -> Option<Wait> {
         let (db, pragma, params) = match request {
             Request::ExecSql(text) | Request::QuerySql(text) => {
@@ -50,7 +58,8 @@ impl Session {
         Some(Wait { db, pragma, is_query: matches!(request, Request::Query(_) | Request::QuerySql(_)) })
     }
 
-    /// Waits, and answers with a row, or with a result that has the index as its row id.
+    /// Waits, and then responds with the index. A query gets the index as a row, and an exec request gets it
+    /// as the last insert id.
     pub(super) async fn wait(&mut self, wait: Wait) -> Result<(), Unanswered> {
         let index = match self.next_index(&wait).await? {
             Some(index) => index as i64,
@@ -67,10 +76,12 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the index for the answer, or `None` if the client has interrupted the wait.
+    /// Waits for a change or for the timeout, and returns the index of the database's last change. Returns
+    /// `None` if the client has interrupted the wait.
     async fn next_index(&mut self, wait: &Wait) -> Result<Option<u64>, Failure> {
         let Mode::Leader(period) = &self.databases.mode else { return Err(failure::WAIT_ON_COPY.into()) };
-        // The session must also see the end of the leadership, at which it closes its database.
+        // Use a clone of the receiver. The session itself must still notice the end of the leadership, in
+        // order to close its database.
         let mut period = period.clone();
         let connection = self.sql_connection(wait.db)?;
         let WaitPragma { seen, limit } = wait.pragma?;
@@ -87,7 +98,7 @@ impl Session {
                 Ok(()) = period.changed() => return Err(failure::NOT_LEADER.into()),
                 () = until(&database, || Some(last_change()) != seen) => false,
                 () = sleep_until(deadline) => true,
-                // A client that has only closed its sending side still gets an answer.
+                // A client that has only closed its sending side still gets a response.
                 () = self.client.interrupted_or_ended() => match self.client.is_interrupted() {
                     true => return Ok(None),
                     false => true,
@@ -96,7 +107,8 @@ impl Session {
             if !resources.leadership.has_lease() {
                 resources.confirm_read().await?;
             }
-            // Before the confirmation, a new leader may have had an older index.
+            // Read the index only after the confirmation, because a new leader may have had an older index
+            // until then.
             let index = last_change();
             if is_over || Some(index) != seen {
                 return Ok(Some(index));
@@ -105,13 +117,15 @@ impl Session {
     }
 }
 
-/// Waits until a condition holds, which is checked after each transaction of the database.
+/// Waits until `holds` returns true. The condition is checked after each transaction of the database.
 async fn until(database: &ReplicatedDatabase, holds: impl Fn() -> bool) {
-    // Transactions also become invalid while the leadership lasts, for instance on a full disk.
+    // The wait also fails when uncommitted transactions are dropped while the leadership lasts, for example
+    // on a full disk. Just wait again.
     while database.wait_published(database.void_count(), |_| holds()).await.is_err() {}
 }
 
-/// Returns how long a wait with this limit lasts if it begins at `now_ms`.
+/// Returns the actual duration of a wait with the timeout `limit` that begins at `now_ms`. See
+/// [`LONG_WAIT_MS`].
 fn aligned(limit: Duration, now_ms: u64) -> Duration {
     let limit_ms = limit.as_millis() as u64;
     if limit_ms < LONG_WAIT_MS {

@@ -1,13 +1,30 @@
-//! Read lease of a session, which its client gets with VERSION, WATCH or COMMIT.
+//! Grants a read lease to the client of one connection, and asks for the lease back when the database is
+//! about to change.
+//!
+//! A *page client* runs its own SQLite on cached database pages. Normally it must ask the leader before each
+//! transaction whether its cache is current. A *read lease* saves that round trip: it is the leader's promise
+//! that the database will not change for a short time. A write must wait until all leases on its database are
+//! returned or have expired.
+//!
+//! The client asks for a lease with the request WATCH, and can also get one in the response to a version
+//! check or a commit. The node later sends one extra EMPTY response, which asks the client to return the
+//! lease. The client does so simply by sending its next request.
 //!
 //! ```text
-//! client   WATCH                           any request: returns the lease
-//! node            VERSION with a lease     EMPTY: at a recall, or at half of the lease
+//! client                              node
+//! WATCH ────────────────────────────▶
+//!       ◀──────────────────────────── VERSION, with a lease
+//! (reads from its cache)              a write arrives, or half of the lease is over
+//!       ◀──────────────────────────── EMPTY
+//! any request ──────────────────────▶ the lease is returned
 //! ```
 //!
-//! Exactly one EMPTY follows each lease. If the next request comes first, EMPTY precedes its response. The
-//! end of the connection returns nothing, because the client may not have noticed it. Nor does a LOCK that
-//! takes up [an idle lock](PageLease::end_by).
+//! Exactly one EMPTY follows each lease. If the client's next request arrives first, the node sends EMPTY
+//! before that request's response.
+//!
+//! Two events do not return the lease. One is the closing of the connection, because the client may not have
+//! noticed it and may still be reading its cache. The other is a request for the write lock, if the lease
+//! already included that lock ([`PageLease::end_by`]).
 
 use super::{Closed, Session};
 use crate::db::{Failure, PageLease};
@@ -23,25 +40,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Time between two attempts to create the mark, which fail while the disk is full.
+/// Interval between two attempts to create the marker file for read leases. The attempts fail while the disk
+/// is full.
 const MARK_RETRY: Duration = Duration::from_secs(10);
 
-/// Permission of a node to grant read leases, which it has once its directory is marked.
+/// Says whether a node may grant read leases.
+///
+/// A node may grant them only once its data directory has a durable marker file, which makes the node wait
+/// for outstanding leases after a crash.
 pub struct LeasePermit {
     mark: LeaseMark,
     is_marked: AtomicBool,
-    /// Time of the last attempt to create the mark. Locked during an attempt.
+    /// Time of the last attempt to create the marker file. The mutex is held during an attempt.
     tried_at: Mutex<Option<Instant>>,
 }
 
 impl LeasePermit {
-    /// Creates the permit of a node that has not marked its directory yet.
+    /// Creates the permit of a node that has not created the marker file yet.
     pub fn new(mark: LeaseMark) -> Arc<LeasePermit> {
         Arc::new(LeasePermit { mark, is_marked: AtomicBool::new(false), tried_at: Mutex::new(None) })
     }
 
-    /// Whether leases may be granted. If not, creates the mark in the background, so that no client waits for
-    /// the disk.
+    /// Whether leases may be granted. If not, starts to create the marker file in the background, so that no
+    /// client waits for the disk.
     fn is_given(self: &Arc<LeasePermit>) -> bool {
         if self.is_marked.load(Ordering::Acquire) {
             return true;
@@ -67,13 +88,14 @@ impl LeasePermit {
 }
 
 impl Session {
-    /// Whether the client may get a lease. A session with a SQL connection gets none, because it may have a
-    /// transaction whose timeout must be watched.
+    /// Whether this client may get a read lease. A session with an SQL connection gets none, because it may
+    /// have a transaction whose timeout must be watched, which the wait under a lease does not do.
     pub(super) fn may_lease(&self) -> bool {
         self.databases.sql.is_none() && self.gateway.lease_permit.as_ref().is_some_and(LeasePermit::is_given)
     }
 
-    /// Executes WATCH on the open database.
+    /// Executes WATCH on the open database: returns the current version, with a read lease if one can be
+    /// granted. `held` is the version that the client has.
     pub(super) async fn watch(&mut self, held: Version, wants: Wants) -> Result<Current, Failure> {
         let pages = self.databases.pages.as_ref().ok_or(failure::NOT_LEADER)?;
         if !self.may_lease() {
@@ -84,13 +106,16 @@ impl Session {
         Ok(current)
     }
 
-    /// Ends a lease of which the client has not been told.
+    /// Returns a lease that was granted for a response which the client will never get.
     pub(super) fn cancel_lease(&mut self) {
         self.lease.take().into_iter().for_each(PageLease::give_back);
     }
 
-    /// Waits for the request that ends the lease of the session, and asks for it when it is time. The session
-    /// does not poll its socket here: its thread may have further recalls to send.
+    /// Waits for the next request while the client holds a read lease, and sends the EMPTY that recalls the
+    /// lease when that is due.
+    ///
+    /// The session does not busy-poll its socket here, because its thread may have to send the recalls of
+    /// other sessions.
     pub(super) async fn next_frame_under_lease(&mut self) -> Result<(Header, Bytes), Closed> {
         let Some(lease) = self.lease.take() else { return self.next_frame().await };
         self.note_waiting();
@@ -99,7 +124,7 @@ impl Session {
             frame = self.client.next_frame() => {
                 let frame = frame?;
                 match self.end_lease(lease, &frame) {
-                    // One packet has EMPTY and the response.
+                    // A page request is answered quickly, so EMPTY can share a packet with the response.
                     true => response::empty(&mut self.out),
                     false => self.send_recall().await?,
                 }
@@ -117,7 +142,8 @@ impl Session {
         self.next_frame().await
     }
 
-    /// Ends a lease by the next request. Returns whether that is one of a page client.
+    /// Ends `lease` because the client's next request has arrived. Returns whether that request is a page
+    /// request.
     fn end_lease(&mut self, lease: PageLease, (header, body): &(Header, Bytes)) -> bool {
         let Ok(Request::Pages(request)) = Request::decode(*header, body.clone()) else {
             lease.give_back();
