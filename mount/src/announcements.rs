@@ -1,9 +1,33 @@
-//! Fencing tokens of programs that `/proc` hides from the mount, as from a sidecar.
+//! Lets the mount learn the fencing token of an application whose process the mount cannot see.
 //!
-//! Before it starts its program, `dqlite run` writes the token into the file for liveness, and keeps that
-//! open. A mount that cannot see the writer takes this as an *announcement*: while it lasts, hidden callers
-//! that open the locked database get its token. A connection that outlives the announcement belongs to
-//! another program, and loses the token before its next transaction.
+//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//!
+//! `dqlite run --lock DATABASE` runs an application on one machine at a time, under a lock that is stored in
+//! the cluster. The lock holder has a fencing token, which the mount must send with the application's writes.
+//! The leader can then refuse those writes once another machine holds the lock.
+//!
+//! Normally the mount reads the token from the application's environment in `/proc`, when the application
+//! opens a database. That fails if the mount runs in another PID namespace, for example in a sidecar
+//! container. So before `dqlite run` starts the application, it also writes the token to the mount's special
+//! file `.health`, and keeps the file open. A mount that cannot see the writing process stores this
+//! *announcement* until the file is closed. Meanwhile, every process that the mount cannot see gets the token
+//! if it opens the locked database for writing.
+//!
+//! # Example
+//!
+//! 1. `dqlite run --lock shop` has the token `77:shop`. It calls [`announce`], and starts application A once
+//!    it holds the lock.
+//! 2. A opens the database `shop`. The mount finds no such process in `/proc`, and gives the connection the
+//!    newest token that was announced for `shop`, which is `77:shop`.
+//! 3. A's container freezes, and another machine takes the lock. When A resumes, its commit carries
+//!    `77:shop`, and the leader refuses the commit. Without the token, A would write beside its successor.
+//!
+//! # Other applications
+//!
+//! The mount cannot tell hidden processes apart. If an unrelated application B opens `shop` during step 2, B
+//! gets the token too. But A does not outlive `dqlite run`, which keeps `.health` open. So a connection that
+//! outlives the announcement is not A's, and the mount removes the token from that connection before its next
+//! transaction.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -22,16 +46,18 @@ use super::health::WANTS_PROBLEM;
 use super::open_files::Handle;
 use super::records::{Cell, Kind, Records};
 
-/// Most announcements at a time.
+/// Maximum number of announcements at one time.
 const ANNOUNCEMENTS_MAX: usize = 1024;
 
-/// Tokens as text, each with its open file and its record.
+/// The current announcements. Each has the open file that it was written to, the token as text, and the cell
+/// in which both are saved for the next worker.
 pub struct Announcements {
     all: Mutex<Vec<((Handle, String), Cell)>>,
     records: Arc<Records>,
 }
 
-/// Announces a token to the mount on a directory, until the file is closed. Fails if the mount needs none.
+/// Announces a fencing token to the mount at `directory`. The announcement lasts until the returned file is
+/// closed. Fails if the mount can see this process in `/proc`, and so needs no announcement.
 pub fn announce(directory: &Path, token: &Token) -> io::Result<File> {
     let mut file =
         File::options().write(true).custom_flags(WANTS_PROBLEM).open(directory.join(ALIVE_NAME))?;
@@ -40,11 +66,14 @@ pub fn announce(directory: &Path, token: &Token) -> io::Result<File> {
 }
 
 impl Announcements {
+    /// Restores the announcements that earlier workers have saved.
     pub fn resume(records: &Arc<Records>) -> io::Result<Announcements> {
         Ok(Announcements { all: Mutex::new(records.take(Kind::Announcement)?), records: records.clone() })
     }
 
-    /// Takes a write to the open file with this id.
+    /// Handles a write of a token to `.health`. `id` is the handle of the open file, whose earlier
+    /// announcement is replaced. Fails with `EPERM` if the text is not a token, or if the mount can see the
+    /// caller.
     pub fn add(&self, request: &Request<'_>, id: u64, text: &[u8]) -> Result<(), Errno> {
         let is_hidden = Caller::of(&request.header).process().token().is_err();
         let token = Token::parse(text).filter(|_| is_hidden).ok_or(Errno::PERM)?;
@@ -61,16 +90,17 @@ impl Announcements {
         Ok(())
     }
 
-    /// Ends the announcements whose files are closed.
+    /// Removes the announcements whose files `is_closed` selects.
     pub fn end(&self, is_closed: impl Fn(&Handle) -> bool) {
         self.all.lock().retain(|((handle, _), _)| !is_closed(handle));
     }
 
+    /// Returns whether `token` is still announced.
     pub fn has(&self, token: &str) -> bool {
         self.all.lock().iter().any(|((_, announced), _)| announced == token)
     }
 
-    /// Returns the newest token for the lock of a database.
+    /// Returns the most recently announced token for the lock on `database`.
     pub fn newest(&self, database: &str) -> Option<String> {
         let all = self.all.lock();
         let is_for = |text: &str| Token::parse(text).is_some_and(|token| token.database == database);

@@ -1,4 +1,9 @@
-//! Owners, modes and the other attributes that `stat` shows. The kernel checks the rights by them.
+//! Builds the attributes that `stat` shows for the files of the mount.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! A database in the cluster has no Unix owner or mode. All databases therefore show the owner and mode from
+//! the options `--owner` and `--mode`. The file system is mounted with `default_permissions`, so the kernel
+//! checks each access against these attributes, and the mount need not check them itself.
 
 use std::time::SystemTime;
 
@@ -7,19 +12,19 @@ use serde::{Deserialize, Serialize};
 
 use super::fuse::abi::Attributes;
 
-/// Bits that allow reading, writing and searching, for the owner, the group and the others.
+/// Mode bits that allow reading, writing and searching, each for owner, group and others.
 const READ_BITS: u16 = 0o444;
 const WRITE_BITS: u16 = 0o222;
 const SEARCH_BITS: u16 = 0o111;
 
-/// Owner and mode of a file.
+/// Owner, group and permission bits of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
-    /// Id of the user.
+    /// User id of the owner.
     pub user: u32,
-    /// Id of the group.
+    /// Group id of the owner.
     pub group: u32,
-    /// Bits of the mode.
+    /// Permission bits, such as `0o640`.
     pub mode: u16,
 }
 
@@ -47,14 +52,16 @@ impl Rights {
         Attributes { mode: libc::S_IFLNK | 0o777, ..self.file(inode, 0, modified) }
     }
 
-    /// Returns the attributes of a directory, which all may enter who may read the databases.
+    /// Returns the attributes of a directory. Every user who may read the databases may also search the
+    /// directory.
     pub(crate) fn directory(self, inode: u64, modified: SystemTime) -> Attributes {
         let mode = self.mode & (READ_BITS | WRITE_BITS) | (self.mode & READ_BITS) >> 2;
         Attributes { mode: libc::S_IFDIR | u32::from(mode), ..self.file(inode, 0, modified) }
     }
 
-    /// Whether these rights keep out everybody whom a `chmod` or `chown` wants to keep out. It then succeeds
-    /// without an effect, because many programs set a mode at each start.
+    /// Returns whether the mount can accept a `chown` or `chmod` with these arguments: owner and group stay
+    /// the same, and `self` grants no read or write access that the requested mode denies. Such a call
+    /// succeeds without an effect, because many applications set a mode at each start.
     pub(crate) fn satisfy(self, user: Option<u32>, group: Option<u32>, mode: Option<u32>) -> bool {
         let granted = u32::from(self.mode & !SEARCH_BITS);
         user.is_none_or(|user| user == self.user)

@@ -1,4 +1,10 @@
-//! Thread of a program that calls the mount, as `/proc` shows it. A sidecar sees nothing there.
+//! Uses `/proc` to learn about the thread that has made a FUSE request.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! The kernel identifies the caller of a request by its thread id. The mount needs more than that: for
+//! example the caller's process, its name for diagnostics, and whether a signal is killing it. If the caller
+//! is in a PID namespace that the mount cannot see, as when the mount runs in a sidecar container, the thread
+//! id is 0. All such callers then look alike, and `/proc` has nothing about them.
 
 use std::{fs, io};
 
@@ -7,10 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::fuse::abi::InHeader;
 
-/// Most parents that are followed.
+/// Maximum number of ancestors that [`Caller::is_below`] examines.
 const ANCESTORS_MAX: usize = 64;
 
-/// Id of the thread.
+/// Thread id of a caller, or 0 if the mount cannot see the thread.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Caller(u32);
 
@@ -23,35 +29,38 @@ impl Caller {
         Caller(header.thread)
     }
 
-    /// Whether the mount can tell it from other threads.
+    /// Returns whether the caller is in a PID namespace that the mount can see, so that its id is unique.
     pub fn is_seen(self) -> bool {
         self.0 != 0
     }
 
-    /// Returns the main thread of its process, which outlives the others.
+    /// Returns the main thread of the caller's process. Its id stays valid when other threads exit.
     pub fn process(self) -> Caller {
         Caller(self.status("Tgid:").and_then(|pid| pid.parse().ok()).unwrap_or_default())
     }
 
-    /// Whether this process descends from another one. Two that the mount cannot see count as related.
+    /// Returns whether this process is `ancestor` or a descendant of `ancestor`. Two processes that the mount
+    /// cannot see both have the id 0, and so count as related.
     pub fn is_below(self, ancestor: Caller) -> bool {
         let parent = |child: &Caller| child.status("PPid:")?.parse().ok().filter(|pid| *pid > 0).map(Caller);
         std::iter::successors(Some(self), parent).take(ANCESTORS_MAX).any(|process| process == ancestor)
     }
 
-    /// Returns the program whose main thread this is. Nodes name it if it blocks other writers. Its name is
-    /// the one that `ps` shows, because the executable file of another user's process is secret.
+    /// Returns the id and name of this process. A node reports them if the process blocks other writers. The
+    /// name is the one that `ps` shows, because `/proc` hides the executable of another user's process.
     pub fn program(self) -> Option<Program> {
         let name = fs::read(format!("/proc/{}/comm", self.0)).ok()?;
         Some(Program::new(self.0, name.trim_ascii_end()))
     }
 
-    /// Returns the fencing token of this process, if it runs under a lock. Fails if `/proc` does not tell.
+    /// Returns the fencing token of this process, if it runs under `dqlite run --lock`. Fails if `/proc` does
+    /// not show the environment of the process.
     pub fn token(self) -> io::Result<Option<Token>> {
         Token::of_process(self.0)
     }
 
-    /// Whether a signal is ending the thread. The kernel turns each fatal one into SIGKILL.
+    /// Returns whether a signal is terminating the thread, or `None` if `/proc` does not show the thread. The
+    /// kernel turns every fatal signal into a pending SIGKILL.
     pub fn is_dying(self) -> Option<bool> {
         let pending = u128::from_str_radix(&self.status("SigPnd:")?, 16).ok()?;
         Some(pending & 1 << (libc::SIGKILL - 1) != 0)

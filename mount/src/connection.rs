@@ -1,26 +1,72 @@
-//! One SQLite connection, as its locks, reads and writes show it. It has no input and output but through its
-//! [`Source`], its record and the function that changes the WAL-index.
+//! Follows the file locks, reads and writes of one SQLite connection, and turns them into transactions in the
+//! cluster.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! An application on the mount runs its own SQLite, in WAL mode, on a main file, a WAL and a WAL-index that
+//! belong to this connection alone. The mount sees no SQL. It infers the beginning and end of each
+//! transaction from SQLite's `fcntl` locks on the WAL-index (the *index* for short).
+//!
+//! When SQLite takes a read lock, the mount begins a read transaction in the cluster. The state of the
+//! database that this transaction reads is its *view*, and the main file shows the pages of the view. When
+//! SQLite takes the write lock, the mount takes the database's write lock in the cluster. When SQLite
+//! completes a commit frame in the WAL, the mount commits the frames in the cluster before that `write` call
+//! returns.
+//!
+//! SQLite keeps its page cache until the header of the index changes. So if another client has committed
+//! since the last transaction, the mount empties the WAL and stores a new header in the index. Otherwise
+//! SQLite would mix cached pages of the old state with pages of the new state.
+//!
+//! # Example
+//!
+//! A connection last read the database at log index 40. Another machine has since committed at log index 41.
+//! The application runs an `UPDATE`:
+//!
+//! 1. SQLite asks for read lock 1 (byte 124 of the index). The mount begins a transaction, and gets the view
+//!    at 41. Because the view has changed, the mount stores a new header, and then grants the lock. The phase
+//!    is *relocking*.
+//! 2. SQLite notices the new header, releases the lock, drops its cache, and asks for a read lock again. The
+//!    mount keeps the view at 41, which matches the header. The phase is *reading*, and SQLite reads pages.
+//! 3. SQLite asks for the write lock (byte 120). The mount gets the lock from the leader, and the phase is
+//!    *writing*. If another client had held the lock or had committed after 41, the mount would have refused,
+//!    and SQLite would have reported `SQLITE_BUSY`.
+//! 4. SQLite writes two frames to the WAL. The second is a commit frame, so the mount sends both pages to the
+//!    leader, which commits them at log index 42.
+//! 5. SQLite releases the write lock and then the read lock. The mount ends the transaction, and the phase is
+//!    *idle*.
+//!
+//! # All transitions
 //!
 //! | phase | event | action | next phase |
 //! |---|---|---|---|
-//! | idle | read lock | begin; the view is the same | reading |
-//! | idle | read lock | begin; another view or a long WAL: empty the WAL, store a header | relocking |
-//! | idle | read lock | the begin fails: withdraw the header, and refuse the lock | idle |
+//! | idle | read lock | begin a transaction, whose view is unchanged | reading |
+//! | idle | read lock | begin; new view or long WAL: empty the WAL, store a header | relocking |
+//! | idle | read lock | beginning fails: store an invalid header, and refuse the lock | idle |
 //! | relocking | unlock, read lock | keep the view | reading |
-//! | idle, reading | write lock | begin if idle, and lock in the cluster | writing |
-//! | writing | write to the WAL | keep it; commit if it completes a transaction | writing |
-//! | writing | write unlock | drop unsent frames, unlock in the cluster | reading |
-//! | reading | last unlock | end | idle |
+//! | idle, reading | write lock | begin if idle, and take the write lock in the cluster | writing |
+//! | writing | write to the WAL | keep the bytes; commit if they complete a transaction | writing |
+//! | writing | write unlock | drop unsent frames, release the write lock in the cluster | reading |
+//! | reading | last unlock | end the transaction | idle |
 //! | any | the holder of the locks closes the index | drop frames and locks | idle |
 //! | idle | checkpoint | grant its locks, mark all frames as checkpointed | idle |
 //!
-//! SQLite rolls back after a failed read, and may hide that. So a read fails only if it can never succeed,
-//! and the connection is then broken. `BUSY_RECOVERY` changes nothing, and the caller repeats the call.
+//! # Errors
 //!
-//! SQLite takes every refusal of a lock for "busy". So a write lock that no retry would bring is granted, and
-//! the commit fails.
+//! After a failed read, SQLite rolls the transaction back, and may hide the error from the application. So a
+//! read fails only if it can never succeed. The connection is then *broken*: all its later transactions fail
+//! too. If the cluster is merely unreachable, a method returns `BUSY_RECOVERY` and changes nothing, and the
+//! caller repeats the call.
 //!
-//! After `fork`, several processes may use the connection. Only one of them at a time gets locks.
+//! SQLite interprets every refused lock as "busy", and may retry. So if no retry could get the write lock,
+//! for example without the right to write, the mount grants the lock and fails the commit instead.
+//!
+//! After `fork`, several processes may use one connection. Only one of them at a time gets locks.
+//!
+//! # Structure
+//!
+//! This module does I/O only through its [`Source`] (the session with the cluster), through [`Saved`] (the
+//! copy of its state that survives a crash of the mount's worker process), and through a callback that
+//! changes the index. `state` has the plain data, `record` and `handover` save and restore it, `exclusive`
+//! handles `locking_mode=EXCLUSIVE`, and `creation` handles the first transactions of a new database.
 
 mod creation;
 mod exclusive;
@@ -43,61 +89,68 @@ pub use record::Saved;
 use state::LastCall;
 pub use state::{Condition, Lock, LockKind, Mode, Owner, State};
 
-/// Length of the WAL at which the mount empties it. At 1000 frames SQLite would begin to checkpoint.
+/// Number of frames above which the mount empties the WAL. At 1000 frames SQLite would start a checkpoint.
 const RESTART_FRAMES: usize = 900;
 
-/// Bytes of the index that SQLite locks for transactions and checkpoints, and the bits that stand for them.
+/// Bytes of the index that SQLite locks for transactions and checkpoints. Bit `n` of [`State::locks`] stands
+/// for byte `120 + n`, and the constants below name those bits.
 const LOCK_BYTES: RangeInclusive<u64> = WRITE_BYTE..=127;
+/// Byte of the index that SQLite locks for a write transaction.
 pub const WRITE_BYTE: u64 = 120;
 const WRITE_LOCK: u8 = 1;
 const CHECKPOINT_LOCK: u8 = 1 << 1;
 const RECOVERY_LOCK: u8 = 1 << 2;
 const FIRST_READ_BIT: usize = 3;
 const READ_LOCKS: u8 = 0b1_1111 << FIRST_READ_BIT;
-/// Last of the read locks that are granted in turn; see [`super::index`].
+/// Highest of SQLite's read locks that the mount grants. It grants 1 to 3 in rotation; see [`super::index`].
 const LAST_SLOT: usize = 3;
-/// Byte of the index on which each of its users has a shared lock.
+/// Byte of the index on which SQLite holds a shared lock for as long as it has the index open.
 pub const IN_USE_BYTE: u64 = 128;
-/// Byte of the main file that a writer with a rollback journal locks, and the ends of the shared lock.
+/// Byte of the main file that SQLite locks to write with a rollback journal. The next two constants are the
+/// first and the last byte of SQLite's shared lock on that file.
 const RESERVED_BYTE: u64 = (1 << 30) + 1;
 const SHARED_BYTE: u64 = RESERVED_BYTE + 1;
 const LAST_SHARED_BYTE: u64 = SHARED_BYTE + 509;
 
-/// Size of the header, which SQLite reads without a lock when it opens a database.
+/// Size of the database header, which SQLite reads without a lock when it opens a database.
 const DATABASE_HEADER_BYTES: u64 = 100;
-/// Size of the salt at the start of an encrypted database. Plain SQLite never reads just these bytes.
+/// Size of the salt at the start of an encrypted database. Plain SQLite never reads just these bytes, so such
+/// a read reveals an application that encrypts.
 const SALT_BYTES: usize = 16;
 
 const REOPEN: &str = "The connection has failed for good: open it again. The database is not damaged";
 
-/// Function that changes the WAL-index in the memory of the program.
+/// Callback that applies a change to the WAL-index, including the copy that the application has mapped.
 pub type Store<'a> = &'a mut dyn FnMut(Change) -> Result<(), Error>;
 
-/// Connection with its transaction.
+/// One SQLite connection of an application, with its open transaction.
 pub struct Connection {
     main: MainFile,
     wal: Wal,
     saved: Saved,
     state: State,
-    /// Whether the next transaction begins with an empty WAL, even if the view is the same.
+    /// Whether the next transaction must begin with an empty WAL and a new header, even if its view is
+    /// unchanged.
     needs_restart: bool,
-    /// Reason for which the open write transaction cannot commit.
+    /// Error with which the commit of the open write transaction will fail, if that is known already.
     write_failure: Option<Error>,
     creation: Creation,
-    /// Whether the latest transaction has begun on a file without pages.
+    /// Whether SQLite was shown a main file without pages when the latest transaction began; see `creation`.
     seems_empty: bool,
-    /// Whether the database may have tables that SQLite queries for itself, and whose errors it hides.
+    /// Whether the database may have statistics or virtual tables. SQLite runs queries of its own on such
+    /// tables, and hides the errors of these queries from the application.
     may_hide_errors: bool,
 }
 
 impl Connection {
-    /// Returns a connection without a transaction, to a database that last had so many pages.
+    /// Returns a connection without a transaction. `pages` is the last known size of the database.
     pub fn new(source: Box<dyn Source>, saved: Saved, pages: u32, may_write: bool) -> Connection {
         let state = State { pages, may_write, ..State::default() };
         Connection::inherit(source, saved, state, Default::default(), Wal::default())
     }
 
-    /// Chooses the state that reads without locks get, as those of `cp` and of `immutable=1`.
+    /// Pins the newest state of the database for a reader that takes no locks, such as `cp` or SQLite with
+    /// `immutable=1`. The mount calls such a pinned state a *snapshot*; it is unrelated to Raft's snapshots.
     pub fn take_snapshot(&mut self) -> Result<(), Error> {
         let view = self.main.begin_read()?.view;
         self.state.pages = if view.exists { view.size } else { 0 };
@@ -105,24 +158,26 @@ impl Connection {
         Ok(())
     }
 
-    /// Replaces that state by an earlier one.
+    /// Replaces the state that [`Connection::take_snapshot`] has pinned by an earlier state.
     pub fn move_snapshot(&mut self, earlier: Bookmark) {
         self.main.return_to(earlier, earlier.size, None);
         self.state.pages = earlier.size;
     }
 
-    /// Takes the snapshot for a file that was opened for writing too, as SQLite does with `immutable=1`.
+    /// Takes a snapshot at the first read without a lock. This is for a file that was opened for writing too,
+    /// as SQLite does with `immutable=1`.
     fn take_late_snapshot(&mut self) -> Result<(), Error> {
         let shown_pages = self.state.pages;
         self.take_snapshot()?;
-        // The reader may have asked for the size already, and would take the file for damaged.
+        // The reader may have asked for the size already, and would consider a file of another size damaged.
         if self.state.pages != shown_pages {
             self.break_down(error(IOERR_READ, "it has changed since it was opened without locks"));
         }
         Ok(())
     }
 
-    /// Continues a snapshot or the exclusive mode of which only the digest is known.
+    /// Begins a read transaction again for a snapshot or for exclusive mode, if only the digest (the checksum
+    /// of the content) of its state is known. Breaks the connection if the database has changed.
     fn return_to_pinned_state(&mut self) -> Result<(), Error> {
         let Some(digest) = self.state.pinned_digest else { return Ok(()) };
         self.main.continue_at(digest).map_err(|error| self.break_down(error))?;
@@ -133,7 +188,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Makes all later transactions fail, unless the cluster is only away. Returns the error for this one.
+    /// Breaks the connection, so that all later transactions fail, unless `reason` is a "busy" error that a
+    /// retry can overcome. Returns the error for the current call.
     fn break_down(&mut self, reason: Error) -> Error {
         if is_busy(&reason) || self.broken().is_some() {
             return reason;
@@ -142,7 +198,7 @@ impl Connection {
             self.is_writing() || self.is_exclusive() || self.state.condition == Condition::Migrated;
         self.state.condition = Condition::Broken { may_have_writes };
         self.state.pinned_digest = None;
-        // A link would retry the transaction.
+        // This advice is for users of the SQLite extension, who can retry on the same connection.
         let cause = reason.message.trim_end_matches(": repeat it from its beginning");
         let reason = error(reason.code, format!("{cause}. {REOPEN}"));
         self.main.fail(&reason);
@@ -150,7 +206,8 @@ impl Connection {
         reason
     }
 
-    /// Returns for a broken connection whether a rollback could lose writes without an error.
+    /// Returns `None` if the connection is not broken. Otherwise returns whether SQLite might roll back
+    /// writes of the application without reporting an error.
     pub fn broken(&self) -> Option<bool> {
         let Condition::Broken { may_have_writes } = self.state.condition else { return None };
         Some(self.may_hide_errors && (may_have_writes || self.is_writing()))
@@ -161,16 +218,19 @@ impl Connection {
         self.main.source().unlock();
     }
 
-    /// Whether the connection has the write lock of the cluster, or should have it.
+    /// Returns whether the connection may still commit. It then holds the database's write lock in the
+    /// cluster, or has lost that lock and should take it again.
     pub fn may_commit(&self) -> bool {
         let is_open_writer = self.is_writing() && self.write_failure.is_none() && !self.wal.has_committed();
         (is_open_writer || self.is_exclusive()) && self.broken().is_none()
     }
 
-    /// Takes the write lock again if it is lost. An ordinary transaction that is too late fails at its
-    /// commit.
+    /// Takes the cluster's write lock again if a change of leader or worker has lost it. If another client
+    /// has written meanwhile, an ordinary transaction fails at its commit, and a connection in exclusive mode
+    /// breaks.
     pub fn renew_lock(&mut self) -> Result<(), Error> {
-        // Saving the record would drop the ticket, and the commit may be what has changed the database.
+        // An earlier worker may have sent the commit. Saving the record would drop the id of that commit, and
+        // that very commit may be what has changed the database.
         if self.has_ticket() {
             return Ok(());
         }
@@ -183,32 +243,34 @@ impl Connection {
         renewed
     }
 
-    /// Whether the program has done more than to open the file.
+    /// Returns whether the application has done more than open the file and read its header.
     pub fn is_in_use(&self) -> bool {
         self.state.mode != Mode::Opened
     }
 
-    /// Whether no transaction or checkpoint is under way.
+    /// Returns whether no transaction or checkpoint is in progress.
     pub fn is_idle(&self) -> bool {
         self.state.phase == Phase::Idle && self.state.locks == 0 && self.state.mode != Mode::ClosingWal
     }
 
-    /// Whether a write at this offset of the WAL belongs to a commit that is stored.
+    /// Returns whether a write at `offset` in the WAL belongs to a transaction that the cluster has
+    /// committed.
     pub fn has_committed(&self, offset: u64) -> bool {
         self.wal.has_committed() && (!self.is_exclusive() || self.wal.is_committed(offset))
     }
 
-    /// Returns the size of the main file.
+    /// Returns the size of the main file in bytes.
     pub fn main_bytes(&self) -> u64 {
         u64::from(self.state.pages) * PAGE_SIZE as u64
     }
 
     fn set_pages(&mut self, pages: u32) {
-        // SQLite takes a file for damaged if it is shorter than page 1 says.
+        // SQLite considers a file damaged if it is shorter than page 1 says, and the placeholder for page 1
+        // that SQLite reads outside a transaction states this size.
         self.state.pages = pages.max(PLACEHOLDER_PAGES);
     }
 
-    /// Changes a lock on the main file.
+    /// Handles an `fcntl` lock or unlock on the main file, and updates the [`Mode`] that the call reveals.
     pub fn lock_main(&mut self, lock: &Lock) -> Result<(), Error> {
         let is_user = self.state.file_user == Some(lock.owner);
         match lock.kind {
@@ -254,8 +316,11 @@ impl Connection {
         self.main.source().end();
     }
 
-    /// Grants the lock with which SQLite closes the WAL between transactions. That is harmless, because the
-    /// next one opens it again. At other times the lock begins the exclusive mode.
+    /// Handles an exclusive lock on the main file.
+    ///
+    /// Between transactions, SQLite takes this lock to close its WAL. Granting the lock is harmless, because
+    /// the next transaction opens the WAL again. At any other time, the lock means that SQLite enters
+    /// exclusive locking mode.
     fn lock_main_exclusively(&mut self, lock: &Lock, is_user: bool) -> Result<(), Error> {
         let is_other = |owner: Owner| owner != lock.owner;
         if self.state.file_user.is_some_and(is_other)
@@ -263,7 +328,7 @@ impl Connection {
         {
             return Err(used_by_other_process());
         }
-        // With `vfs=unix-excl`, this is the first and only lock.
+        // With `vfs=unix-excl`, this is the first and only lock that SQLite takes.
         if self.state.mode == Mode::Opened && lock.bytes == (SHARED_BYTE..=LAST_SHARED_BYTE) {
             self.enter_exclusive_mode()?;
             self.state.file_user = Some(lock.owner);
@@ -280,7 +345,9 @@ impl Connection {
         if self.state.phase != Phase::Idle || self.state.mode == Mode::BeforeWal {
             return self.enter_exclusive_mode();
         }
-        // The lock may be meant for the exclusive mode, with an old cache. SQLite can close without it.
+        // A worker of 0.1.2 did not record whether a transaction is open. So SQLite may want this lock for
+        // exclusive mode, with an outdated cache. If SQLite only wants to close, it can do so without the
+        // lock.
         if self.state.condition == Condition::Migrated {
             return Err(lost_in_migration(BUSY));
         }
@@ -289,13 +356,16 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether a test of these bytes of the index finds a shared lock. Until the connection has its own, the
-    /// index must seem in use, or SQLite would empty it. Afterwards it must not, or SQLite keeps the WAL.
+    /// Returns whether `F_GETLK` on these bytes of the index should report another process's shared lock.
+    ///
+    /// Until `owner` has locked [`IN_USE_BYTE`] itself, the index must seem to be in use, or SQLite would
+    /// truncate the index. Afterwards the index must seem unused, or SQLite would refuse to close the WAL.
     pub fn seems_locked(&self, owner: Owner, bytes: &RangeInclusive<u64>) -> bool {
         bytes.contains(&IN_USE_BYTE) && self.state.index_user != Some(owner)
     }
 
-    /// Changes a lock on the index. An unlock takes effect even if it returns an error.
+    /// Handles an `fcntl` lock or unlock on the index, as the table in the module header describes. An unlock
+    /// takes effect even if it returns an error.
     pub fn lock_index(&mut self, lock: &Lock, store: Store<'_>) -> Result<(), Error> {
         if lock.bytes.contains(&IN_USE_BYTE) {
             return self.lock_in_use_byte(lock);
@@ -312,7 +382,8 @@ impl Connection {
                 return Err(error(IOERR_LOCK, "the main file is not locked"));
             }
             LockKind::Shared if bits & READ_LOCKS != 0 => self.lock_for_reading(bits, store)?,
-            // SQLite asks whether the withdrawn header is being recovered, and then calls its busy handler.
+            // SQLite has found the invalid header that a failed begin has left, and tests whether another
+            // connection is recovering the index. The refusal makes SQLite call its busy handler.
             LockKind::Shared if bits == RECOVERY_LOCK && self.needs_restart => {
                 return Err(error(BUSY, "the last begin has failed"));
             }
@@ -322,9 +393,10 @@ impl Connection {
             LockKind::Exclusive if bits == CHECKPOINT_LOCK && self.state.phase == Phase::Idle => {
                 self.begin_checkpoint(store)?;
             }
-            // With these locks a checkpoint empties the WAL.
+            // A checkpoint takes several read locks at once in order to empty the WAL.
             LockKind::Exclusive if (bits & READ_LOCKS).count_ones() > 1 => self.needs_restart = true,
-            // A checkpoint takes the write lock too, and has nothing to write.
+            // A checkpoint takes the write lock too, but needs no lock in the cluster, because it commits
+            // nothing.
             LockKind::Exclusive if bits & WRITE_LOCK != 0 && self.state.locks & CHECKPOINT_LOCK == 0 => {
                 self.lock_for_writing(store)?;
             }
@@ -348,7 +420,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Leaves a checkpoint nothing to copy, because the main file has all pages.
+    /// Marks all frames as checkpointed, so that SQLite's checkpoint has nothing to copy. The main file
+    /// already shows all committed pages.
     fn begin_checkpoint(&mut self, store: Store<'_>) -> Result<(), Error> {
         if self.needs_restart {
             self.empty_wal(store)?;
@@ -360,7 +433,8 @@ impl Connection {
         self.wal.committed_frames() as u32
     }
 
-    /// Takes a read lock, after it has made SQLite choose another one the next time.
+    /// Grants a read lock, and begins a transaction unless one is open. First changes the read marks so that
+    /// SQLite chooses another read lock next time; [`super::index`] explains why.
     fn lock_for_reading(&mut self, bits: u8, store: Store<'_>) -> Result<(), Error> {
         let slot = (bits >> FIRST_READ_BIT).trailing_zeros() as usize;
         if !(1..=LAST_SLOT).contains(&slot) {
@@ -395,7 +469,8 @@ impl Connection {
         self.needs_restart |= std::mem::take(&mut self.seems_empty);
         self.set_pages(begun.view.size);
         if self.creation.begin(begun.view.exists) {
-            // SQLite takes the cookie of an empty file for 0, so that counts as shown.
+            // SQLite assumes the schema cookie 0 for an empty file. Reading page 1 records that cookie as
+            // shown to SQLite.
             self.main.read(0, &mut [0])?;
             self.state.pages = 0;
             self.seems_empty = true;
@@ -405,8 +480,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Begins a transaction, or stores a header with which SQLite reports the refusal of its lock at once. It
-    /// would otherwise retry for 10 s.
+    /// Begins a read transaction. If that fails, stores a header that makes SQLite report the refused lock at
+    /// once. With a normal header, SQLite would retry a refused read lock for 10 s.
     fn begin_or_withdraw(&mut self, store: Store<'_>) -> Result<(), Error> {
         let Err(reason) = self.begin_read() else { return Ok(()) };
         self.needs_restart = true;
@@ -414,7 +489,8 @@ impl Connection {
         Err(reason)
     }
 
-    /// Empties the WAL at the beginning of a transaction, if that is due. Returns whether it was.
+    /// Empties the WAL at the beginning of a transaction if `needs_restart` is set. Returns whether the WAL
+    /// was emptied.
     fn restart_if_needed(&mut self, store: Store<'_>) -> Result<bool, Error> {
         if !self.needs_restart {
             return Ok(false);
@@ -435,7 +511,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Takes the write lock. With a busy timeout, some builds of SQLite do this before they take a read lock.
+    /// Handles SQLite's write lock. Some builds of SQLite ask for the write lock before any read lock if a
+    /// busy timeout is set, so this may also have to begin the transaction.
     fn lock_for_writing(&mut self, store: Store<'_>) -> Result<(), Error> {
         if self.state.phase == Phase::Idle {
             self.begin_or_withdraw(store)?;
@@ -459,7 +536,8 @@ impl Connection {
 
     fn unlock(&mut self, bits: u8, store: Store<'_>) -> Result<(), Error> {
         if bits == 1 << (FIRST_READ_BIT + LAST_SLOT) {
-            // Otherwise SQLite asks for the next lock, whose refusal stores this.
+            // The rotation of read locks starts again at 1. A failure is harmless: SQLite then asks for read
+            // lock 4, and the refusal of that lock stores the same marks.
             let _ = store(Change::FirstMark { frames: self.frames() });
         }
         let ends_write = self.is_writing() && bits & WRITE_LOCK != 0;
@@ -481,7 +559,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether a write transaction is open.
+    /// Returns whether a write transaction is open.
     pub fn is_writing(&self) -> bool {
         self.state.phase == Phase::Writing
     }
@@ -498,8 +576,8 @@ impl Connection {
         }
     }
 
-    /// Notes that a process has closed a descriptor of the index, which releases its locks. Children close
-    /// those that they have inherited.
+    /// Handles the close of a descriptor of the index, which releases the POSIX locks of the closing process.
+    /// A child process that closes an inherited descriptor does not affect the parent's locks.
     pub fn close_index(&mut self, process: Owner) {
         if self.state.holder == Some(process) {
             self.drop_locks();
@@ -512,13 +590,13 @@ impl Connection {
         self.state.index_user.take_if(|user| *user == process);
     }
 
-    /// Drops the locks on the index and the transaction, whoever has them.
+    /// Drops all locks on the index and ends the transaction, whichever process holds the locks.
     pub fn drop_locks(&mut self) {
-        // The kernel may report the end of the index late, and this mode does not depend on it.
+        // The kernel may report the close of the index late, and exclusive mode does not depend on the index.
         if self.is_exclusive() {
             return;
         }
-        // The holder may have stopped anywhere, also between a commit and its entry in the index.
+        // The holder may have stopped at any point, even between a commit and SQLite's update of the index.
         self.needs_restart |= self.state.holder.is_some();
         self.end_relocking();
         self.state.locks = 0;
@@ -526,26 +604,30 @@ impl Connection {
         self.end_if_unlocked();
     }
 
-    /// Whether a read or a write belongs to the open transaction, and not to a child that has inherited it.
+    /// Returns whether a read or write by `process` belongs to the open transaction. The calls of a child
+    /// process that has inherited the connection in the middle of a transaction do not.
     fn is_in_transaction(&self, process: Option<Owner>) -> bool {
         let owner = if self.is_exclusive() { self.state.file_user } else { self.state.holder };
         let is_open = self.state.phase != Phase::Idle || self.is_exclusive();
         is_open && (!self.state.has_process_locks || process.is_none() || process == owner)
     }
 
-    /// Whether SQLite has closed the WAL to change the journal mode. It must not find the file meanwhile.
+    /// Returns whether SQLite has closed the WAL in order to change the journal mode. A lookup of the WAL
+    /// must fail meanwhile.
     pub fn has_left_wal(&self) -> bool {
         matches!(self.state.mode, Mode::WalClosed | Mode::AfterWal)
     }
 
-    /// Whether SQLite is copying frames into the main file, which has their pages already.
+    /// Returns whether SQLite is running a checkpoint. The main file already shows the pages that SQLite
+    /// copies.
     fn is_checkpointing(&self) -> bool {
         self.state.phase == Phase::Idle
             && (self.state.locks & CHECKPOINT_LOCK != 0 || self.state.mode == Mode::ClosingWal)
     }
 
-    /// Answers a write to the main file or a change of its size. Returns true for one of a checkpoint, which
-    /// is to be discarded. Any other must be refused.
+    /// Classifies a write to the main file, or a change of its size. Returns true if the call is part of a
+    /// checkpoint, in which case the caller discards the data. The caller must refuse any other write.
+    /// `is_replayed` says that an earlier worker may have handled the same request.
     pub fn change_main(&mut self, is_replayed: bool) -> bool {
         let last_call = self.state.last_call;
         let is_copy = last_call == LastCall::Frame || last_call == LastCall::Copy && is_replayed;
@@ -553,7 +635,8 @@ impl Connection {
         is_copy && self.is_exclusive() || self.is_checkpointing()
     }
 
-    /// Reads from the main file. Returns the number of bytes, which is smaller at its end.
+    /// Reads from the main file into `buffer`. Returns the number of bytes read, which is less than the
+    /// buffer's length at the end of the file.
     pub fn read_main(
         &mut self,
         process: Option<Owner>,
@@ -578,7 +661,7 @@ impl Connection {
         {
             self.take_late_snapshot()?;
         }
-        // SQLite reads the header before its first lock, and then needs no snapshot.
+        // SQLite reads the header before it takes its first lock. That read does not need the snapshot.
         let uses_snapshot = self.state.mode == Mode::Snapshot && (!is_header || self.main.has_view());
         if uses_snapshot || self.is_in_transaction(process) {
             let length = self.main_bytes().saturating_sub(offset).min(buffer.len() as u64) as usize;
@@ -601,7 +684,8 @@ impl Connection {
             }
             buffer[..length]
                 .copy_from_slice(&placeholder(self.state.mode != Mode::AfterWal)[start..start + length]);
-            // With a larger page size SQLite would ask for the rest, and take the refusal for a failure.
+            // If SQLite expects a larger page size, a short read would make it ask for the rest, and it would
+            // treat the refusal as a failure.
             return Ok(if offset == 0 { buffer.len() } else { length });
         }
         let source = self.main.source();
@@ -615,7 +699,8 @@ impl Connection {
         Ok(length)
     }
 
-    /// Reads from the state of the transaction.
+    /// Reads from the view of the open transaction. A failure that no retry can overcome breaks the
+    /// connection.
     fn read_pages(&mut self, offset: u64, buffer: &mut [u8]) -> Result<(), Error> {
         self.return_to_pinned_state()?;
         let read = self.main.view().and_then(|_| self.main.read(offset, buffer));
@@ -624,14 +709,14 @@ impl Connection {
         Ok(())
     }
 
-    /// Notes whether a page may define statistics or a virtual table. SQLite has read or written that page of
-    /// the schema before it queries them.
+    /// Sets `may_hide_errors` if a page may define statistics or a virtual table. SQLite always reads or
+    /// writes that page of the schema before it queries such a table.
     fn look_for_own_tables(&mut self, page: &[u8]) {
         let has = |text: &[u8]| memchr::memmem::find(page, text).is_some();
         self.may_hide_errors = self.may_hide_errors || has(b"sqlite_stat") || has(b"CREATE VIRTUAL TABLE");
     }
 
-    /// Returns the error for a read or a write outside a transaction.
+    /// Returns the error for a read or write that does not belong to an open transaction.
     fn refuse(&mut self, code: i32) -> Error {
         let problem = match self.state.mode {
             _ if self.state.condition == Condition::Migrated => {
@@ -650,7 +735,7 @@ impl Connection {
         error(code, problem)
     }
 
-    /// Reads from the WAL into a buffer of zeros.
+    /// Reads from the WAL into `buffer`, which must be zeroed.
     pub fn read_wal(&mut self, process: Option<Owner>, offset: u64, buffer: &mut [u8]) -> Result<(), Error> {
         if self.is_checkpointing() {
             return Ok(());
@@ -666,13 +751,14 @@ impl Connection {
         Ok(())
     }
 
-    /// Writes to the WAL, and commits if that completes a transaction. After an error nothing is committed,
-    /// unless it has the code [`UNKNOWN`].
+    /// Writes to the WAL, and commits in the cluster if the write completes a transaction. After an error
+    /// nothing is committed, unless the error has the code [`UNKNOWN`].
     pub fn write_wal(&mut self, process: Option<Owner>, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         if !self.is_in_transaction(process) || !(self.is_writing() || self.is_exclusive()) {
             return Err(self.refuse(IOERR_WRITE));
         }
-        // A header that comes again may have a corrected checksum.
+        // A write of a finished commit is being repeated, and can be ignored. A repeated frame header is the
+        // exception, because it may carry a corrected checksum.
         if self.state.last_call == (LastCall::Committed { offset }) && bytes.len() != FRAME_HEADER_BYTES {
             return Ok(());
         }
@@ -699,7 +785,9 @@ impl Connection {
         Err(self.write_failure.get_or_insert(failure).clone())
     }
 
-    /// Takes frames also if their commit will fail, because SQLite may write them in a query of its own.
+    /// Stores a write to the WAL, and commits if it completes a transaction. Frames are accepted even if
+    /// their commit is bound to fail, because SQLite may be writing them during a query of its own, whose
+    /// error it would hide.
     fn write_frame(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         let Some(commit) = self.store_frame(offset, bytes)? else { return Ok(()) };
         self.write_failure.clone().map_or_else(|| self.commit(&commit), Err)
@@ -734,7 +822,8 @@ impl Connection {
         }
         self.wal.mark_sent(commit);
         self.set_pages(commit.size);
-        // SQLite has more to do for such a commit. If that fails, its cache is that of the old state.
+        // SQLite still has to add the checksums of this commit. If that fails, SQLite's cache keeps the old
+        // state, so the next transaction must drop the cache.
         self.needs_restart |= commit.lacks_checksums;
         Ok(())
     }

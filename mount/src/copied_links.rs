@@ -1,5 +1,13 @@
-//! Links that were read and not followed. `mv` to another file system copies the link in that way, and then
-//! removes the name. With `--allow-remove` that would delete the database, and leave a link to nothing.
+//! Keeps `mv` from deleting a database when a user moves it out of the mount.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! In the mount, a database appears as a symbolic link. To move a link to another file system, `mv` reads the
+//! link, creates a copy of the link, and removes the original name. If the option `--allow-remove` is set,
+//! that removal would delete the database from the cluster, and the user would be left with a dangling link.
+//!
+//! The mount therefore remembers each link that was read but whose target was never looked up. If the same
+//! thread removes that database within 30 seconds, the removal is refused. An application that opens the
+//! database does look the target up, and so is not affected.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +18,7 @@ use parking_lot::Mutex;
 use super::caller::Caller;
 
 const LINKS_MAX: usize = 16_384;
-/// Time in which a removal counts as the end of a move.
+/// Time after the read of a link during which a removal counts as the second half of a move.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Read {
@@ -19,11 +27,13 @@ struct Read {
     time: Instant,
 }
 
-/// Latest reads, by the numbers of the private names that they have returned.
+/// Recent reads of links that were not followed. Each read returns a target with a new number, which is the
+/// key.
 #[derive(Default)]
 pub struct CopiedLinks(Mutex<BTreeMap<u64, Read>>);
 
 impl CopiedLinks {
+    /// Records that `caller` has read the link of `database`, and got the target with the number `token`.
     pub fn note_read(&self, token: u64, database: Arc<str>, caller: Caller) {
         let mut reads = self.0.lock();
         if reads.len() == LINKS_MAX {
@@ -32,11 +42,12 @@ impl CopiedLinks {
         reads.insert(token, Read { database, caller, time: Instant::now() });
     }
 
+    /// Records that the target with the number `token` was looked up, so the read was not part of a move.
     pub fn note_followed(&self, token: u64) {
         self.0.lock().remove(&token);
     }
 
-    /// Fails if the caller seems to be moving the database.
+    /// Fails with a message for the log if `caller` seems to be moving `database`.
     pub fn check_removal(&self, database: &str, caller: Caller) -> Result<(), String> {
         let reads = self.0.lock();
         let mut recent = reads.values().rev().take_while(|read| read.time.elapsed() < MOVE_TIMEOUT);

@@ -1,8 +1,22 @@
-//! One database as the mount knows it: its status in the cluster, and its name before the first commit.
+//! Tracks what the mount knows about one database, for all connections to that database.
 //!
-//! A name that is not stored is missing, or an empty regular file that only this mount has. The first commit
-//! makes it a symbolic link. But SQLite first looks for a link, and then opens without following one. So the
-//! name stays a regular file for the processes that have just found it to be no link.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Lookups and `stat` calls need to know whether the database exists in the cluster, and how large it is.
+//! They are frequent, so this module caches that *status*, and keeps serving the cached status while the
+//! cluster is unreachable.
+//!
+//! # Creating a database
+//!
+//! The cluster has a database only after its first commit. Until then, the name `DIR/db/app` (for the
+//! database `app` under the mount point `DIR`) is missing, or is an empty regular file that an application
+//! has created and that only this mount knows. After the first commit, the name is a symbolic link, through
+//! which the mount gives each connection a private file.
+//!
+//! That change could break an open that is in progress, because SQLite first checks whether a path is a link,
+//! and later opens the path with `O_NOFOLLOW`. For example, process A finds that `app` is not a link, process
+//! B makes the first commit, and A's open would then fail with `ELOOP`. So the name stays a regular file for
+//! the processes that have recently found it not to be a link, until none of them has looked it up for two
+//! seconds.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -20,86 +34,90 @@ use super::flocks::Flocks;
 use super::log;
 use super::records::{Cell, Kind, Records};
 
-/// Time without a lookup after which a stored name is a link for all processes.
+/// Time without such a lookup after which the name of a stored database is a symbolic link for all processes.
 const REGULAR_FILE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Most processes for which a name stays a regular file.
+/// Maximum number of processes for which a name stays a regular file.
 const PROCESSES_MAX: usize = 128;
-/// Time for which the right to write is taken for granted.
+/// Time for which the mount relies on the cluster's confirmation that its certificate may write.
 const RIGHT_STALENESS_MAX: Duration = Duration::from_secs(1);
 
-/// Facts about a database that `stat` shows.
+/// Facts about a database that lookups and `stat` need.
 #[derive(Debug, Clone, Copy)]
 pub struct Status {
-    /// Whether the cluster has the database, or a program has created it in this mount.
+    /// Whether the cluster has the database, or an application has created it in this mount.
     pub exists: bool,
-    /// Size in pages. It is 0 until the first commit.
+    /// Size in pages. The size is 0 until the first commit.
     pub pages: u32,
-    /// Time at which the mount has first seen this state.
+    /// Time at which the mount first saw the current content.
     pub modified: SystemTime,
-    /// Latest state that the cluster has shown.
+    /// Version and size that the cluster has last reported.
     pub bookmark: Bookmark,
-    /// Whether the cluster has not answered, so that the state may have any age.
+    /// Whether the cluster failed to reply to the last request, so that this status may be arbitrarily old.
     pub is_stale: bool,
 }
 
 impl Status {
-    /// Returns the size of the main file.
+    /// Returns the size of the main file in bytes.
     pub fn bytes(self) -> u64 {
         u64::from(self.pages) * PAGE_SIZE as u64
     }
 
-    /// Whether the cluster has the database.
+    /// Returns whether the cluster has the database, which is the case from the first commit on.
     pub fn is_stored(self) -> bool {
         self.pages > 0
     }
 }
 
-/// Record of a name that is not stored, or was not until lately.
+/// State of a name whose database is not in the cluster yet, or has only just got there. Saved for the next
+/// worker.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct NewName {
-    /// Whether a program has created the file, and nothing is committed yet.
+    /// Whether an application has created the file, and nothing is committed yet.
     is_created: bool,
-    /// Processes for which the name is no link.
+    /// Processes that have found the name not to be a symbolic link, and for which it must stay a regular
+    /// file.
     processes: Vec<Caller>,
 }
 
-/// Waits that the user has limited.
+/// Limits that the user has set on waiting for the cluster. By default the mount waits indefinitely.
 #[derive(Clone, Copy)]
 pub struct Limits {
-    /// Time after which a commit with an unknown outcome fails.
+    /// Time after which a commit whose outcome is unknown fails.
     pub commit_timeout: Option<Duration>,
-    /// Whether the begin of a transaction fails at the timeout.
+    /// Whether beginning a transaction fails when the cluster has been unreachable for `--timeout`.
     pub limits_begin: bool,
 }
 
-/// Database that programs have asked for.
+/// A database whose name an application has looked up. The database need not exist.
 pub struct Database {
     pub name: String,
     pub flocks: Flocks,
     pub limits: Limits,
-    /// Whether a program was told that it is damaged, and so may want to remove it.
+    /// Whether the mount has returned an error that SQLite reports as corruption. The application may then
+    /// try to remove the intact database, which the mount refuses.
     pub seems_damaged: AtomicBool,
     options: Options,
-    /// Session that asks for the status. It also keeps sockets and cache for programs that open a connection
-    /// for each request.
+    /// Session that fetches the status. It also keeps the sockets and the page cache alive for applications
+    /// that open a new connection for each request.
     observer: Mutex<Session>,
     known: Mutex<Known>,
-    /// Process that has last asked for its usage, and whether one below it has opened the database since.
+    /// The `dqlite run --lock` process that last asked whether its application uses this database, and
+    /// whether a descendant of that process has opened the database since; see the module `usage`.
     asker: Mutex<Option<(Caller, bool)>>,
 }
 
 struct Known {
     status: Status,
-    /// Time at which the status was true, unless it is known to be outdated.
+    /// Time at which `status` was current, or `None` if `status` is known to be outdated.
     asked_at: Option<Instant>,
-    /// Time of the last change through this mount.
+    /// Time of the last commit or deletion through this mount.
     changed_at: Instant,
-    /// Time at which the certificate last had the right to write.
+    /// Time at which the mount last checked that its certificate may write, unless the cluster denied that.
     writable_at: Option<Instant>,
-    /// Status with which the snapshot was last copied.
+    /// Status of the database when its file in `.snapshots` was last opened for a copy.
     copied: Option<Status>,
     new_name: NewName,
-    /// Time at which a process last found the name to be no link.
+    /// Time at which a process last found the name not to be a symbolic link.
     looked_up_at: Instant,
     cell: Cell,
 }
@@ -141,7 +159,7 @@ impl Database {
         }
     }
 
-    /// Takes over the record of an earlier worker.
+    /// Takes over the state that an earlier worker has saved in `cell`.
     pub fn resume(&self, new_name: NewName, cell: Cell) {
         let mut known = self.known.lock();
         known.status.exists = new_name.is_created;
@@ -149,7 +167,8 @@ impl Database {
         known.cell = cell;
     }
 
-    /// Returns a session for a new connection.
+    /// Opens a session with the cluster for a new connection. The session's transactions outlast outages of
+    /// the cluster.
     pub fn session(&self) -> Result<Session, Error> {
         let mut session = Session::open(&self.options)?;
         session.make_lasting();
@@ -159,9 +178,12 @@ impl Database {
         Ok(session)
     }
 
-    /// Asks the cluster, unless the database is stored and its status is fresh enough. Without an answer, a
-    /// database that has existed keeps its status. Any other gives an error, because programs take a missing
-    /// file for a new installation.
+    /// Returns the status of the database. Asks the cluster, unless the database is stored and the cached
+    /// status is at most `staleness_max` old. `note_cluster` gets the id of the cluster that has replied.
+    ///
+    /// If the cluster does not reply, a database that is known to exist keeps its cached status. For any
+    /// other database the call waits longer and then fails. It must not report a missing file, because
+    /// applications would take that for a new installation.
     pub fn status(
         &self,
         staleness_max: Duration,
@@ -201,7 +223,7 @@ impl Database {
         self.wait_for_status()
     }
 
-    /// Asks the cluster, and waits for it as long as a new connection does.
+    /// Fetches the status from the cluster, and waits for the reply as long as a new connection would.
     pub fn wait_for_status(&self) -> Result<Status, Error> {
         let asked_at = Instant::now();
         Ok(self.note_view(self.session()?.begin_read()?, asked_at))
@@ -215,7 +237,8 @@ impl Database {
             known.status.modified = known.status.modified.max(SystemTime::now());
         }
         known.status.is_stale = false;
-        // A change through this mount may have overtaken the answer.
+        // If this mount has changed the database after the request was sent, the reply may already be
+        // outdated.
         if known.changed_at <= asked_at {
             known.status.pages = if view.exists { view.size } else { 0 };
             known.asked_at = Some(asked_at);
@@ -225,7 +248,8 @@ impl Database {
         known.status
     }
 
-    /// Notes a commit or a deletion through this mount, which the next `stat` must show.
+    /// Records a commit or a deletion through this mount, which the next `stat` must show. `pages` is the new
+    /// size.
     pub fn note_change(&self, pages: u32) {
         let mut known = self.known.lock();
         known.status.pages = pages;
@@ -234,32 +258,36 @@ impl Database {
         self.set_created_in(&mut known, false);
     }
 
-    /// Notes that a process opens the database for writing.
+    /// Records that `process` opens the database for writing, for [`Database::was_opened_below`].
     pub fn note_open(&self, process: Caller) {
         if let Some((asker, has_opened @ false)) = &mut *self.asker.lock() {
             *has_opened = process.is_below(*asker);
         }
     }
 
-    /// Whether a process below this one has opened the database since the first of these calls.
+    /// Returns whether a descendant of `process` has opened the database for writing since `process` first
+    /// called this function. Only the latest calling process is tracked.
     pub fn was_opened_below(&self, process: Caller) -> bool {
         let mut asker = self.asker.lock();
         asker.take_if(|(earlier, _)| *earlier != process);
         asker.get_or_insert((process, false)).1
     }
 
-    /// Returns the latest time of modification.
+    /// Returns the modification time of the newest state that the mount has seen.
     pub fn modified(&self) -> SystemTime {
         self.known.lock().status.modified
     }
 
-    /// Notes that the snapshot is copied by a program that has seen this status.
+    /// Records that an application copies the database's file in `.snapshots`, after it has seen `status`.
     pub fn note_copy(&self, status: Status) {
         self.known.lock().copied = Some(status);
     }
 
-    /// Returns the time of modification for a snapshot. rsync compares only sizes and whole seconds, so a
-    /// state that it would take for the last copy waits for the next second.
+    /// Returns the modification time to show for the database's file in `.snapshots`.
+    ///
+    /// rsync skips a file whose size and modification time, in whole seconds, are those of its last copy. So
+    /// if the content has changed since the last copy but the size has not, the time must be in a later
+    /// second. This function sleeps until that second has begun.
     pub fn snapshot_time(&self, status: Status) -> SystemTime {
         let is_alike = |copied: &Status| {
             copied.pages == status.pages && copied.bookmark.version.digest != status.bookmark.version.digest
@@ -274,7 +302,8 @@ impl Database {
         next_second.max(status.modified)
     }
 
-    /// Whether the certificate lacks the right to write. Without an answer, the commit finds that out.
+    /// Returns whether the cluster says that the mount's certificate may not write this database. Returns
+    /// false if the cluster does not reply; a commit is then refused later if the right is missing.
     pub fn is_write_denied(&self) -> bool {
         if self.known.lock().writable_at.is_some_and(|time| time.elapsed() < RIGHT_STALENESS_MAX) {
             return false;
@@ -284,11 +313,13 @@ impl Database {
         is_denied
     }
 
-    /// Whether a program has created the file, and nothing is committed yet.
+    /// Returns whether an application has created the file, and nothing is committed yet.
     pub fn is_created(&self) -> bool {
         self.known.lock().new_name.is_created
     }
 
+    /// Records whether the name exists as an empty file in this mount. Has no effect on a database that the
+    /// cluster has.
     pub fn set_created(&self, is_created: bool) {
         self.set_created_in(&mut self.known.lock(), is_created);
     }
@@ -301,7 +332,8 @@ impl Database {
         }
     }
 
-    /// Decides whether the public name is a symbolic link for a caller that looks it up now.
+    /// Decides whether `DIR/db/NAME` is a symbolic link for a caller that is looking it up. If not, remembers
+    /// the caller's process, as the module header explains.
     pub fn is_link_for(&self, caller: Caller, status: Status) -> bool {
         let mut known = self.known.lock();
         if !known.new_name.processes.is_empty() && known.looked_up_at.elapsed() >= REGULAR_FILE_TIMEOUT {

@@ -1,4 +1,16 @@
-//! Cluster of the mount, and its databases that programs have asked for. Calls may wait for the cluster.
+//! Connects the mount to its cluster, and keeps a table of the databases whose names applications have looked
+//! up.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Its *worker* is the process that answers the kernel's requests.
+//!
+//! Each entry of the table caches the existence and size of one database, and keeps sockets to the cluster
+//! open. Applications can look up any number of names, so only a limited number of unused entries are kept.
+//! This module also lists and deletes databases. Its functions may block while they wait for the cluster.
+//!
+//! The mount is given only server addresses, and an address may later be reused by another cluster. To keep
+//! applications from silently switching to other data, the mount remembers the id of the first cluster that
+//! replies, and refuses any other cluster. That id survives a restart of the mount's worker process.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -18,14 +30,15 @@ use super::log;
 use super::records::{Cell, Kind, Records};
 use super::settings::{Catalog, Settings};
 
-/// Most databases without a connection that keep their status and their sockets.
+/// Maximum number of databases without a connection that keep their cached status and their sockets.
 const UNUSED_DATABASES_MAX: usize = 32;
-/// Longest wait of a `stat` for the cluster, if the database is known to exist.
+/// Maximum time for which a `stat` waits for the cluster, if the database is known to exist.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Name of the database that is asked about at the start. Asking creates nothing.
+/// Name of the database that the mount asks for to test the cluster. The request does not create a database.
 const FIRST_NAME: &str = "dqlite mount";
 
-/// Facts by which a command tells whether an earlier mount was for its cluster.
+/// Identifies a cluster, so that a new `dqlite mount` can tell whether an earlier mount at its path served
+/// the same cluster.
 #[derive(Serialize, Deserialize)]
 pub struct ClusterName {
     id: Option<String>,
@@ -33,6 +46,7 @@ pub struct ClusterName {
 }
 
 impl ClusterName {
+    /// Compares the cluster ids, or the configured servers if either id is unknown.
     pub fn is_same(&self, other: &ClusterName) -> bool {
         match (&self.id, &other.id) {
             (Some(ours), Some(theirs)) => ours == theirs,
@@ -41,29 +55,32 @@ impl ClusterName {
     }
 }
 
-/// Cluster, and the databases that were asked for lately.
+/// The mount's cluster, and the databases that were recently looked up.
 pub struct Databases {
-    /// Parameters of all sessions, without the cluster that was met.
+    /// Parameters for all sessions. The cluster id that was learned at run time is in `cluster` instead.
     uri: Uri,
     servers: BTreeSet<String>,
     status_timeout: Duration,
     limits: Limits,
     keeps_to_cluster: bool,
-    /// First cluster that has told an id, so that a reused address leads into no other.
+    /// Id of the first cluster that has reported an id. Sessions demand this id, so a reused address cannot
+    /// lead into another cluster.
     cluster: OnceLock<ClusterId>,
-    /// Records, and the cell for that id. A worker has them once it serves.
+    /// The records for the next worker, and the cell that holds the cluster id. `None` until this worker
+    /// starts to serve.
     saved: Option<(Arc<Records>, Cell)>,
-    /// Whether programs may write, and whether they may create databases.
+    /// Whether applications may write to databases.
     pub may_write: bool,
+    /// Whether applications may create databases.
     pub may_create: bool,
     removable: Vec<Pattern>,
     catalog: Box<dyn Catalog>,
-    /// Databases with the time of their last use.
+    /// Databases by name, each with the time of its last use.
     known: Mutex<HashMap<String, (Arc<Database>, Instant)>>,
 }
 
 impl Databases {
-    /// Checks the settings. Connects later.
+    /// Checks the settings, without connecting to the cluster.
     pub fn new(settings: &Settings, catalog: Box<dyn Catalog>) -> Result<Databases, String> {
         let options = validated(settings)?;
         let may_write = !options.is_read_only();
@@ -83,7 +100,8 @@ impl Databases {
         })
     }
 
-    /// Takes over what earlier workers have learnt. Their cluster counts, whichever has answered this one.
+    /// Takes over what earlier workers have saved. Their cluster id takes precedence over the id of any
+    /// cluster that has replied to this worker.
     pub fn resume(&mut self, records: &Arc<Records>) -> io::Result<()> {
         let (id, cell) = records.take_single::<Option<String>>(Kind::Cluster)?;
         if self.keeps_to_cluster
@@ -93,7 +111,7 @@ impl Databases {
         }
         cell.store(&self.cluster_name().id);
         self.saved = Some((records.clone(), cell));
-        // None is evicted before all are resumed.
+        // Holding a reference to each database keeps `get` from evicting it before all are restored.
         let mut resumed = Vec::new();
         for ((name, new_name), cell) in records.take::<(String, NewName)>(Kind::NewName)? {
             let database = self.get(&name).map_err(io::Error::other)?;
@@ -103,12 +121,13 @@ impl Databases {
         Ok(())
     }
 
-    /// Checks that the cluster serves pages, and learns its id.
+    /// Checks that the cluster is reachable and serves database pages, and learns the cluster's id.
     pub fn connect(&self, timeout: Duration) -> Result<(), String> {
         let met = self.options(FIRST_NAME, Some(timeout)).and_then(|options| {
             let mut session = Session::open(&options)?;
             match session.connect() {
-                // Only a node that serves pages refuses a certificate for other databases in these words.
+                // A certificate may be limited to other databases. A refusal in these words counts as
+                // success, because only a node that serves pages sends it.
                 Err(error) if !error.message.contains(&format!("for the database {FIRST_NAME}")) => {
                     Err(error)
                 }
@@ -143,7 +162,7 @@ impl Databases {
         Options::parse(name, uri.pairs())
     }
 
-    /// Returns a database, which need not exist.
+    /// Returns the table entry for `name`, and creates the entry if necessary. The database need not exist.
     pub fn get(&self, name: &str) -> Result<Arc<Database>, Error> {
         let mut known = self.known.lock();
         if let Some((database, used_at)) = known.get_mut(name) {
@@ -155,7 +174,7 @@ impl Databases {
         let options = self.options(name, None)?;
         let database = Arc::new(Database::new(name, options, self.limits, observer, records.clone()));
         known.insert(name.into(), (database.clone(), Instant::now()));
-        // A database that is only created would be lost, so it goes last.
+        // A database that is created but not yet committed exists only in this table, so it is evicted last.
         let unused = known.values().filter(|(database, _)| Arc::strong_count(database) == 1);
         let mut unused: Vec<_> = unused
             .map(|(database, used_at)| (database.is_created(), *used_at, database.name.clone()))
@@ -163,18 +182,20 @@ impl Databases {
         unused.sort();
         unused.truncate(unused.len().saturating_sub(UNUSED_DATABASES_MAX));
         let evicted: Vec<_> = unused.iter().filter_map(|(.., name)| known.remove(name)).collect();
-        // Closing a session may wait for the return of a lease.
+        // Closing a session may wait while a read lease is returned to the leader, so release the table
+        // first.
         drop(known);
         drop(evicted);
         Ok(database)
     }
 
-    /// Returns the status of a database. That of a stored one may be up to so old.
+    /// Returns the status of a database. If the cluster has the database, a cached status up to
+    /// `staleness_max` old is accepted.
     pub fn status(&self, database: &Database, staleness_max: Duration) -> Result<Status, Error> {
         database.status(staleness_max, |cluster| self.note_cluster(cluster))
     }
 
-    /// Deletes a database from the cluster, if the options allow that.
+    /// Deletes a database from the cluster. Fails unless `--allow-remove` matches the name.
     pub fn delete(&self, name: &str) -> Result<(), String> {
         if !self.removable.iter().any(|pattern| pattern.matches(name.as_bytes())) {
             return Err("a program may not remove it, which would delete it for all its users. To allow \
@@ -184,14 +205,15 @@ impl Databases {
         self.catalog.delete(self.cluster.get().copied(), name)
     }
 
-    /// Returns the names of the stored databases.
+    /// Returns the names of the databases in the cluster. After a failure, logs the reason and returns
+    /// `None`.
     pub fn list(&self) -> Option<BTreeSet<String>> {
         let report = |problem: &_| log::say_once(&format!("cannot list the databases: {problem}"));
         self.catalog.list(self.cluster.get().copied()).inspect_err(report).ok()
     }
 }
 
-/// Checks the settings that the page client takes.
+/// Checks the settings for connecting to the cluster, without connecting.
 pub fn validate(settings: &Settings) -> Result<(), String> {
     validated(settings).map(drop)
 }
@@ -204,7 +226,8 @@ fn validated(settings: &Settings) -> Result<Options, String> {
     Ok(options)
 }
 
-/// Returns the text of an error that concerns the whole mount, with the names of its options.
+/// Returns the text of an error that concerns the whole mount. Removes the name of the test database, and
+/// uses the names of the mount's options.
 fn explain(error: Error) -> String {
     log::with_our_options(&error.message.replace(&format!("database {FIRST_NAME:?}: "), ""))
 }

@@ -1,7 +1,24 @@
-//! Directories of the databases: what their names lead to, and what programs may do with them.
+//! Implements lookup, open, create and unlink for the two directories of the mount that show databases.
 //!
-//! The kernel locks the directory during a lookup, a create and an unlink. So a lookup of a stored database
-//! takes a recent status, and the cluster is asked when the link is read.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! `DIR` stands for its mount point. In `DIR/db`, each database is a symbolic link whose target is a new
+//! *private name* every time the link is read. That gives every SQLite connection files of its own, so that
+//! the mount sees all its locks. In `DIR/.snapshots`, each database is a read-only regular file, which backup
+//! tools can copy.
+//!
+//! SQLite opens the database `app` in these steps:
+//!
+//! 1. The lookup of `app` returns a symbolic link.
+//! 2. Reading the link returns a private name, such as `@5f3a@app`.
+//! 3. The lookup of `@5f3a@app` returns a new inode. Until it is opened, such an inode is called an *offer*.
+//! 4. Opening the inode turns the offer into a connection, which this module keeps until its last file is
+//!    closed.
+//! 5. The lookups of `@5f3a@app-wal` and `@5f3a@app-shm` return the WAL and the WAL-index of that connection.
+//!
+//! The kernel locks the directory during a lookup, a create and an unlink, so waiting for the cluster there
+//! can delay other applications. A lookup of an existing database therefore accepts a recently cached size
+//! and status. The mount asks the cluster for the current status in step 2, where the directory is not
+//! locked.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -33,12 +50,13 @@ use super::open_files::{Handle, Identity, Record};
 use super::records::{Inherited, Kind, Records};
 use super::shown_sizes::ShownSizes;
 
-/// Age at which a lookup asks for the status again. SQLite looks a name up ten times to open it.
+/// Maximum age of the cached status that a lookup accepts. SQLite looks a name up ten times to open it.
 const STATUS_STALENESS_MAX: Duration = Duration::from_millis(100);
-/// Such an age for a public name that is a regular file, where no link is read.
+/// Maximum age of the cached status if `DIR/db/NAME` is still a regular file. No link is read in that case,
+/// so the lookup is the only chance to refresh the status.
 const REGULAR_FILE_STALENESS_MAX: Duration = Duration::from_millis(5);
 
-/// Change of attributes that a program asks for. Times are accepted and have no effect.
+/// Change of attributes that an application asks for. A change of times is accepted and has no effect.
 pub struct Change {
     pub user: Option<u32>,
     pub group: Option<u32>,
@@ -46,7 +64,7 @@ pub struct Change {
     pub size: Option<u64>,
 }
 
-/// Names of the mount.
+/// The database names of the mount, and all open connections.
 pub struct Directory {
     pub databases: Databases,
     pub rights: Rights,
@@ -57,11 +75,11 @@ pub struct Directory {
     copied_links: CopiedLinks,
     pub announcements: Announcements,
     pub shown_sizes: ShownSizes,
-    /// Inode that was last refused as unknown, and its caller.
+    /// The last inode for which a request failed with `ESTALE`, and the caller of that request.
     last_stale: Mutex<(u64, Caller)>,
 }
 
-/// Connections by their serials, and the names of their main files.
+/// Open connections by serial number, and the state that connections with the same main file name share.
 #[derive(Default)]
 struct Opened {
     connections: HashMap<u64, Arc<OpenDatabase>>,
@@ -78,7 +96,7 @@ impl Opened {
 }
 
 impl Directory {
-    /// Returns the directory with the connections that the records have.
+    /// Builds the directory, and restores the connections that earlier workers have saved in `records`.
     pub fn resume(mut databases: Databases, rights: Rights, records: &Arc<Records>) -> io::Result<Directory> {
         databases.resume(records)?;
         let mut inherited = Inherited::take(records)?;
@@ -94,7 +112,8 @@ impl Directory {
                 &mut inherited,
                 old_commits.remove(&serial),
             )?);
-            // SQLite looks its open file up, which must not fail while the cluster is away.
+            // SQLite looks up the name of its open file. Marking the database as existing lets that lookup
+            // succeed even while the cluster is unreachable.
             if !open.database.is_created() {
                 open.database.note_change((open.main_bytes() / PAGE_SIZE as u64) as u32);
             }
@@ -113,28 +132,31 @@ impl Directory {
         })
     }
 
-    /// Returns the connection to which an inode belongs, and which of its files it is.
+    /// Returns the connection to which an inode belongs, and which of its three files the inode is.
     pub fn open_file(&self, inode: u64) -> Result<(Arc<OpenDatabase>, Part), Errno> {
         let Node::File(serial, part) = Node::of(inode) else { return Err(Errno::BADF) };
         Ok((self.opened.lock().connections.get(&serial).ok_or(Errno::BADF)?.clone(), part))
     }
 
-    /// Returns all connections.
+    /// Returns all open connections.
     pub fn connections(&self) -> Vec<Arc<OpenDatabase>> {
         self.opened.lock().connections.values().cloned().collect()
     }
 
-    /// Returns the connections that have the write lock of their database, or should have it.
+    /// Returns the connections that hold the cluster's write lock for their database, or have lost it and
+    /// should take it again.
     pub fn writers(&self) -> Vec<Arc<OpenDatabase>> {
         self.opened.lock().connections.values().filter(|open| open.may_commit()).cloned().collect()
     }
 
-    /// Returns an offer. With the error for a missing one, the kernel looks the name up again.
+    /// Returns the offer for an inode that was looked up but not opened. Fails with `ESTALE` if the offer is
+    /// gone, which makes the kernel look the name up again.
     fn offer(&self, inode: u64) -> Result<Offer, Errno> {
         self.inodes.lock().offers.get(&(inode / 4)).cloned().ok_or(Errno::STALE)
     }
 
-    /// Reports a file that the kernel does not look up again after that error.
+    /// Records that a request has failed with `ESTALE`. If the same caller fails on the same inode twice in a
+    /// row, the kernel has no name to look up again, and the likely cause is logged.
     pub fn note_stale(&self, inode: u64, caller: Caller) {
         if std::mem::replace(&mut *self.last_stale.lock(), (inode, caller)) == (inode, caller) {
             log::say_once(
@@ -144,25 +166,27 @@ impl Directory {
         }
     }
 
-    /// Whether the kernel may keep the attributes of an offer. Otherwise it reports each `stat`.
+    /// Returns whether `inode` is an offer whose attributes the kernel may cache. For other offers, the mount
+    /// must see each `stat`; see the module `shown_sizes`.
     pub fn is_unwatched_offer(&self, inode: u64) -> bool {
         self.offer(inode).is_ok_and(|offer| !offer.is_watched)
     }
 
-    /// Notes a `stat` of a main file.
+    /// Records which size a `stat` of an unopened main file has shown to `caller`.
     pub fn note_stat(&self, inode: u64, caller: Caller) {
         if let Ok(Offer { name, status, is_watched: true, .. }) = self.offer(inode) {
             self.shown_sizes.note_stat(&name.database, caller, inode / 4, status);
         }
     }
 
-    /// Returns the attributes of a link. It shows the inode of its database, which no worker changes.
+    /// Returns the attributes of a database's symbolic link. The inode number in them is derived from the
+    /// database name, so it stays the same under the next worker.
     pub fn link_attributes(&self, serial: u64) -> Result<Attributes, Errno> {
         let database = self.inodes.lock().database_of_link(serial).ok_or(Errno::STALE)?;
         Ok(self.rights.link(common_inode(&database, false), self.mounted_at))
     }
 
-    /// Returns the attributes of a main file, a WAL or an index.
+    /// Returns the attributes of a main file, a WAL or a WAL-index.
     pub fn attributes(&self, inode: u64) -> Result<Attributes, Errno> {
         let Ok((open, part)) = self.open_file(inode) else {
             let Offer { shown_inode, status, .. } = self.offer(inode)?;
@@ -176,14 +200,14 @@ impl Directory {
                 let modified = if open.is_of_sqlite() { open.database.modified() } else { modified };
                 self.rights.file(shown_inode, open.main_bytes(), modified)
             }
-            // Recovery must find nothing. In exclusive mode SQLite must find the WAL again, which it takes
-            // for missing if it is empty.
+            // The WAL seems empty, so that SQLite's recovery finds no frames. In exclusive mode its size is
+            // 1: SQLite must find the WAL again there, and treats an empty file as missing.
             Part::Wal => companion_rights.file(inode, open.is_exclusive().into(), modified),
             Part::Index => companion_rights.file(inode, open.index_bytes(), modified),
         })
     }
 
-    /// Returns the inode of a name in the directory of databases.
+    /// Looks up a name in `DIR/db`, and returns its inode.
     pub fn lookup(&self, name: &OsStr, caller: Caller) -> Result<u64, Errno> {
         let (name, part) = parse(name)?;
         let shared = self.opened.lock().names.get(&name).cloned();
@@ -201,7 +225,8 @@ impl Directory {
                 status = self.ask(&name.database, REGULAR_FILE_STALENESS_MAX)?.1;
             }
         }
-        // SQLite opens no WAL unless its main file has a name, also after the database was deleted.
+        // SQLite opens no WAL unless the name of its main file exists. So a name that a connection still
+        // needs stays, even after the database was deleted.
         let is_needed = shared.as_ref().is_some_and(|shared| name.token.is_some() || shared.turn().is_some());
         if !status.exists && !is_needed {
             return Err(Errno::NOENT);
@@ -216,18 +241,19 @@ impl Directory {
         let turn = shared.turn();
         let inode = file_inode(turn.or_else(|| shared.only_user())?, part);
         let (open, _) = self.open_file(inode).ok()?;
-        // Scripts copy the WAL of a public name if they find one.
+        // Scripts copy `NAME-wal` along with a database if they find it, so hide that name unless SQLite
+        // needs it.
         let is_shown = turn.is_some() || open.identity.name.token.is_some() || open.is_exclusive();
         (is_shown && !(part == Part::Wal && open.has_left_wal())).then_some(inode)
     }
 
-    /// Returns the inode of a name in the directory of snapshots.
+    /// Looks up a name in `DIR/.snapshots`, and returns its inode.
     pub fn lookup_snapshot(&self, name: &OsStr) -> Result<u64, Errno> {
         let (mut name @ FileName { token: None, .. }, Part::Main) = parse(name)? else {
             return Err(Errno::NOENT);
         };
         let (database, mut status) = self.ask(&name.database, Duration::ZERO)?;
-        // With an old size and time, rsync would skip the file.
+        // With an outdated size and time, rsync would skip the file.
         if status.is_stale {
             status = database.wait_for_status().map_err(|error| unreadable(&name.database, &error))?;
         }
@@ -242,7 +268,8 @@ impl Directory {
     }
 
     fn ask(&self, name: &str, staleness_max: Duration) -> Result<(Arc<Database>, Status), Errno> {
-        // `dqlite run` looks for the record of a link beside each database. That needs no right.
+        // `dqlite run` looks for a file `.NAME.dqlite` beside each database. If the certificate has no right
+        // to a database of that name, the file is simply missing.
         let is_record = name.starts_with('.') && name.ends_with(".dqlite");
         let failed = |error: Error| match error.denial() {
             Some(_) if is_record => Errno::NOENT,
@@ -253,7 +280,7 @@ impl Directory {
         Ok((database, status))
     }
 
-    /// Returns the target of a link: a new private name.
+    /// Refreshes the status of a link's database, and returns the link's target, which is a new private name.
     pub fn read_link(&self, inode: u64, caller: Caller) -> Result<String, Errno> {
         let Node::Link(serial) = Node::of(inode) else { return Err(Errno::INVAL) };
         let database = self.inodes.lock().database_of_link(serial).ok_or(Errno::STALE)?;
@@ -263,7 +290,8 @@ impl Directory {
         Ok(file_name::private(&database, token))
     }
 
-    /// Creates a database and opens it. Returns the inode.
+    /// Creates a database in this mount and opens it. Returns the inode of the main file. The cluster gets
+    /// the database at the first commit.
     pub fn create(&self, request: &Request<'_>, name: &OsStr, flags: i32) -> Result<u64, Errno> {
         let Ok((name, Part::Main)) = parse(name) else { return Err(refuse("create", name)) };
         if !self.databases.may_create {
@@ -290,7 +318,8 @@ impl Directory {
         Ok(file_inode(open.identity.serial, Part::Main))
     }
 
-    /// Opens a main file, a WAL or an index.
+    /// Opens a main file, a WAL or a WAL-index. Opening a main file consumes its offer, and creates a
+    /// connection.
     pub fn open(&self, request: &Request<'_>, serial: u64, part: Part, flags: i32) -> Result<(), Errno> {
         let handle = Handle::new(request, part);
         if let Some(open) = self.opened.lock().connections.get(&serial) {
@@ -317,7 +346,8 @@ impl Directory {
         }
         let failed = |error| unreadable(&offer.name.database, &error);
         let database = self.databases.get(&offer.name.database).map_err(failed)?;
-        // SQLite then opens it for reading, and answers a write as it does for a read-only file.
+        // After `EACCES`, SQLite opens the file for reading, and reports writes as it does for any read-only
+        // file.
         if may_write && database.is_write_denied() {
             log::refused(
                 &database.name,
@@ -325,9 +355,10 @@ impl Directory {
             );
             return Err(Errno::ACCESS);
         }
-        // SQLite has resolved the links itself, and needs an inode of its own. `cp` needs the old one.
+        // SQLite opens for writing or, having resolved the links itself, with `O_NOFOLLOW`. It needs a unique
+        // inode number. Readers such as `cp` need the number that `stat` has shown before.
         let may_be_sqlite = !offer.is_snapshot && (may_write || flags & libc::O_NOFOLLOW != 0);
-        // A user who may only read the database must still write its index.
+        // A user who may only read the database must still be able to write its WAL-index.
         let own_rights = Rights { user: request.header.user, group: request.header.group, mode: 0o600 };
         let writer = may_write.then(|| Caller::of(&request.header).process());
         let token = writer.map_or(Ok(None), Caller::token);
@@ -363,8 +394,9 @@ impl Directory {
             &self.records,
         );
         let open = open.map_err(failed)?;
-        // `sendfile` and `splice` end at the size that the kernel has, and never ask for it. A store beyond
-        // that size raises it, and the open then empties the kernel's cache.
+        // `sendfile` and `splice` stop at the file size that the kernel has cached, and never ask for the
+        // current size. Storing a byte beyond the cached size raises it. The open then empties the kernel's
+        // page cache, so that byte is never read.
         if open.main_bytes() > offer.status.bytes() {
             request.device.store(file_inode(serial, Part::Main), open.main_bytes() - 1, &[0])?;
         }
@@ -372,7 +404,8 @@ impl Directory {
         Ok(self.opened.lock().add(open))
     }
 
-    /// Notes that open files of a connection have lost their last descriptors. The last file ends it.
+    /// Closes the files of a connection that `is_closed` selects. Removes the connection when its last file
+    /// is closed.
     pub fn close(&self, open: &OpenDatabase, is_closed: impl Fn(&Handle) -> bool) {
         let Identity { serial, ref name, .. } = open.identity;
         open.close(is_closed);
@@ -382,7 +415,8 @@ impl Directory {
         }
     }
 
-    /// Closes the files of mounts that have ended. The kernel drops the requests that would say so.
+    /// Closes all files that are not on a live member of `devices`. When a FUSE connection ends, the kernel
+    /// drops the requests that would have reported these closes.
     pub fn close_files_beside(&self, devices: &[Arc<Device>]) {
         let alive: Vec<_> =
             devices.iter().filter(|device| !device.has_ended()).map(|device| device.id).collect();
@@ -392,9 +426,10 @@ impl Directory {
         }
     }
 
-    /// Removes a name.
+    /// Removes a name from `DIR/db`. For a database that the cluster has, this deletes the database if the
+    /// options allow that.
     pub fn unlink(&self, name: &OsStr, caller: Caller) -> Result<(), Errno> {
-        // The WAL and the index last as long as their connection, which may open them again.
+        // The WAL and the WAL-index last as long as their connection, which may open them again.
         let (name, Part::Main) = parse(name)? else { return Ok(()) };
         let (database, status) = self.ask(&name.database, Duration::ZERO)?;
         if status.is_stored() {
@@ -415,7 +450,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Checks a change of attributes. None has an effect.
+    /// Accepts or refuses a `chmod`, `chown` or `truncate`. An accepted change has no effect.
     pub fn change(&self, inode: u64, change: &Change) -> Result<(), Errno> {
         match (self.open_file(inode), change.size) {
             (Ok((_, Part::Index)), Some(_)) => return Err(Errno::PERM),
@@ -436,7 +471,7 @@ impl Directory {
     }
 }
 
-/// Reports a call for something that the mount does not have, and returns the number for that.
+/// Logs that an application has tried an operation on something other than a database, and returns `EPERM`.
 pub fn refuse(action: &str, name: &OsStr) -> Errno {
     let name = name.to_string_lossy();
     log::say_once(&format!(

@@ -1,11 +1,19 @@
-//! Spelling of the names in a mount. The directory of databases has these:
+//! Converts between database names and the file names in the mount's subdirectory `db`.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Every SQLite connection needs files of its own, so that the mount sees all its locks. A database therefore
+//! has one *public name*, which applications use, and any number of *private names*, which contain a unique
+//! number. The public name is a symbolic link to a new private name each time it is read.
 //!
 //! ```text
-//! app                link to a new private name of the database "app"
+//! app                public name of the database "app": a link to a new private name
 //! @5f3a@app          private name: the main file of one connection. Its WAL and index end with -wal and -shm
-//! a%2Fb              the database "a/b". An escape also spells a leading @, and the - of a final -shm
-//! NAME-mj1A2B3C94D   super-journal of the connection with the main file NAME
+//! a%2Fb              public name of the database "a/b"
+//! NAME-mj1A2B3C94D   SQLite's super-journal for the connection with the main file NAME
 //! ```
+//!
+//! A database name may contain characters that have a meaning in such file names. Percent escapes keep the
+//! two apart: they spell a slash, a leading `@`, and the hyphen of a final `-wal`, `-shm` or similar suffix.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -17,19 +25,22 @@ use rustix::fs::{Mode, OFlags, open};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-/// Name of the directory of databases, and of the guard beneath the mount.
+/// Name of the directory of databases. The guard file beneath the mount has the same name; see
+/// `process::mount_point`.
 pub const DIRECTORY_NAME: &str = "db";
-/// Name of the directory that has the databases as regular files.
+/// Name of the directory that shows the databases as read-only regular files, for copying.
 pub const SNAPSHOTS_NAME: &str = ".snapshots";
-/// Names of the files for probes. No listing shows them, so they fail no copy of the mount.
+/// Name of the file for liveness probes. Directory listings omit both probe files, so that a failing probe
+/// cannot fail a recursive copy of the mount.
 pub const ALIVE_NAME: &str = ".health";
+/// Name of the file for readiness probes.
 pub const READY_NAME: &str = ".ready";
 
 const JOURNAL_SUFFIX: &str = "-journal";
 const WAL_SUFFIX: &str = "-wal";
 const INDEX_SUFFIX: &str = "-shm";
 
-/// One of the files of a connection.
+/// One of the three files of a connection: main file, WAL or WAL-index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Part {
     Main,
@@ -37,16 +48,17 @@ pub enum Part {
     Index,
 }
 
-/// Name of a main file, from which those of its WAL and its index follow.
+/// Parsed name of a main file. The names of the WAL and the WAL-index add a suffix to it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FileName {
     /// Name of the database in the cluster.
     pub database: String,
-    /// Number in a private name.
+    /// The unique number in a private name, or `None` for the public name. Unrelated to fencing tokens.
     pub token: Option<u64>,
 }
 
-/// Returns the meaning of a name, or `None` if no file can have it.
+/// Parses a name in the directory of databases. Returns `None` if no main file, WAL or WAL-index can have
+/// that name.
 pub fn parse(name: &str) -> Option<(FileName, Part)> {
     let mut token = None;
     let mut rest = name;
@@ -63,7 +75,8 @@ pub fn parse(name: &str) -> Option<(FileName, Part)> {
         part = Part::Index;
         rest = stem;
     }
-    // No connection has a rollback journal.
+    // No connection has a rollback journal, and a database name that ends with one of SQLite's suffixes is
+    // escaped.
     if rest.is_empty() || suffix_start(rest).is_some() {
         return None;
     }
@@ -71,7 +84,7 @@ pub fn parse(name: &str) -> Option<(FileName, Part)> {
     (!database.contains('\0')).then_some((FileName { database, token }, part))
 }
 
-/// Returns the name under which a database is listed.
+/// Returns the public name of a database, under which the directory lists it.
 pub fn public(database: &str) -> String {
     let has_escapes = *percent_decode_str(database).collect::<Vec<u8>>() != *database.as_bytes();
     let mut name = if has_escapes { database.replace('%', "%25") } else { database.into() };
@@ -87,12 +100,13 @@ pub fn public(database: &str) -> String {
     name
 }
 
-/// Returns a private name of a database.
+/// Returns the private name of a database with the number `token`.
 pub fn private(database: &str, token: u64) -> String {
     format!("@{token:x}@{}", public(database))
 }
 
-/// Returns the true path of a directory. It asks no file system that is mounted there, which may not answer.
+/// Returns the canonical path of a directory. Sends no request to a file system that is mounted on the
+/// directory, because that file system may never reply.
 pub fn resolve(given: &Path) -> Result<PathBuf, String> {
     let shown = given.display();
     match open(given, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()) {
@@ -110,7 +124,7 @@ fn suffix_start(name: &str) -> Option<usize> {
         .or_else(|| super_journal_suffix_start(name))
 }
 
-/// Whether this is a name that SQLite gives to super-journals.
+/// Returns whether `name` has the form that SQLite gives to super-journals.
 pub fn is_super_journal(name: &OsStr) -> bool {
     name.to_str().and_then(super_journal_suffix_start).is_some()
 }

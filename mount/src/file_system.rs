@@ -1,8 +1,16 @@
-//! Requests of the kernel. The methods run on the readers of `fuse`, and only convert arguments and answers.
+//! Dispatches the kernel's FUSE requests to the parts of the mount that implement them.
 //!
-//! `fsync` is left out, so the kernel stops asking: a commit is on the disks when its write returns. The
-//! handle of an open file is the id of the request that has opened it, so that a replay opens or closes
-//! nothing twice.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! This module is its entry point for each file operation: it decodes the arguments, calls the module that is
+//! responsible for the inode, and encodes the reply. It also lists directories and negotiates the FUSE
+//! features. The methods run on the threads that read `/dev/fuse`, and may block.
+//!
+//! If the serving process crashes, its successor runs the unanswered requests again. The handle of an open
+//! file is therefore the id of the request that opened the file. A repeated request yields the same handle,
+//! so no file is opened or closed twice.
+//!
+//! `fsync` is not implemented, and after the first `ENOSYS` the kernel stops sending it. No sync is needed,
+//! because a commit is on the disks of the cluster when SQLite's write to the WAL returns.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -42,28 +50,34 @@ use super::settings::Settings;
 use super::super_journals::SuperJournals;
 use super::usage::{self, USAGE_PREFIX};
 
-/// Time for which the kernel may keep the names of directories, and attributes that only it changes.
+/// Time in seconds for which the kernel may cache the names of directories, and attributes that only the
+/// kernel's own requests change.
 const TTL_S: u64 = 1;
-/// Size that the file system claims to have free, in pages. Programs refuse to start on a full disk.
+/// Free space that the file system reports, in pages. Applications refuse to start on a full disk.
 const FREE_PAGES: u64 = 1 << 28;
 const MOUNT_POLL_PERIOD: Duration = Duration::from_millis(100);
 const NAME_BYTES_MAX: u32 = 255;
-/// Most requests under way for which no program waits: closes, and reads and writes of the kernel's cache.
+/// Maximum number of pending requests for which no application waits: closes, and the reads and writes of the
+/// kernel's page cache.
 const BACKGROUND_REQUESTS_MAX: u16 = 64;
-/// Flags of an open file that bypasses the kernel's cache. Only the index does not, because SQLite maps it.
+/// Flags of an open file that bypasses the kernel's page cache. Only the WAL-index uses that cache, because
+/// SQLite maps it into memory.
 const UNCACHED: u32 = abi::DIRECT_IO | abi::NO_FLUSH;
 
-/// Names in a directory with their inodes and types, by the offset after each. A database has its inode as
-/// that offset, so the next worker goes on at the same name, even if others are dropped meanwhile.
+/// Entries of a directory, each with name, inode and file type. The key is the offset at which reading
+/// continues after the entry.
+///
+/// A database uses its inode number, a hash of its name, as that offset. So the next worker continues a
+/// listing at the same name, even if other databases were dropped meanwhile.
 type Listing = BTreeMap<u64, (String, u64, u8)>;
 
-/// State that the requests share.
+/// The mounted file system: all state that the request handlers share.
 pub struct FileSystem {
     pub directory: Directory,
     pub gate: Gate,
     pub health: Health,
     super_journals: SuperJournals,
-    /// Listings of the open directories, by device and handle.
+    /// Listings of the open directories, by device id and file handle.
     listings: Mutex<HashMap<(u64, u64), Listing>>,
 }
 
@@ -136,7 +150,8 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Returns the file system as the records describe it. Those of a new mount are empty.
+    /// Builds the file system from the `records` of earlier workers, which are empty for a new mount.
+    /// `beneath` is the directory that the mount hides.
     pub fn resume(
         settings: &Settings,
         mount_point: &Path,
@@ -222,7 +237,7 @@ impl FileSystem {
         }
     }
 
-    /// Opens a file, and returns how the kernel is to treat it.
+    /// Opens a file, and returns the flags that tell the kernel how to cache it.
     fn open(&self, request: &Request<'_>) -> Result<u32, Errno> {
         match Node::of(request.header.inode) {
             Node::Directory => Ok(0),
@@ -261,12 +276,14 @@ impl FileSystem {
         }
     }
 
-    /// Returns the cluster if a request is for the file that tells the readiness.
+    /// Returns the cluster to check if the request is for the readiness file. The liveness file does not
+    /// depend on the cluster.
     fn cluster_for(&self, request: &Request<'_>) -> Option<&Databases> {
         (request.header.inode == READY_INODE).then_some(&self.directory.databases)
     }
 
-    /// Holds back a connection that is about to open its WAL after a stop, when no path leads there.
+    /// Blocks a connection that is about to open its WAL while `dqlite mount` is stopped. The file system may
+    /// be unmounted then, so the path of the WAL would lead nowhere. The next worker runs the request again.
     fn await_mount(&self, request: &Request<'_>, open: &OpenDatabase) -> Result<(), Errno> {
         while self.health.is_stopped.load(Ordering::SeqCst)
             && self.gate.position() == Position::Closed
@@ -340,7 +357,8 @@ impl FileSystem {
     fn read_directory(&self, request: &Request<'_>, body: &mut Vec<u8>) -> Result<(), Errno> {
         let read: TransferIn = request.arguments()?;
         let key = (request.device.id, read.handle);
-        // SQLite opens the directory only to sync it, so the cluster is not asked before the first read.
+        // SQLite opens the directory only to sync it. So the list is fetched from the cluster at the first
+        // read, not at the open.
         let kept = self.listings.lock().remove(&key).filter(|_| read.offset > 0);
         let listing = kept.map_or_else(|| self.list(request.header.inode), Ok)?;
         for (&next_offset, (name, inode, kind)) in listing.range(read.offset.saturating_add(1)..) {
@@ -369,11 +387,12 @@ impl FileSystem {
             return Ok(listing);
         }
         let is_snapshot = inode == SNAPSHOTS_INODE;
-        // A new database is no link for every process, so only `lstat` tells.
+        // A newly created database is a link for some processes and a regular file for others, so only
+        // `lstat` can tell the type.
         let kind = if is_snapshot { libc::DT_REG } else { libc::DT_UNKNOWN };
         for name in self.directory.databases.list().ok_or(Errno::TIMEDOUT)? {
             let inode = common_inode(&name, is_snapshot);
-            // Two names may have the same inode.
+            // Two names may hash to the same inode number.
             let mut offset = inode;
             while listing.contains_key(&offset) {
                 offset += 1;
@@ -399,7 +418,8 @@ fn opened(request: &Request<'_>, flags: u32) -> OpenOut {
     OpenOut { handle: request.header.id, flags, unused: 0 }
 }
 
-/// Returns the process that reads or writes, if it can be compared with the holders of locks.
+/// Returns the lock owner of the process that reads or writes, if the kernel has sent one that can be
+/// compared with the holders of the connection's locks. Each device numbers owners differently.
 fn owner(request: &Request<'_>, open: &OpenDatabase, transfer: &TransferIn) -> Option<Owner> {
     let is_comparable =
         transfer.flags & abi::HAS_LOCK_OWNER != 0 && request.device.id == open.identity.device;
@@ -427,7 +447,7 @@ fn free_space() -> StatfsOut {
 }
 
 fn negotiate(kernel: Init) -> Result<InitOut, Errno> {
-    // With locks that stay in the kernel, the mount would see no transaction.
+    // If the kernel handled locks itself, the mount would see no transactions.
     let flags =
         abi::POSIX_LOCKS | abi::FLOCK_LOCKS | abi::PARALLEL_DIROPS | abi::ASYNC_READ | abi::BIG_WRITES;
     if kernel.flags & flags != flags {

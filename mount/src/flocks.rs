@@ -1,4 +1,10 @@
-//! Locks of `flock` on one name. The kernel cannot keep them, because each open file has an inode of its own.
+//! Implements `flock(2)` for the name of one database in the mount.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! The kernel keeps `flock` locks for each inode. But the mount gives every open of a database an inode of
+//! its own, so the kernel would grant an exclusive lock to any number of processes. The mount therefore keeps
+//! these locks itself, in one table for each database. They exclude the processes on this mount only, not
+//! those on other machines.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -6,14 +12,14 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 
-/// Kind of a lock.
+/// Kind of a `flock` lock.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub enum Flock {
     Shared,
     Exclusive,
 }
 
-/// Locks by the serials of the open files that hold them.
+/// The `flock` locks on one database, by the serial number of the open file that holds each lock.
 #[derive(Default)]
 pub struct Flocks {
     held: Mutex<HashMap<u64, Flock>>,
@@ -21,7 +27,8 @@ pub struct Flocks {
 }
 
 impl Flocks {
-    /// Takes a lock for a file that has none. Returns false if others still exclude it at the timeout.
+    /// Takes a lock for the open file `serial`, which must not hold a lock yet. Returns false if conflicting
+    /// locks are still held after `timeout`.
     pub fn take(&self, serial: u64, kind: Flock, timeout: Duration) -> bool {
         let is_excluded = |held: &mut HashMap<u64, Flock>| {
             held.values().any(|&other| other == Flock::Exclusive || kind == Flock::Exclusive)
@@ -35,6 +42,7 @@ impl Flocks {
         is_free
     }
 
+    /// Releases the lock of the open file `serial`, if it has one, and wakes the waiters.
     pub fn release(&self, serial: u64) {
         self.held.lock().remove(&serial);
         self.is_released.notify_all();

@@ -1,5 +1,15 @@
-//! Gate at which new transactions wait while the worker is about to leave. The next worker runs their
-//! requests.
+//! Holds back new transactions while the mount's worker process is about to exit or waits for a successor.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Its *worker* is the process that answers the kernel's requests.
+//!
+//! The worker is replaced on a reload or a restart of `dqlite mount`. Open transactions survive that, but
+//! their write locks in the cluster end with the worker. A client on another machine could then take the lock
+//! and commit, which would make the open transaction fail.
+//!
+//! So the worker first closes this gate, and gives the current writers time to finish. A lock request that
+//! would start a new transaction, or a new write, blocks at the gate and stays unanswered. The next worker
+//! runs that request again, so the application notices only a pause.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -8,19 +18,20 @@ use parking_lot::{Condvar, Mutex};
 
 const DRAIN_POLL_PERIOD: Duration = Duration::from_millis(1);
 
-/// Fate of a new transaction.
+/// Determines which new transactions may pass the gate.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub enum Position {
     #[default]
     Open,
-    /// Only reading is allowed.
+    /// Read transactions may begin, and requests for the write lock wait.
     ClosedForWriters,
+    /// All new transactions wait.
     Closed,
-    /// The mount has ended for good.
+    /// The mount has ended permanently, and new transactions fail.
     Ended,
 }
 
-/// Gate of a worker.
+/// The gate of one worker, which all its connections pass.
 #[derive(Default)]
 pub struct Gate {
     position: Mutex<Position>,
@@ -37,13 +48,12 @@ impl Gate {
         self.has_moved.notify_all();
     }
 
-    /// Waits until the gate moves, but no longer than the timeout.
+    /// Blocks until the position of the gate is set, or for at most `timeout`.
     pub fn wait(&self, timeout: Duration) {
         self.has_moved.wait_for(&mut self.position.lock(), timeout);
     }
 
-    /// Keeps new writers out, and waits until none is left or the grace is over. A write lock ends with the
-    /// worker, and a client elsewhere that is waiting for it would make the transaction fail.
+    /// Closes the gate for new writers, and waits until `has_writers` returns false or `grace` has passed.
     pub fn drain(&self, grace: Duration, has_writers: impl Fn() -> bool) {
         if self.position() == Position::Open {
             self.set(Position::ClosedForWriters);

@@ -1,7 +1,15 @@
-//! Health of a mount: the two files that tell it, and `dqlite mount --check`, which reads them.
+//! Implements the liveness and readiness probes of a mount, and their client `dqlite mount --check`.
 //!
-//! A healthy file has the line "ok". Otherwise it cannot be opened, so any `cat` is a probe for containers
-//! that lack `dqlite`. With a flag that no reader needs, it opens all the same, and has the problem.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Service managers and container platforms need to know whether the mount works, but an application's
+//! container may lack the `dqlite` command. So the probes are two files in the root of the mount. `.health`
+//! checks that `dqlite mount` is running. `.ready` also checks that the cluster replies, and that the
+//! symbolic links requested with `--link` are in place.
+//!
+//! If the check passes, the file contains the line "ok". Otherwise opening the file fails, so a plain `cat`
+//! is a complete probe. An error number cannot give the reason, however. `dqlite mount --check` therefore
+//! opens the file with `O_DSYNC`, a flag that no ordinary reader uses. That open always succeeds, and a read
+//! then returns "ok" or a description of the problem.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -20,16 +28,18 @@ use super::file_name::{ALIVE_NAME, READY_NAME};
 use super::log;
 use super::watched_link::WatchedLink;
 
+/// Content of a probe file whose check passes.
 pub const HEALTHY: &str = "ok\n";
+/// Flag of `open` that skips the check, so that a read can return the description of the problem.
 pub const WANTS_PROBLEM: i32 = libc::O_DSYNC;
-/// Time in which the cluster must answer a check of readiness.
+/// Time within which the cluster must reply to a readiness check.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Conditions under which a worker is healthy.
+/// The state that the probes check, apart from the cluster.
 pub struct Health {
     mount_point: PathBuf,
     links: Vec<WatchedLink>,
-    /// Whether the command has ended.
+    /// Whether `dqlite mount` has stopped, so that the worker is only waiting for a successor.
     pub is_stopped: AtomicBool,
 }
 
@@ -38,20 +48,22 @@ impl Health {
         Health { mount_point: mount_point.into(), links: links.into(), is_stopped: AtomicBool::new(false) }
     }
 
-    /// Reports the links that do not lead to their databases.
+    /// Logs each symbolic link of `--link` that does not lead to its database.
     pub fn watch_links(&self) {
         for problem in self.links.iter().filter_map(|link| link.check(&self.mount_point).err()) {
             log::say_once(&format!("error: {problem}"));
         }
     }
 
-    /// Whether something else is in the place of a link to a database.
+    /// Returns whether a symbolic link of `--link` for `database` was replaced by something else. A missing
+    /// link does not count.
     pub fn is_link_replaced(&self, database: &str) -> bool {
         let mut links = self.links.iter().filter(|link| link.database == database);
         links.any(|link| link.check(&self.mount_point).is_err() && link.path.symlink_metadata().is_ok())
     }
 
-    /// Opens one of the files.
+    /// Handles the open of a probe file, and fails if the check fails. `cluster` is given for the readiness
+    /// file only.
     pub fn open(&self, cluster: Option<&Databases>, flags: i32) -> Result<(), Errno> {
         if flags & WANTS_PROBLEM != 0 {
             return Ok(());
@@ -62,8 +74,8 @@ impl Health {
         })
     }
 
-    /// Reads one of the files. That for readiness also asks the cluster. The text of a problem comes in one
-    /// piece, so later offsets need no second check.
+    /// Handles a read of a probe file. `cluster` is given for the readiness file only. The description of a
+    /// problem is returned by a single read at offset 0, so reads at later offsets need no second check.
     pub fn read(&self, cluster: Option<&Databases>, offset: u64, length: usize) -> Result<Vec<u8>, Errno> {
         let rest = HEALTHY.get(usize::try_from(offset).unwrap_or(usize::MAX)..).ok_or(Errno::NOLINK)?;
         let checked = if offset == 0 { self.check(cluster) } else { Ok(()) };
@@ -80,14 +92,15 @@ impl Health {
         if self.is_stopped.load(Ordering::SeqCst) {
             return Err("`dqlite mount` has ended, and programs wait for the next one: start it".into());
         }
-        // Liveness fails only for what a restart mends.
+        // The liveness probe fails only for problems that a restart of the mount would fix.
         let Some(cluster) = cluster else { return Ok(()) };
         self.links.iter().try_for_each(|link| link.check(&self.mount_point))?;
         cluster.connect(CLUSTER_TIMEOUT)
     }
 }
 
-/// Checks that the mount on a directory is ready, or only that it is alive. Returns the problem.
+/// Checks that the mount at `directory` is ready, or with `only_alive` just that it is running. Returns a
+/// description of the problem otherwise, also if the mount does not reply within `timeout`.
 pub fn probe(directory: &Path, only_alive: bool, timeout: Duration) -> Result<(), String> {
     let path = directory.join(if only_alive { ALIVE_NAME } else { READY_NAME });
     let (sender, receiver) = mpsc::channel();

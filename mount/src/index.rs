@@ -1,21 +1,42 @@
-//! WAL-index of one connection (the file `-shm`).
+//! Stores the WAL-index (the `-shm` file) of one SQLite connection on the mount, and edits its header to
+//! steer SQLite.
 //!
-//! SQLite maps this file, so its true content is in the kernel's cache. This is the copy to which the kernel
-//! writes back, and from which it reads after an eviction. It outlives the worker. The mount changes only
-//! its start, in both places.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Its *worker* is the process that answers the kernel's requests.
 //!
-//! A write-back of the old header can arrive after that. So each header of the mount has a new stamp, in
-//! words that SQLite does not use but preserves, and a header with another stamp is not taken.
+//! The application's SQLite maps the WAL-index into memory, so the current content is in the kernel's page
+//! cache. This module holds the backing copy, to which the kernel writes dirty pages back, and from which the
+//! kernel reads after an eviction. The copy is in shared memory, and survives a crash of the mount's worker
+//! process.
 //!
-//! # Read marks
+//! The mount changes only the first 136 bytes, both in this copy and in the page cache. For example, when
+//! another client has committed, the mount writes a new header, which makes SQLite drop its cached pages.
 //!
-//! If the mount dies during a transaction, SQLite's unlock fails. It then believes that it still has that
-//! read lock, and would take it for the next transaction without asking the kernel, and read its old cache
-//! for ever. So before the mount grants a read lock, it makes SQLite choose another one the next time.
+//! # Late write-backs
 //!
-//! SQLite takes lock 0 if the number of checkpointed frames equals that of all frames. Otherwise, or if that
-//! is refused, it takes the last of the locks 1 to 4 with the highest mark. The mount grants only 1 to 3, and
-//! copies the mark to the next one. When lock 3 is released, it begins at 1 again.
+//! A write-back with the old header can arrive after such a change, and must not undo the change. So each
+//! header that the mount writes has a new sequence number, the *stamp*, in words that SQLite preserves but
+//! does not use. The header in a write-back is ignored unless it has the current stamp.
+//!
+//! # Rotating the read locks
+//!
+//! SQLite holds one of five read locks (0 to 4) during a transaction. If the mount dies meanwhile, SQLite's
+//! unlock fails, and SQLite believes that it still holds the lock. If SQLite chose the same lock for its next
+//! transaction, it would not ask the kernel, would never notice that the mount is gone, and would read its
+//! outdated cache forever. So before the mount grants a read lock, it arranges for SQLite to choose another
+//! lock next time.
+//!
+//! SQLite chooses by the *read marks* in the WAL-index, which hold a frame count for each lock. It takes lock
+//! 0 if all frames are checkpointed. Otherwise, or if lock 0 is refused, it takes the last of the locks 1 to
+//! 4 that has the highest usable mark. The mount grants only the locks 1 to 3, and copies the mark to the
+//! following lock each time. When lock 3 is released, the rotation starts again at 1. For example, with 5
+//! frames in the WAL and `-` for an unused mark:
+//!
+//! | marks 1 to 4 | SQLite asks for | the mount first sets the marks to |
+//! |---|---|---|
+//! | `5 - - -` | lock 1 | `5 5 - -` |
+//! | `5 5 - -` | lock 2 | `5 5 5 -` |
+//! | `5 5 5 -` | lock 3 | `5 5 5 5`, and to `5 - - -` at the unlock |
 
 use std::ops::Range;
 
@@ -25,54 +46,62 @@ use dqlite_protocol::wal_index::{
 
 use crate::records::Stream;
 
-/// Most frames of a WAL. Only a query that stays open across many commits comes near it.
+/// Maximum number of frames in a WAL. Only a huge transaction, or a query that stays open across many
+/// commits, comes near this limit.
 pub const FRAMES_MAX: usize = 4 << 20;
-/// Largest file. SQLite needs 8 bytes for each frame, and grows the file by regions or by pages of memory.
+/// Maximum size of the WAL-index. SQLite needs 8 bytes for each frame, and grows the file by whole regions or
+/// memory pages.
 const BYTES_MAX: usize = 8 * FRAMES_MAX + 32 * REGION_BYTES;
 
-/// Offset of the byte that says that the header is valid.
+/// Offset of the byte that marks the header as valid (SQLite's `isInit`).
 const VALID_OFFSET: usize = 12;
-/// Offsets of the number of checkpointed frames, of the marks, and of the frames that a checkpoint has tried.
+/// Offsets of the number of checkpointed frames (`nBackfill`), of the read marks (`aReadMark`), and of the
+/// number of frames that a checkpoint has attempted (`nBackfillAttempted`).
 const CHECKPOINTED_OFFSET: usize = 96;
 const MARKS_OFFSET: usize = 100;
 const TRIED_OFFSET: usize = 128;
-/// Number of frames that no WAL has. As a mark it is unused. As the number of checkpointed frames, it keeps
-/// SQLite from lock 0 and from copying frames, and hides no frame, because SQLite adds 1 to it.
+/// A frame count that no WAL reaches. As a read mark, it means "unused".
+///
+/// As the number of checkpointed frames, it keeps SQLite from choosing read lock 0 and from copying frames.
+/// It hides no frame either: SQLite adds 1 to get the first frame to consider, and the sum wraps to 0.
 const NO_FRAMES: u32 = u32::MAX;
 
-/// Change that the mount makes while SQLite waits for a lock.
+/// A change that the mount makes to the WAL-index while SQLite is waiting for a lock call to return.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// Header of an empty WAL, for a database of so many pages at this position of the Raft log.
+    /// Writes the header of an empty WAL, for a database of `pages` pages at the Raft log index `log_index`.
     Restart { pages: u32, log_index: u64 },
-    /// Marks with which SQLite chooses read lock 1, for a WAL of so many frames.
+    /// Sets the read marks so that SQLite chooses read lock 1, for a WAL of `frames` frames.
     FirstMark { frames: u32 },
-    /// Mark of one read lock.
+    /// Sets the mark of the read lock `slot` to `frames`.
     Mark { slot: usize, frames: u32 },
-    /// Number of checkpointed frames.
+    /// Sets the number of checkpointed frames.
     Checkpointed { frames: u32 },
-    /// Invalid header. SQLite asks for the write lock to recover it, and reports "busy" if that is refused.
+    /// Makes the header invalid. SQLite then asks for the write lock in order to recover the WAL-index, and
+    /// reports `SQLITE_BUSY` if that lock is refused.
     Withdraw,
-    /// See [`farewell_header`].
+    /// Makes all later transactions fail; see [`farewell_header`].
     Farewell,
 }
 
-/// Returns the start of an index with which each transaction fails with `SQLITE_CANTOPEN`, before any lock.
+/// Returns the first bytes of a WAL-index in a format that no SQLite knows. With these bytes, every
+/// transaction fails with `SQLITE_CANTOPEN` before it takes a lock.
 pub fn farewell_header() -> [u8; START_BYTES] {
     start_in_unknown_format(0)
 }
 
-/// Bytes of the file.
+/// The mount's copy of one WAL-index.
 pub struct Index {
-    /// Start of the file. The stream may have older marks, with which SQLite only chooses another lock.
+    /// The headers and read marks. `stream` may have older marks, which only make SQLite choose another read
+    /// lock.
     start: [u8; START_BYTES],
     stream: Stream,
     size: u64,
 }
 
 impl Index {
-    /// Returns the index with the content of a stream. If that is empty, it is the index of an empty WAL with
-    /// a stamp above `stamp`. Its header is valid, so that SQLite never runs recovery.
+    /// Returns the WAL-index whose content is in `stream`. If the stream is empty, initializes it for an
+    /// empty WAL, with a stamp above `stamp`. That header is valid, so SQLite never runs WAL recovery.
     pub fn new(stream: Stream, size: u64, stamp: u32) -> Index {
         let mut start = [0; START_BYTES];
         stream.read(0, &mut start);
@@ -88,7 +117,8 @@ impl Index {
         std::array::from_fn(|position| self.start[STAMP_OFFSETS[0] + position])
     }
 
-    /// Makes a change, and returns offset and bytes of it for the kernel.
+    /// Applies a change to this copy. Returns the offset and the new bytes, which the caller must store in
+    /// the kernel's page cache.
     pub fn apply(&mut self, change: Change) -> (u64, Vec<u8>) {
         let changed = match change {
             Change::Restart { pages, log_index } => self.restart(pages, log_index),
@@ -114,7 +144,8 @@ impl Index {
     fn restart(&mut self, pages: u32, log_index: u64) -> Range<usize> {
         self.start = start_for_empty_wal(pages, log_index, u32::from_ne_bytes(self.stamp()).wrapping_add(1));
         self.set_first_mark(0);
-        // The main file has the newest state, so `sqlite3_snapshot_open` must take no earlier one.
+        // The main file shows the newest state, so `sqlite3_snapshot_open` must refuse every earlier
+        // snapshot.
         self.set_words(TRIED_OFFSET, &[NO_FRAMES]);
         0..START_BYTES
     }
@@ -130,12 +161,12 @@ impl Index {
         offset..offset + size_of_val(words)
     }
 
-    /// Returns the size of the file.
+    /// Returns the size of the file in bytes.
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// Returns at most `length` bytes.
+    /// Returns at most `length` bytes from `offset`, and fewer at the end of the file.
     pub fn read(&self, offset: u64, length: usize) -> Vec<u8> {
         let mut bytes = vec![0; self.size.saturating_sub(offset).min(length as u64) as usize];
         self.stream.read(offset, &mut bytes);
@@ -144,7 +175,8 @@ impl Index {
         bytes
     }
 
-    /// Stores bytes, apart from the marks and an outdated header. Returns false if the file gets too large.
+    /// Stores a write from the kernel. Ignores the read marks and checkpoint counters in it, and also the
+    /// header unless that has the current stamp. Returns false if the file would become too large.
     pub fn write(&mut self, offset: u64, bytes: &[u8]) -> bool {
         if offset.saturating_add(bytes.len() as u64) > BYTES_MAX as u64 {
             return false;

@@ -1,11 +1,22 @@
-//! Numbers by which the kernel knows files, and the table of those that nobody has opened.
+//! Assigns the mount's inode numbers, and remembers the inodes that were looked up but not opened yet.
 //!
-//! Each lookup of a main file *offers* a new inode, so that no two opens get the same one: they would hide
-//! their locks from the mount. The table keeps only the newest offers and links, and the next worker has
-//! none. For an unknown inode the kernel looks the name up again.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Its *worker* is the process that answers the kernel's requests.
 //!
-//! The kernel keeps outdated names until it needs the memory. Telling it to drop one would wait for the lock
-//! of the directory, where no signal ends a thread: a mount that is killed then would hang for ever.
+//! If two SQLite connections of one process opened the same inode, SQLite would share the locks between them,
+//! and the mount could not follow their transactions. So every lookup of a database's main file returns a new
+//! inode, called an *offer* until it is opened. Each offer has a serial number that is never reused. The main
+//! file, the WAL and the WAL-index of the resulting connection have the inodes `4 * serial`, `4 * serial + 1`
+//! and `4 * serial + 2`. The symbolic link through which applications reach a database has a serial number of
+//! its own, and the inode `4 * serial + 3`.
+//!
+//! Most offers are never opened. The table therefore keeps only the newest offers and links, and starts empty
+//! when the mount's worker process is replaced. That is safe: a request for an unknown inode fails with
+//! `ESTALE`, and the kernel then looks the name up again.
+//!
+//! The kernel keeps outdated directory entries until it needs the memory, and the mount never asks it to drop
+//! one. Such a notification waits for the lock of the directory, and no signal interrupts that wait. A mount
+//! that was killed at that moment would hang forever.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -25,14 +36,15 @@ pub const SNAPSHOTS_INODE: u64 = 3;
 pub const ALIVE_INODE: u64 = 4;
 pub const READY_INODE: u64 = 5;
 const SERIAL_MIN: u64 = 2;
-/// Start of the inodes that are hashes of names. They fit into a `f64`.
+/// Lowest of the inode numbers that are hashes of names. All of them are below 2^53, and so fit exactly into
+/// an `f64`.
 const HASHED_INODE_MIN: u64 = 1 << 52;
-/// Number of serials that one write of the record reserves.
+/// Number of serials that a worker reserves at once, so that it need not save the counter for each serial.
 const RESERVED_SERIALS: u64 = 1 << 16;
-/// Most offers, and most links.
+/// Maximum number of offers in the table, and likewise of links.
 const UNOPENED_MAX: usize = 16_384;
 
-/// Kind of file that an inode stands for. The numbers are serials.
+/// Kind of file that an inode number stands for. The numbers in the variants are serials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Node {
     Directory,
@@ -43,6 +55,7 @@ pub enum Node {
 }
 
 impl Node {
+    /// Decodes an inode number.
     pub fn of(inode: u64) -> Node {
         match inode {
             ..=SNAPSHOTS_INODE => Node::Directory,
@@ -56,17 +69,18 @@ impl Node {
     }
 }
 
-/// Returns the inode of a file of a connection.
+/// Returns the inode of one of the three files of the connection `serial`.
 pub fn file_inode(serial: u64, part: Part) -> u64 {
     4 * serial + part as u64
 }
 
-/// Returns the inode that `stat` shows for a database. It stays the same, because `cp` compares the inodes
-/// before and after it opens a file.
+/// Returns the inode number that `stat` shows for a database, whichever inode the kernel uses internally. The
+/// number depends only on the name, because `cp` compares the inode numbers before and after it opens a file.
 pub fn common_inode(database: &str, is_snapshot: bool) -> u64 {
     hashed_inode(database.as_bytes()) ^ u64::from(is_snapshot)
 }
 
+/// Returns the inode of a super-journal, which is a hash of its name.
 pub fn super_journal_inode(name: &OsStr) -> u64 {
     hashed_inode(name.as_bytes())
 }
@@ -75,23 +89,25 @@ fn hashed_inode(name: &[u8]) -> u64 {
     checksum(CrcAlgorithm::Crc64Nvme, name) % HASHED_INODE_MIN + HASHED_INODE_MIN
 }
 
-/// Main file that nobody has opened.
+/// A main file that was looked up, and that nobody has opened yet.
 #[derive(Clone)]
 pub struct Offer {
     pub name: FileName,
-    /// Whether it is in the directory of snapshots.
+    /// Whether the file is in the directory `.snapshots`.
     pub is_snapshot: bool,
-    /// Inode that `stat` shows.
+    /// Inode number that `stat` shows.
     pub shown_inode: u64,
     pub status: Status,
-    /// Whether a `stat` of it may precede a copy. Those of SQLite, for a file that it has open, do not.
+    /// Whether a `stat` of this file may precede a copy, and so must be recorded; see the module
+    /// `shown_sizes`. False for SQLite's lookups of a file that it has open already.
     pub is_watched: bool,
 }
 
-/// Links and offers.
+/// Table of the links and offers, and the source of serial numbers.
 pub struct Inodes {
     next_serial: u64,
-    /// Serial at which the next worker begins, and its record.
+    /// First serial that this worker has not reserved. It is saved in `cell`, and the next worker starts
+    /// there.
     serial_limit: u64,
     cell: Cell,
     links: BTreeMap<u64, Arc<str>>,
@@ -100,6 +116,7 @@ pub struct Inodes {
 }
 
 impl Inodes {
+    /// Returns an empty table whose serials start above those of all earlier workers.
     pub fn resume(records: &Arc<Records>) -> io::Result<Inodes> {
         let (serial_limit, cell) = records.take_single::<u64>(Kind::Serials)?;
         Ok(Inodes {
@@ -112,7 +129,7 @@ impl Inodes {
         })
     }
 
-    /// Returns a number that no worker of this mount has used.
+    /// Returns a serial number that no worker of this mount has used.
     pub fn new_serial(&mut self) -> u64 {
         let serial = self.next_serial;
         self.next_serial += 1;
@@ -123,7 +140,7 @@ impl Inodes {
         serial
     }
 
-    /// Returns the inode of the link of a database.
+    /// Returns the inode of a database's symbolic link, and adds the link to the table if necessary.
     pub fn link(&mut self, database: &str) -> u64 {
         let serial =
             self.link_serials.get(database).copied().unwrap_or_else(|| self.add_link(database.into()));
@@ -142,12 +159,12 @@ impl Inodes {
         serial
     }
 
-    /// Returns the database to which a link leads.
+    /// Returns the database of the link `serial`, or `None` if the link is not in the table any more.
     pub fn database_of_link(&self, serial: u64) -> Option<Arc<str>> {
         self.links.get(&serial).cloned()
     }
 
-    /// Adds an offer, and returns its inode.
+    /// Adds an offer, and returns its inode. Drops the oldest offer if the table is full.
     pub fn add_offer(&mut self, offer: Offer) -> u64 {
         if self.offers.len() == UNOPENED_MAX {
             self.offers.pop_first();

@@ -1,12 +1,23 @@
-//! Connections that have opened their main files under the same name: those of a program that resolves its
-//! path once, and those that create a database.
+//! Gives each SQLite connection its own WAL and WAL-index, even if several connections have opened the same
+//! file name.
 //!
-//! Each has inodes of its own, but their WALs and indexes have the same names too. SQLite opens these two in
-//! one call, right after its shared lock on the main file. So that lock begins a *turn*, during which both
-//! names lead to the files of that connection.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! The mount needs private files for each connection in order to follow its locks. Normally each connection
+//! has a unique file name, which it gets by resolving a symbolic link. But connections share a name if the
+//! application resolves the link once and reuses the result, or if they create the database, whose name is no
+//! link yet. Each connection still has inodes of its own. However, a lookup of `NAME-wal` or `NAME-shm` does
+//! not say which connection is asking.
 //!
-//! If another connection has the turn, the `fstat` that follows the lock waits. The lock itself must not:
-//! SQLite holds a mutex there for which the other connection may be waiting.
+//! SQLite opens these two files in one call, right after it takes its shared lock on the main file. So that
+//! lock begins the connection's *turn*, during which both names lead to the files of this connection. The
+//! turn ends at the connection's first lock on the WAL-index. Only one connection has the turn at a time.
+//!
+//! For example, connections A and B have opened the same name. A takes its shared lock, and gets the turn.
+//! B's shared lock is granted too, but B's next call, an `fstat`, blocks. A opens its WAL and WAL-index and
+//! locks the latter. B then gets the turn, and its `fstat` returns.
+//!
+//! B must wait in the `fstat` and not in the lock call. SQLite holds a mutex during the lock call, and A may
+//! need that mutex to finish its turn.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -14,7 +25,8 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 
-/// Relation of a connection to the turn at its name.
+/// Whether a connection has the turn to open its WAL and WAL-index (`Held`), must wait for the turn
+/// (`Needed`), or neither.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub enum NameTurn {
     #[default]
@@ -23,19 +35,21 @@ pub enum NameTurn {
     Held,
 }
 
-/// State of one name. Connections are given by their serials.
+/// State shared by the connections that have opened one file name. Connections are identified by their serial
+/// numbers.
 #[derive(Default)]
 pub struct MainName {
     turn: Mutex<Option<u64>>,
     is_free: Condvar,
-    /// Connections with the inodes that they show. The last one is that of the latest `fstat`.
+    /// Serial and shown inode number of each connection. The connection that has called `fstat` most recently
+    /// is last.
     users: Mutex<Vec<(u64, u64)>>,
-    /// Inode of that `fstat` until a connection does anything else, and otherwise 0.
+    /// Inode number that the most recent `fstat` has shown, or 0 if a connection has made another call since.
     compared_inode: AtomicU64,
 }
 
 impl MainName {
-    /// Adds a connection, or notes its `fstat`.
+    /// Adds a connection, or records that an `fstat` of the connection has shown `shown_inode`.
     pub fn show(&self, serial: u64, shown_inode: u64) {
         let mut users = self.users.lock();
         users.retain(|(other, _)| *other != serial);
@@ -43,12 +57,13 @@ impl MainName {
         self.compared_inode.store(shown_inode, Ordering::Relaxed);
     }
 
-    /// Notes a call that shows that SQLite is not comparing its inode with that of the name.
+    /// Records a call which shows that SQLite is not between the `fstat` and the `stat` whose inode numbers
+    /// it compares.
     pub fn end_comparison(&self) {
         self.compared_inode.store(0, Ordering::Relaxed);
     }
 
-    /// Removes a connection. Returns whether it was the last one.
+    /// Removes a connection. Returns whether it was the last connection with this name.
     pub fn remove(&self, serial: u64) -> bool {
         self.end_turn(serial);
         self.end_comparison();
@@ -57,8 +72,12 @@ impl MainName {
         users.is_empty()
     }
 
-    /// Returns the inode that `stat` shows. SQLite warns of a renamed file unless its `fstat` had the same.
-    /// A public name shows it only for that check, because programs watch the inode of their database.
+    /// Returns the inode number that a `stat` of the name must show, or `None` for the database's usual
+    /// number.
+    ///
+    /// SQLite compares that number with the result of its preceding `fstat`, and warns of a renamed file if
+    /// they differ. The public name `DIR/db/NAME` shows a connection's number only for this check, because
+    /// applications watch the inode number of their database for changes.
     pub fn shown_inode(&self, is_public: bool) -> Option<u64> {
         if is_public {
             return Some(self.compared_inode.load(Ordering::Relaxed)).filter(|inode| *inode != 0);
@@ -66,24 +85,25 @@ impl MainName {
         self.users.lock().last().map(|(_, shown_inode)| *shown_inode)
     }
 
-    /// Returns the connection, if there is only one.
+    /// Returns the serial of the only connection with this name, or `None` if there are several.
     pub fn only_user(&self) -> Option<u64> {
         if let [(serial, _)] = self.users.lock()[..] { Some(serial) } else { None }
     }
 
-    /// Returns the connection whose turn it is.
+    /// Returns the serial of the connection that has the turn.
     pub fn turn(&self) -> Option<u64> {
         *self.turn.lock()
     }
 
-    /// Waits for a turn. Returns false at the timeout.
+    /// Takes the turn for the connection `serial`. Returns false if another connection still has the turn
+    /// after `timeout`.
     pub fn take_turn(&self, serial: u64, timeout: Duration) -> bool {
         let mut turn = self.turn.lock();
         self.is_free.wait_while_for(&mut turn, |turn| turn.is_some_and(|other| other != serial), timeout);
         *turn.get_or_insert(serial) == serial
     }
 
-    /// Ends the turn, if it is that of this connection.
+    /// Ends the turn if the connection `serial` has it.
     pub fn end_turn(&self, serial: u64) {
         if self.turn.lock().take_if(|other| *other == serial).is_some() {
             self.is_free.notify_one();

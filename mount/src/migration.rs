@@ -1,7 +1,16 @@
-//! Records of a worker of 0.1.2, from which this one continues its connections.
+//! Takes over the open connections of a mount whose worker process is of release 0.1.2.
 //!
-//! They lack the transactions. That worker waits up to 5 s for a moment without any. One that is still open
-//! fails, and its connection with it, but a commit that is under way gets its true outcome.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Its *worker* is the process that answers the kernel's requests.
+//!
+//! When `dqlite mount` is upgraded, a new worker continues the applications' SQLite connections from the
+//! state that the old worker has saved in shared memory. Release 0.1.2 uses another format for that state,
+//! which this module reads and converts.
+//!
+//! The old format does not include open transactions. A worker of 0.1.2 therefore waits up to 5 s for a
+//! moment without transactions before it exits. A transaction that is still open then fails, and the
+//! application must reopen its connection. A commit that the old worker had already sent is the exception:
+//! the new worker asks the cluster for its outcome, so the application learns whether it was applied.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,7 +28,8 @@ use crate::connection::{Condition, Connection, Mode, Owner, Saved, State};
 use crate::database::Database;
 use crate::records::{Cell, Kind, Records};
 
-/// Part of the record of a connection that is now elsewhere.
+/// The state of a connection as a worker of 0.1.2 saves it, inside the record of the open files. Later
+/// workers save this state in a separate record.
 #[derive(Deserialize)]
 pub struct OldConnection {
     mode: Mode,
@@ -30,7 +40,7 @@ pub struct OldConnection {
     has_process_locks: bool,
     cookie: (u32, Option<u32>),
     pinned_digest: Option<u64>,
-    /// Committed frames of the exclusive mode.
+    /// The committed frames in the WAL of a connection in exclusive locking mode.
     frames: OldFrames,
     has_open_frames: bool,
 }
@@ -38,11 +48,13 @@ pub struct OldConnection {
 #[derive(Deserialize)]
 struct OldFrames {
     count: usize,
-    /// Pages of the first frames.
+    /// Page numbers of the first frames. The list may be shorter than `count`.
     page_numbers: Vec<u32>,
 }
 
 impl OldConnection {
+    /// Converts the saved state into a connection. A connection that may be in a transaction is marked as
+    /// `Migrated`, or as `Broken` if it is in exclusive mode and has uncommitted frames.
     pub fn resume(self, source: Box<dyn Source>, saved: Saved) -> Connection {
         let OldConnection { mode, may_write, pages, file_user, index_user, has_process_locks, .. } = self;
         let condition = match mode {
@@ -69,16 +81,16 @@ struct CommitRecord {
     ticket: Option<[u8; CommitTicket::SIZE]>,
 }
 
-/// Commit that the old worker may have sent, until SQLite goes on to something else.
+/// A commit that the worker of 0.1.2 may have sent. It is kept until SQLite goes on to something else.
 pub struct OldCommit {
-    /// Bytes of the WAL whose write commits.
+    /// Byte range of the write to the WAL that completes the commit.
     write: Range<u64>,
     ticket: CommitTicket,
     _cell: Cell,
 }
 
 impl OldCommit {
-    /// Returns all, by the serials of their connections.
+    /// Returns all such commits, by the serial numbers of their connections.
     pub fn resume_all(records: &Arc<Records>) -> io::Result<HashMap<u64, OldCommit>> {
         let sent = |(CommitRecord { serial, write, ticket }, _cell)| {
             Some((serial, OldCommit { write, ticket: CommitTicket::from_bytes(ticket?)?, _cell }))
@@ -86,8 +98,11 @@ impl OldCommit {
         Ok(records.take(Kind::OldCommit)?.into_iter().filter_map(sent).collect())
     }
 
-    /// Answers a write to the WAL that is the commit, a corrected checksum or padding. In exclusive locking
-    /// mode no unlock ends a commit, so there anything else begins the next transaction.
+    /// Handles a write to the WAL if it belongs to this commit. For the committing write itself, asks the
+    /// cluster for the outcome. Corrected checksums and padding are accepted and ignored.
+    ///
+    /// In exclusive locking mode, no unlock ends a commit. There, any other write begins the next
+    /// transaction, and the result is `None`.
     pub fn answer(
         &self,
         database: &Database,

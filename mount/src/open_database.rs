@@ -1,8 +1,23 @@
-//! Main file, WAL and WAL-index of one connection, as the kernel calls them. Keeps its record current, waits
-//! for a cluster that is away, and turns errors into error numbers and lines of the log.
+//! Handles the kernel's calls on the three files of one SQLite connection: main file, WAL and WAL-index.
 //!
-//! After `EIO`, `ENXIO` or `ERANGE` SQLite reports damage, and some programs then discard their database. So
-//! these are used only where nothing else protects a commit; see [`OpenDatabase::fail_read`].
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Its *worker* is the process that answers the kernel's requests.
+//!
+//! The state machine in `connection` decides what each read, write and lock means. This module wraps that
+//! state machine with everything that concerns the kernel and the waiting application:
+//!
+//! * It runs one call of the connection at a time, and saves the state after each call, so that the
+//!   connection survives a crash of the mount's worker process.
+//! * It repeats a call while the cluster is unreachable, so that the application sees a pause and not an
+//!   error.
+//! * It turns errors into error numbers, and logs the reasons.
+//!
+//! The choice of error numbers matters. If a read fails with `EIO`, `ENXIO` or `ERANGE`, SQLite reports a
+//! corrupt database, and some applications then discard their database. So the mount avoids these numbers,
+//! except where no other error would keep an application from losing writes unnoticed; see
+//! [`OpenDatabase::fail_read`].
+//!
+//! The submodule `locks` handles the lock calls.
 
 mod locks;
 
@@ -36,14 +51,16 @@ use super::shown_sizes::Shown;
 const ONLY_SQLITE_WRITES: &str = "only transactions of SQLite can change it, so it cannot be overwritten or \
     truncated. `dqlite restore` replaces it by a file. Keep other files, such as lock files with content, \
     outside the mount";
-/// Time after which a waiting request looks whether its caller still waits.
+/// Interval at which a blocked request checks whether the application is still waiting for the reply.
 const WAIT_PERIOD: Duration = Duration::from_millis(100);
-/// Pause before a call asks a cluster again that is away. After a shorter one, the page client would not try.
+/// Pause before a call is repeated while the cluster is unreachable. After a shorter pause, the client
+/// library would fail without a new attempt.
 const OUTAGE_BACKOFF: Duration = Duration::from_millis(300);
-/// Most open files of a connection. SQLite has three.
+/// Maximum number of open files of one connection. SQLite needs three.
 const HANDLES_MAX: usize = 64;
 
-/// Files of a connection. Its sizes, its index and its record never wait for the cluster.
+/// One connection with its three files. The file sizes, the WAL-index and the list of open files are outside
+/// the lock of `state`, so access to them never waits for the cluster.
 pub struct OpenDatabase {
     pub database: Arc<Database>,
     pub identity: Identity,
@@ -52,7 +69,7 @@ pub struct OpenDatabase {
     index: Mutex<Index>,
     main_bytes: AtomicU64,
     is_committing: AtomicBool,
-    /// Copy of [`Connection::may_commit`].
+    /// Copy of [`Connection::may_commit`] that can be read without locking `state`.
     may_commit: AtomicBool,
     is_broken: AtomicBool,
     state: Mutex<State>,
@@ -64,8 +81,11 @@ struct State {
 }
 
 impl OpenDatabase {
-    /// Returns a connection whose main file was just opened. The database last had so many pages. A reader
-    /// may have been `shown` another size before.
+    /// Returns the connection for a main file that was just opened. `pages` is the last known size of the
+    /// database.
+    ///
+    /// `shown` is the state that an earlier `stat` has shown to a reader such as `tar`. If the size has
+    /// changed since, the reader gets that earlier state, or the open fails; see the module `shown_sizes`.
     pub fn new(
         database: Arc<Database>,
         mut identity: Identity,
@@ -110,7 +130,7 @@ impl OpenDatabase {
         Ok(OpenDatabase::with(database, record, records.cell(Kind::Connection), places, state))
     }
 
-    /// Returns a connection of an earlier worker.
+    /// Rebuilds a connection from the records of an earlier worker.
     pub fn resume(
         database: Arc<Database>,
         mut record: Record,
@@ -157,7 +177,7 @@ impl OpenDatabase {
         }
     }
 
-    /// Joins the other connections with this name.
+    /// Registers the connection in `name`, the state that all connections with the same file name share.
     pub fn share_name(&mut self, name: &Arc<MainName>) {
         self.name = name.clone();
         name.show(self.identity.serial, self.identity.shown_inode);
@@ -167,42 +187,44 @@ impl OpenDatabase {
         }
     }
 
-    /// Returns the size of the main file.
+    /// Returns the size of the main file in bytes.
     pub fn main_bytes(&self) -> u64 {
         self.main_bytes.load(Ordering::SeqCst)
     }
 
-    /// Returns the size of the index.
+    /// Returns the size of the WAL-index in bytes.
     pub fn index_bytes(&self) -> u64 {
         self.index.lock().size()
     }
 
-    /// Whether the connection has the write lock of the cluster, or should have it.
+    /// Returns whether the connection holds the cluster's write lock, or has lost that lock and should take
+    /// it again.
     pub fn may_commit(&self) -> bool {
         self.may_commit.load(Ordering::SeqCst)
     }
 
-    /// Whether all later transactions fail.
+    /// Returns whether the connection has failed permanently, so that all its later transactions fail.
     pub fn is_broken(&self) -> bool {
         self.is_broken.load(Ordering::SeqCst)
     }
 
-    /// Whether SQLite has opened it, and so needs an inode of its own.
+    /// Returns whether the file may have been opened by SQLite, and so shows an inode number of its own.
     pub fn is_of_sqlite(&self) -> bool {
         self.identity.shown_inode == file_inode(self.identity.serial, Part::Main)
     }
 
-    /// Whether a write to the WAL is under way.
+    /// Returns whether a write to the WAL, which may be a commit, is being handled.
     pub fn is_committing(&self) -> bool {
         self.is_committing.load(Ordering::SeqCst)
     }
 
-    /// Whether SQLite has the exclusive lock on the main file.
+    /// Returns whether SQLite holds the exclusive lock on the main file.
     pub fn is_exclusive(&self) -> bool {
         self.main_lock().is_exclusive
     }
 
-    /// Takes the write lock again if it is lost. A connection that is busy is left to the next call.
+    /// Takes the cluster's write lock again if it was lost. Skips a connection that is busy with a request;
+    /// the next periodic call tries again.
     pub fn renew_lock(&self) {
         let Some(mut state) = self.state.try_lock_for(WAIT_PERIOD) else { return };
         let renewed = state.connection.renew_lock();
@@ -212,7 +234,8 @@ impl OpenDatabase {
         }
     }
 
-    /// Takes the token from a connection that has outlived its announcement. A transaction keeps it.
+    /// Removes the connection's fencing token if the token came from an announcement that has ended; see the
+    /// module `announcements`. An open write transaction keeps the token.
     pub fn check_announcement(&self, request: &Request<'_>, all: &Announcements) -> Result<(), Errno> {
         let token = self.files.get(|record| record.announced_token.clone());
         if token.is_some_and(|token| !all.has(&token)) && !self.may_commit() {
@@ -222,7 +245,8 @@ impl OpenDatabase {
         Ok(())
     }
 
-    /// Waits for the state, which the work of an abandoned request may still have.
+    /// Locks the state of the connection. The handler of an earlier, interrupted request may still hold the
+    /// lock. Fails with `EINTR` if `request` is interrupted too.
     fn state_for(&self, request: &Request<'_>) -> Result<MutexGuard<'_, State>, Errno> {
         self.name.end_comparison();
         loop {
@@ -234,8 +258,8 @@ impl OpenDatabase {
         }
     }
 
-    /// Repeats a call while the cluster is away and its caller waits. The call returns `None` instead of an
-    /// error for that.
+    /// Repeats `call` until it returns a result or an error. `call` returns `Ok(None)` while the cluster is
+    /// unreachable, and must fail once the application has stopped waiting.
     fn outlast_outage<T>(
         &self,
         request: &Request<'_>,
@@ -252,20 +276,23 @@ impl OpenDatabase {
         }
     }
 
-    /// Whether a call has failed because the cluster is away. Reports that its program waits.
+    /// Returns whether `result` is a failure due to an unreachable cluster. If so, logs that the application
+    /// waits.
     fn must_wait<T>(&self, result: &Result<T, Error>) -> bool {
         let outage = result.as_ref().err().filter(|error| error.code == BUSY_RECOVERY);
         outage.inspect(|error| log::waits(&self.database.name, &error.message)).is_some()
     }
 
-    /// Answers a close before it is carried out, if it has to wait. No signal would end that wait.
+    /// Replies to a close request in advance if the connection is busy. The application would otherwise block
+    /// in `close`, where no signal ends the wait.
     pub fn answer_early_if_busy(&self, request: &Request<'_>) {
         if self.state.try_lock_for(WAIT_PERIOD).is_none() {
             request.answer(Ok(&[]));
         }
     }
 
-    /// Runs a call that may change the connection, and records the change.
+    /// Runs a call that may change the connection. Then saves the connection for the next worker, and updates
+    /// the atomic copies of its state.
     fn change<T>(&self, connection: &mut Connection, call: impl FnOnce(&mut Connection) -> T) -> T {
         let result = call(connection);
         connection.save();
@@ -275,7 +302,8 @@ impl OpenDatabase {
         result
     }
 
-    /// Reads into a buffer of zeros, and cuts it at the end of the file.
+    /// Reads from one of the three files into `buffer`, which must be zeroed. Truncates the buffer at the end
+    /// of the file.
     pub fn read(
         &self,
         request: &Request<'_>,
@@ -293,7 +321,8 @@ impl OpenDatabase {
             let State { connection, old_commit } = &mut *self.state_for(request)?;
             let read = self.change(connection, |connection| match part {
                 _ if length == 1 && connection.broken().is_some() => Err(error(IOERR_READ, "")),
-                // SQLite corrects the checksums of frames that this worker lacks.
+                // SQLite rereads frames to correct their checksums, but a worker of 0.1.2 has not saved these
+                // frames. Zeros will do.
                 Part::Wal if old_commit.is_some() && length != PAGE_SIZE => Ok(length),
                 Part::Wal => connection.read_wal(process, offset, buffer).map(|()| length),
                 _ => connection.read_main(process, offset, buffer),
@@ -307,14 +336,17 @@ impl OpenDatabase {
         Ok(())
     }
 
-    /// Answers a read that has failed.
+    /// Chooses the reply to a failed read.
     ///
-    /// Some builds of SQLite ignore the error, and use what their buffer had before. So a broken connection
-    /// first gets zeros, which are no valid page, and the error when it asks for the last byte.
+    /// Some builds of SQLite ignore the error of a read, and use the old content of their buffer. So a broken
+    /// connection first gets a short read of zeros, which are not a valid page. It gets the error when SQLite
+    /// asks for the missing last byte.
     ///
-    /// SQLite rolls back after an I/O error, also after one that it hides, and a driver's `commit()` then
-    /// succeeds without a call. After `EIO` the transaction stays open, so its commit reports the loss. But
-    /// SQLite then reports damage, so that is only for a database in which it can hide an error.
+    /// After an ordinary I/O error SQLite rolls the transaction back, even if it hides the error from the
+    /// application. A driver's `commit()` then finds no open transaction, and succeeds although the writes
+    /// are lost. After `EIO`, in contrast, the transaction stays open, so its commit reports the loss. But
+    /// SQLite reports `EIO` as corruption. So `EIO` is used only if the transaction may have writes and the
+    /// database has tables for which SQLite can hide an error.
     fn fail_read(&self, connection: &Connection, error: &Error, buffer: &mut [u8]) -> Result<usize, Errno> {
         let name = &self.database.name;
         let Some(may_lose_writes) = connection.broken().filter(|_| self.is_of_sqlite() && !is_busy(error))
@@ -330,7 +362,8 @@ impl OpenDatabase {
         Err(if may_lose_writes { Errno::IO } else { Errno::TIMEDOUT })
     }
 
-    /// Takes a write-back of the index.
+    /// Handles the kernel's write to the WAL-index, such as the write-back of a page that SQLite has changed
+    /// in memory.
     pub fn write_index(&self, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
         let mut index = self.index.lock();
         let old_bytes = index.size();
@@ -343,7 +376,8 @@ impl OpenDatabase {
         Ok(())
     }
 
-    /// Writes to the WAL. Returns whether its transaction is committed.
+    /// Writes to the WAL, and waits for the commit if the write completes a transaction. Returns whether the
+    /// transaction is committed.
     pub fn write_wal(
         &self,
         request: &Request<'_>,
@@ -389,8 +423,12 @@ impl OpenDatabase {
         Ok(has_committed)
     }
 
-    /// Reports a failed write, and returns the number for it. SQLite has one code for all numbers but that of
-    /// a full disk, and a program would retry. So an outcome that nobody can tell any more is a wait too.
+    /// Logs a failed write to the WAL, and returns the error number for it.
+    ///
+    /// SQLite maps all error numbers of a write except `ENOSPC` to the same code. An application could not
+    /// tell an unknown outcome from a refusal, and would retry a transaction that may be committed. So unless
+    /// the user has set a commit timeout, a commit whose outcome cannot be determined blocks until the
+    /// application is killed.
     fn fail_commit(&self, request: &Request<'_>, error: &Error) -> Errno {
         let name = &self.database.name;
         log::commit_failed(name, error);
@@ -406,29 +444,32 @@ impl OpenDatabase {
         }
     }
 
-    /// Answers a write to the main file or a change of its size. Those of a checkpoint are discarded.
+    /// Handles a write to the main file, or a change of its size. The writes of a checkpoint are discarded,
+    /// and all other writes are refused.
     pub fn change_main(&self, is_replayed: bool) -> Result<(), Errno> {
         if self.change(&mut self.state.lock().connection, |connection| connection.change_main(is_replayed)) {
             return Ok(());
         }
-        // A refused copy must not leave an empty file that looks like a backup. A lock file stays.
+        // A refused `cp` into the mount must not leave an empty file that looks like a backup. A file with a
+        // `flock` stays, because it serves as a lock file.
         if self.files.get(|record| record.flock.is_none()) {
             self.database.set_created(false);
         }
         Err(refuse_overwriting(&self.database.name))
     }
 
-    /// Whether the WAL must seem deleted.
+    /// Returns whether SQLite has closed the WAL, which must then appear to be deleted.
     pub fn has_left_wal(&self) -> bool {
         self.state.lock().connection.has_left_wal()
     }
 
-    /// Notes an open of the WAL or the index.
+    /// Records an open of the WAL or the WAL-index.
     pub fn open_companion(&self, handle: Handle) -> Result<(), Errno> {
         if self.files.get(|record| record.handles.len() >= HANDLES_MAX) {
             return Err(Errno::NFILE);
         }
-        // Under the exclusive lock SQLite opens no index.
+        // Under the exclusive lock, SQLite opens no WAL-index, so the lock that normally ends the turn will
+        // not come.
         if self.is_exclusive() {
             self.end_turn();
         }
@@ -436,13 +477,14 @@ impl OpenDatabase {
         Ok(())
     }
 
-    /// Notes that a process has closed a descriptor of the index.
+    /// Records that `process` has closed a descriptor of the WAL-index, which releases its POSIX locks.
     pub fn flush_index(&self, process: Owner) {
         let process = self.without_alias(process);
         self.change(&mut self.state.lock().connection, |connection| connection.close_index(process));
     }
 
-    /// Notes that files have lost their last descriptors. Locks that belong to an open file end only now.
+    /// Records that the files that `is_closed` selects have lost their last descriptors. This releases the
+    /// locks that belong to an open file rather than to a process.
     pub fn close(&self, is_closed: impl Fn(&Handle) -> bool) {
         let closed: Vec<_> =
             self.files.get(|record| record.handles.iter().copied().filter(is_closed).collect());
@@ -477,7 +519,8 @@ fn source(
     Ok(Box::new(session))
 }
 
-/// Reports that a database cannot be read, and returns the number for that.
+/// Logs that a database cannot be read, and returns the error number: `EACCES` for a missing right, and
+/// otherwise `ETIMEDOUT`.
 pub fn unreadable(database: &str, error: &Error) -> Errno {
     if error.denial().is_some() {
         log::refused(database, &error.message);
@@ -487,7 +530,7 @@ pub fn unreadable(database: &str, error: &Error) -> Errno {
     Errno::TIMEDOUT
 }
 
-/// Reports a write that bypasses SQLite, and returns the number for that.
+/// Logs a write to a database that does not come from a SQLite transaction, and returns `EPERM`.
 pub fn refuse_overwriting(database: &str) -> Errno {
     log::refused(database, ONLY_SQLITE_WRITES);
     Errno::PERM

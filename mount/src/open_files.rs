@@ -1,5 +1,15 @@
-//! Record of the files of a connection: which of them are open, and by whom. Its transaction has a record of
-//! its own.
+//! Records which files of a SQLite connection are open on the mount, and who has opened them.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Its *worker* is the process that answers the kernel's requests.
+//!
+//! The mount's worker process can crash or be replaced while applications keep their files open, and the
+//! kernel does not repeat the opens for the next worker. So each change of this data is saved in shared
+//! memory, from which the next worker rebuilds the connection. The data changes seldom. The state of the
+//! connection's transaction, which changes with every call, has a separate record in `connection::record`.
+//!
+//! When the mount ends permanently, [`dismiss`] uses these records to make every connection fail with a clear
+//! error.
 
 use std::io;
 use std::sync::Arc;
@@ -20,26 +30,29 @@ use super::main_name::NameTurn;
 use super::migration::OldConnection;
 use super::records::{Cell, Kind, Records};
 
-/// Facts about the main file that do not change while it is open.
+/// Facts about a connection that do not change while its main file is open.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Identity {
-    /// Number from which the inodes of the three files follow.
+    /// Unique number of the connection, from which the inodes of its three files are computed.
     pub serial: u64,
+    /// Id of the FUSE device on which the main file was opened.
     pub device: u64,
+    /// Name under which the main file was opened.
     pub name: FileName,
-    /// Inode that `fstat` shows.
+    /// Inode number that `fstat` shows for the main file.
     pub shown_inode: u64,
     pub modified: SystemTime,
-    /// Owner and mode of the WAL and the index.
+    /// Owner and mode of the WAL and the WAL-index.
     pub companion_rights: Rights,
-    /// Process that has opened it, unless that was for reading only.
+    /// Process that has opened the main file, or `None` if the file was opened read-only.
     pub writer: Option<Caller>,
-    /// Fencing token of that process, as text.
+    /// Fencing token of that process as text, if `/proc` has shown one.
     #[serde(default)]
     pub token: Option<String>,
 }
 
-/// Open file. After a stop, the files of one connection may be on different devices.
+/// Identifies an open file. If `dqlite mount` has unmounted and mounted again, the files of one connection
+/// may be on different FUSE devices.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Handle {
     pub device: u64,
@@ -48,13 +61,13 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Returns the file that a request opens.
+    /// Returns the handle of the file that `request` opens.
     pub fn new(request: &Request<'_>, part: Part) -> Handle {
         Handle { device: request.device.id, id: request.header.id, part }
     }
 }
 
-/// Lock of SQLite on the main file.
+/// SQLite's lock on the main file.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct MainLock {
     pub holder: Option<Owner>,
@@ -62,29 +75,34 @@ pub struct MainLock {
     pub turn: NameTurn,
 }
 
-/// Content of the record.
+/// Everything about a connection's files that is saved for the next worker.
 #[derive(Serialize, Deserialize)]
 pub struct Record {
     pub identity: Identity,
     pub handles: Vec<Handle>,
     pub main_lock: MainLock,
-    /// Owner on the device of the index that is the holder of that lock. Each device numbers owners its own
-    /// way.
+    /// The lock owner id that the holder of `main_lock` has on the device of the WAL-index, if that is
+    /// another device. Each FUSE device numbers lock owners differently.
     pub holder_alias: Option<Owner>,
     pub flock: Option<Flock>,
-    /// Token that a hidden process has from an announcement instead.
+    /// Fencing token that a process hidden from `/proc` has got from an announcement, in place of
+    /// `identity.token`.
     #[serde(default)]
     pub announced_token: Option<String>,
-    /// Size of the index. A smaller one would cut the mapping of the program, which then gets SIGBUS.
+    /// Size of the WAL-index. A smaller size would truncate the application's mapping, and the application
+    /// would get SIGBUS.
     pub index_bytes: u64,
-    /// Parts that only a worker of 0.1.2 writes. No header of its index has reached the stamp.
+    /// State of the connection. Only a worker of 0.1.2 writes this field.
     #[serde(default, skip_serializing)]
     pub connection: Option<OldConnection>,
+    /// A stamp that no WAL-index header of the connection has reached. Only a worker of 0.1.2 writes this
+    /// field.
     #[serde(default, skip_serializing)]
     pub stamp_limit: u32,
 }
 
-/// Record with its cell. Its lock is never held while a thread waits.
+/// A connection's [`Record`], with the cell in which each change is saved. The mutex is never held during a
+/// wait.
 pub struct OpenFiles {
     record: Mutex<Record>,
     cell: Cell,
@@ -96,12 +114,12 @@ impl OpenFiles {
         OpenFiles { record: Mutex::new(record), cell }
     }
 
-    /// Looks at the record.
+    /// Calls `look` with the record, and returns its result.
     pub fn get<T>(&self, look: impl FnOnce(&Record) -> T) -> T {
         look(&self.record.lock())
     }
 
-    /// Changes the record.
+    /// Changes the record, and saves it for the next worker.
     pub fn update(&self, change: impl FnOnce(&mut Record)) {
         let mut record = self.record.lock();
         change(&mut record);
@@ -121,13 +139,14 @@ impl OpenFiles {
     }
 }
 
-/// Makes the connections on these devices fail from their next transaction on. SQLite would take the locks
-/// of a dead mount for busy, and retry them.
+/// Makes the connections on `devices` fail from their next transaction on, by storing a header of an unknown
+/// format in each WAL-index. Otherwise SQLite would interpret the lock errors of a dead mount as "busy", and
+/// keep retrying.
 pub fn dismiss(records: &Records, devices: &[Arc<Device>]) -> io::Result<()> {
     for record in records.peek::<Record>(Kind::Connection)? {
         let indexes = record.handles.iter().filter(|handle| handle.part == Part::Index);
         for device in indexes.filter_map(|handle| devices.iter().find(|device| device.id == handle.device)) {
-            // It fails if the program has closed the file meanwhile.
+            // The call fails if the application has closed the file meanwhile.
             let _ = device.store(file_inode(record.identity.serial, Part::Index), 0, &farewell_header());
         }
     }

@@ -1,4 +1,9 @@
-//! All that the command line decides about a mount.
+//! Defines what the `dqlite` command passes to this crate to run a mount.
+//!
+//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! [`Settings`] holds the parsed options of `dqlite mount`. [`Catalog`] is a callback interface for listing
+//! and deleting databases. These two operations need the asynchronous SQL client, so the command implements
+//! them, and this crate only exchanges database pages with the cluster.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,39 +16,43 @@ use dqlite_protocol::wire::rights::Pattern;
 use crate::attributes::Rights;
 use crate::watched_link::WatchedLink;
 
-/// Hidden option with which the keeper starts its worker.
+/// Hidden command-line option with which the supervisor process starts its worker process.
 pub const WORKER_OPTION: &str = "mount-worker";
 
-/// Settings of a mount. The help of `dqlite mount` describes them.
+/// Settings of a mount. `dqlite mount --help` describes the corresponding options.
 pub struct Settings {
-    /// Mount point, as it was given.
+    /// The mount point, as the user has given it.
     pub directory: PathBuf,
-    /// Parameters of all page clients. Its name is not used.
+    /// Connection parameters for all sessions with the cluster. The database name in the URI is not used.
     pub uri: Uri,
-    /// Addresses and files as they were given.
+    /// Server addresses, and files with such addresses, as the user has given them.
     pub servers: BTreeSet<String>,
-    /// Whether the first cluster that answers is the only one that is used.
+    /// Whether the mount remembers the id of the first cluster that replies, and refuses all other clusters.
     pub keeps_to_cluster: bool,
-    /// Time limit for an answer of the cluster, and for the next mount.
+    /// Maximum wait for a reply from the cluster. Also the time for which open connections wait for the next
+    /// `dqlite mount` after a stop.
     pub timeout: Duration,
-    /// Whether the begin of a transaction fails at that limit. Otherwise it waits.
+    /// Whether beginning a transaction fails when the cluster has not replied within `timeout`. Otherwise the
+    /// application waits indefinitely.
     pub limits_begin: bool,
-    /// Time after which a commit with an unknown outcome fails.
+    /// Time after which a commit whose outcome is unknown fails. With `None`, the application waits
+    /// indefinitely.
     pub commit_timeout: Option<Duration>,
-    /// Owner and mode of the databases.
+    /// Owner and mode of the database files.
     pub rights: Rights,
-    /// Whether other users than the one who mounts are admitted.
+    /// Whether users other than the mounting user may access the file system (`allow_other`).
     pub allows_other: bool,
-    /// Databases that programs may delete.
+    /// Patterns for the databases that applications may delete by removing their files.
     pub removable: Vec<Pattern>,
-    /// Symbolic links to create and watch.
+    /// Symbolic links to databases, which the mount creates and watches.
     pub links: Vec<WatchedLink>,
 }
 
-/// Calls that need a SQL client. They may wait, and fail for another cluster than the given one.
+/// The operations of a mount that need a SQL client. They may block. If `cluster` is given, they fail on a
+/// cluster with another id.
 pub trait Catalog: Send + Sync {
-    /// Returns the names of the stored databases.
+    /// Returns the names of the databases in the cluster.
     fn list(&self, cluster: Option<ClusterId>) -> Result<BTreeSet<String>, String>;
-    /// Deletes a database.
+    /// Deletes a database from the cluster.
     fn delete(&self, cluster: Option<ClusterId>, name: &str) -> Result<(), String>;
 }

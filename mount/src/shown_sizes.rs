@@ -1,7 +1,19 @@
-//! Sizes that programs were shown before they open a database to copy it.
+//! Keeps archivers from making a truncated copy of a database that changes between their `stat` and their
+//! `open`.
 //!
-//! An archiver takes the size by name, opens the file later, and reads so many bytes. A newer state of
-//! another size would be cut. So it gets the state that it was shown, or its open fails once.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! A tool such as `tar` gets the size of a file by name, opens the file later, and reads exactly that many
+//! bytes. On the mount, an open file shows one committed state of the database, by default the newest. If the
+//! database has grown since the `stat`, the copy would be cut off, and so be corrupt.
+//!
+//! The mount therefore remembers which state each `stat` has shown to each thread. If the same process then
+//! opens the database for reading and the size has changed, the process gets the state that it was shown. For
+//! example, `tar` sees 100 pages at version 41, and another client then commits version 42 with 120 pages.
+//! `tar` opens the file, and reads the 100 pages of version 41.
+//!
+//! The remembered state is not used if it is too old, if the process has committed to the database since, or
+//! if the mount cannot identify the process. The open then fails once, and the next attempt gets the newest
+//! state.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,37 +23,40 @@ use parking_lot::Mutex;
 use super::caller::Caller;
 use super::database::Status;
 
-/// Age up to which a program gets the state that it was shown. A snapshot has no such limit, because rsync
-/// lists all files before it copies the first one.
+/// Maximum age of a remembered state that an application still gets. Files in `.snapshots` have no such
+/// limit, because rsync lists all files before it copies the first.
 const STALENESS_MAX: Duration = Duration::from_secs(60);
-/// Age at which a size is forgotten. By then its thread id may belong to another program.
+/// Age at which a remembered state is ignored. By then its thread id may belong to another application.
 const SHOWN_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Number of threads and databases at which the older half is forgotten.
+/// Number of entries, one for each database and thread, at which the older half is dropped.
 const ENTRIES_MAX: usize = 32_768;
 
-/// State that a program was shown.
+/// The state of a database that a `stat` has shown to an application.
 #[derive(Clone, Copy)]
 pub struct Shown {
     pub status: Status,
-    /// Whether the program would mind getting that state.
+    /// Whether the application must not get this state any more, so that its open fails if the size has
+    /// changed.
     pub is_outdated: bool,
 }
 
 #[derive(Clone, Copy)]
 enum Event {
-    /// `stat` of the offer with this serial. An open has one too, for its check of rights.
+    /// A `stat` of the unopened file with this serial number. An open causes such a `stat` too, when the
+    /// kernel checks permissions.
     Stat(u64, Status),
     Commit,
 }
 
-/// Events with their times, the latest first.
+/// Events with their times, the most recent first.
 type Events = Vec<(Instant, Event)>;
 
-/// Latest two events of each database and thread.
+/// The last two events for each database and thread.
 #[derive(Default)]
 pub struct ShownSizes(Mutex<BTreeMap<(String, Caller), Events>>);
 
 impl ShownSizes {
+    /// Records that a `stat` of the unopened file `serial` has shown `status` to `thread`.
     pub fn note_stat(&self, database: &str, thread: Caller, serial: u64, status: Status) {
         let mut entries = self.0.lock();
         if entries.len() >= ENTRIES_MAX {
@@ -55,7 +70,8 @@ impl ShownSizes {
         events.insert(0, (Instant::now(), Event::Stat(serial, status)));
     }
 
-    /// Notes a commit. Its thread is not in the middle of a copy, and its process wants no older state.
+    /// Records a commit by `thread`. That thread is not in the middle of a copy, and its process must not get
+    /// a state from before the commit.
     pub fn note_commit(&self, database: &str, thread: Caller) {
         let mut entries = self.0.lock();
         if thread.is_seen() && entries.len() < ENTRIES_MAX {
@@ -63,12 +79,14 @@ impl ShownSizes {
         }
     }
 
-    /// Forgets what SQLite was shown while this thread opened the database.
+    /// Forgets the `stat` calls of `thread`, because they came from SQLite opening the database and not from
+    /// an archiver.
     pub fn forget(&self, database: &str, thread: Caller) {
         self.0.lock().remove(&(database.into(), thread));
     }
 
-    /// Returns and forgets the last state that the process of a thread was shown before it opened an offer.
+    /// Returns the last state that any thread of `thread`'s process was shown, and forgets all events of that
+    /// process for `database`. Ignores the `stat` of the file `opened`, which was part of the open itself.
     pub fn take(&self, database: &str, thread: Caller, opened: u64, is_snapshot: bool) -> Option<Shown> {
         let process = thread.process();
         let all = (database.to_owned(), Caller::MIN)..=(database.to_owned(), Caller::MAX);

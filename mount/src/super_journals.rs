@@ -1,8 +1,14 @@
-//! Super-journals: the files by which SQLite commits to several attached local databases at once.
+//! Stores SQLite's super-journals, the only files of the mount that are kept on the local disk.
 //!
-//! SQLite creates one beside the main database, and its removal is the commit. If a crash took it away, the
-//! local databases would keep half a transaction. So it is a real file, in the directory beneath the mount,
-//! and each change is synced. Its inode is a hash of its name, so the next worker needs no record.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! An application may attach local database files to a connection whose main database is on the mount. To
+//! commit to several local databases atomically, SQLite creates a super-journal in the directory of the main
+//! database, and the removal of that file is the commit point. If the mount kept the file in memory, a crash
+//! would look like that removal, and the local databases would keep half a transaction.
+//!
+//! A super-journal is therefore a real file in the directory that the mount hides, and every change to it is
+//! synced. Its inode number in the mount is a hash of its name, so a restarted mount process finds the file
+//! without any saved state.
 
 use std::ffi::{CString, OsStr};
 use std::os::fd::OwnedFd;
@@ -14,15 +20,15 @@ use rustix::io::{self, Errno};
 use super::inodes::super_journal_inode;
 use super::log;
 
-/// Largest file: the longest paths of as many databases as SQLite can attach.
+/// Maximum size of a super-journal: enough for the longest paths of as many databases as SQLite can attach.
 const BYTES_MAX: u64 = 1 << 20;
 const FILES_MAX: usize = 1024;
 
-/// Directory with the files.
+/// The directory beneath the mount, which holds the super-journals.
 pub struct SuperJournals(pub OwnedFd);
 
 impl SuperJournals {
-    /// Creates a file unless it exists.
+    /// Creates a super-journal unless it exists, and syncs the directory.
     pub fn create(&self, name: &OsStr) -> Result<(), Errno> {
         let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let created = match self.names()?.count() {
@@ -36,7 +42,7 @@ impl SuperJournals {
         })
     }
 
-    /// Removes a file if it exists.
+    /// Removes a super-journal if it exists, and syncs the directory.
     pub fn remove(&self, name: &OsStr) -> Result<(), Errno> {
         match fs::unlinkat(&self.0, name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => fs::fsync(&self.0),
@@ -48,7 +54,7 @@ impl SuperJournals {
         Ok(fs::fstat(self.open(inode)?)?.st_size as u64)
     }
 
-    /// Fills a buffer, and cuts it at the end of the file.
+    /// Reads from a super-journal into `buffer`, and truncates the buffer at the end of the file.
     pub fn read(&self, inode: u64, offset: u64, buffer: &mut Vec<u8>) -> Result<(), Errno> {
         let length = io::pread(self.open(inode)?, &mut buffer[..], offset)?;
         buffer.truncate(length);

@@ -1,7 +1,14 @@
-//! Question of `dqlite run --lock` to a mount: can my program work with this database here?
+//! Lets `dqlite run --lock` ask a mount whether its application can still use a database there.
 //!
-//! The question is a lookup of `DIR/.usage@NAME`, which always fails. The error number is the answer, so no
-//! file stays open, and a mount that does not know the question says "unused".
+//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//!
+//! `dqlite run --lock` runs an application on one machine at a time, while other machines wait for the lock.
+//! If the application's mount dies or its connection fails permanently, the lock should pass to another
+//! machine. So `dqlite run` polls the mount with [`usage_of`], and the mount replies with [`answer`].
+//!
+//! The request is a lookup of `DIR/.usage@NAME`, where `DIR` is the mount point and `NAME` is the database.
+//! The lookup always fails, and its error number is the reply. This way no file stays open, and a mount of an
+//! older release replies `ENOENT`, which means "unused".
 
 use std::os::fd::OwnedFd;
 
@@ -14,25 +21,27 @@ use super::file_name;
 use super::health::Health;
 
 pub const USAGE_PREFIX: &str = ".usage@";
-/// Type of file system that `statfs` shows.
+/// File system type that `statfs` shows for FUSE (`FUSE_SUPER_MAGIC`).
 const FUSE_TYPE: FsWord = 0x6573_5546;
 
-/// State of a database on a mount, for the processes below the one that asks.
+/// State of a database on a mount, for the application that the asking process has started. All descendants
+/// of the asking process count as the application.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Usage {
-    /// They have not opened it.
+    /// The application has not opened the database for writing.
     Unused,
-    /// They have opened it.
+    /// The application has opened the database for writing.
     Working,
-    /// They keep a connection open that fails for good.
+    /// The application keeps a connection open that has failed permanently.
     Broken,
-    /// Something else is in the place of a `--link` to the database.
+    /// A symbolic link of `--link` for the database was replaced by something else.
     Unlinked,
     /// The mount has ended.
     Dead,
 }
 
-/// Asks the mount in which a descriptor lies. A paused mount answers late.
+/// Asks a mount about `database`. `place` is a descriptor inside the mount, normally of its root directory.
+/// The call blocks while the mount is paused.
 pub fn usage_of(database: &str, place: &OwnedFd) -> Usage {
     let name = format!("{USAGE_PREFIX}{}", file_name::public(database));
     match fstatfs(place) {
@@ -48,12 +57,13 @@ pub fn usage_of(database: &str, place: &OwnedFd) -> Usage {
     }
 }
 
-/// Answers for the name after the prefix.
+/// Computes the mount's reply, as an error number. `name` is the looked-up name without [`USAGE_PREFIX`].
 pub fn answer(name: &str, asker: Caller, directory: &Directory, health: &Health) -> Errno {
     let database = file_name::parse(name).and_then(|(name, _)| directory.databases.get(&name.database).ok());
     let Some(database) = database else { return Errno::NOENT };
     let mut own = directory.connections();
-    // A sidecar cannot tell programs apart, so only the locked database counts there.
+    // Broken connections to other databases count too, unless the mount cannot see the asking process. A
+    // mount in a sidecar container cannot tell applications apart.
     own.retain(|open| open.database.name == database.name || open.is_broken() && asker.is_seen());
     own.retain(|open| open.identity.writer.is_some_and(|writer| writer.is_below(asker)));
     let has_opened = database.was_opened_below(asker);

@@ -1,7 +1,14 @@
-//! Symbolic links into the mount that `--link` makes and watches.
+//! Creates and checks the symbolic links that the option `--link PATH=NAME` of `dqlite mount` asks for.
 //!
-//! A program that replaces its link by a file, as the restore of PocketBase does, leaves the cluster without
-//! a word. The mount only reports that, also to `dqlite run --lock`: the file may have the newest data.
+//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! Some applications insist on a fixed path for their database. A symbolic link at that path leads them to
+//! the database `NAME` in the mount. But an application may replace the link by a regular file, as PocketBase
+//! does when it restores a backup. Its writes then go to the local disk and are not replicated, without any
+//! error.
+//!
+//! So the mount checks the links periodically. It reports a replaced link in its log, to readiness probes,
+//! and to `dqlite run --lock`, which runs an application on one machine at a time. The mount never repairs a
+//! replaced link, because the local file may hold the newest data.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -14,7 +21,7 @@ use super::attributes::Rights;
 use super::file_name::resolve;
 use super::file_name::{self, DIRECTORY_NAME};
 
-/// Place at which a program expects a database.
+/// A path at which an application expects a database, and the name of that database.
 #[derive(Clone)]
 pub struct WatchedLink {
     /// Absolute path of the link.
@@ -23,11 +30,12 @@ pub struct WatchedLink {
 }
 
 impl WatchedLink {
-    /// Parses `PATH=NAME`.
+    /// Parses the argument of `--link`, which has the form `PATH=NAME`.
     pub fn parse(text: &str) -> Result<WatchedLink, String> {
         let (path, database) = text.split_once('=').unwrap_or_default();
         let database = database.trim();
-        // Such a name is a path in the wrong place or a second link, and would be a new, empty database.
+        // A name with `/` is probably a misplaced path, and a name with `=` a second link. Accepting it would
+        // create a new, empty database.
         let is_name = (1..=DATABASE_NAME_MAX).contains(&database.len()) && !database.contains(['/', '=']);
         if !is_name || path.starts_with('~') || path.ends_with('/') {
             return Err("expected the path of one file, without ~, and the name of a database, as in \
@@ -42,7 +50,7 @@ impl WatchedLink {
         mount_point.join(DIRECTORY_NAME).join(file_name::public(&self.database))
     }
 
-    /// Creates the link unless it exists. Fails if anything else is in its place.
+    /// Creates the link unless it exists already. Fails if anything else is at its path.
     pub(crate) fn create(&self, mount_point: &Path, owner: Rights) -> Result<(), String> {
         let shown = self.path.display();
         let folder = self.path.ancestors().skip(1).find_map(|folder| folder.canonicalize().ok());
@@ -51,7 +59,7 @@ impl WatchedLink {
         }
         match symlink(self.target(mount_point), &self.path) {
             Ok(()) => {
-                // The owner matters only in directories such as /tmp.
+                // The owner of a link matters only in sticky directories such as /tmp.
                 let _ = lchown(&self.path, Some(owner.user), Some(owner.group));
                 Ok(())
             }
@@ -63,7 +71,8 @@ impl WatchedLink {
         }
     }
 
-    /// Whether the text of the link is another spelling of the target. Only the mount point is resolved.
+    /// Returns whether `text`, the content of the link, is another spelling of `target`. Only the part up to
+    /// the mount point is resolved.
     fn leads_to(&self, text: &Path, target: &Path) -> bool {
         let found = self.path.with_file_name(text);
         let Some(mount_point) = found.ancestors().nth(2) else { return false };
@@ -71,8 +80,8 @@ impl WatchedLink {
         resolve(mount_point).is_ok_and(|resolved| resolved.join(rest) == target)
     }
 
-    /// Fails unless the link leads to its database. It does not follow the link: a worker that waits for its
-    /// own mount could not be killed.
+    /// Fails with an explanation unless the link leads to its database. The link is not followed, because a
+    /// worker that waits for its own mount could not be killed.
     pub(crate) fn check(&self, mount_point: &Path) -> Result<(), String> {
         let shown = self.path.display();
         let target = self.target(mount_point);

@@ -1,34 +1,51 @@
-//! First transactions on a database that does not exist, in which `PRAGMA auto_vacuum` must work.
+//! Makes `PRAGMA auto_vacuum` work on a database that does not exist yet, without letting `PRAGMA page_size`
+//! take effect.
 //!
-//! SQLite takes that pragma only for a file without pages, and the mount sees no statements. So the file
-//! seems empty in the first transaction, in which the pragma loads the schema, and in the second, in which it
-//! writes. But `PRAGMA page_size` works on an empty file too, and must not. Only the length of a read shows
-//! it, so the second transaction has three rounds. SQLite begins again whenever page 1 has another page size
-//! than it has expected, and it keeps its `auto_vacuum` meanwhile.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Its *worker* is the process that answers the kernel's requests.
 //!
-//! After any other order of calls, and in the next worker, SQLite gets an ordinary page 1.
+//! The mount normally shows SQLite a new database as a file that already has a page 1, which fixes the page
+//! size at the 4096 bytes that the cluster requires. But SQLite can turn `auto_vacuum` on only for a file
+//! without pages, and the mount sees no statements. So the file must seem empty in the connection's first
+//! transaction, in which the pragma loads the schema, and in the second transaction, in which the pragma
+//! writes.
+//!
+//! `PRAGMA page_size` works on an empty file too. The mount can learn SQLite's page size only from the length
+//! of a read, and SQLite reads no page from an empty file. The mount therefore uses a property of SQLite: if
+//! page 1 states another page size than expected, SQLite adopts that size, keeps its `auto_vacuum` setting,
+//! and begins the transaction again. The second transaction so takes three rounds:
+//!
+//! 1. The file is not empty. SQLite reads 4096 bytes, which shows that its page size is right. The mount
+//!    returns a page 1 that states a page size of 1024, to force another round.
+//! 2. SQLite reads 1024 bytes. The mount returns the true page 1, and SQLite goes back to 4096.
+//! 3. The file seems empty, and SQLite creates the database with its own `auto_vacuum` setting.
+//!
+//! After any other sequence of calls, such as a read of 8192 bytes in round 1, SQLite gets the ordinary
+//! page 1. The same holds if the mount's worker process is replaced in between.
 
 use dqlite_client::main_file::{PAGE_SIZE, first_page};
 
-/// Page size that makes SQLite begin again.
+/// Page size that round 1 shows, to make SQLite begin the transaction again.
 const OTHER_PAGE_SIZE: usize = 1024;
 
-/// Progress of those transactions.
+/// Progress of a connection through the first two transactions on a new database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Creation {
-    /// The next transaction is the first.
+    /// The next transaction is the first, and sees an empty file.
     First,
-    /// The next read of page 1 gets the other page size.
+    /// Round 1 of the second transaction: the next read of page 1 gets `OTHER_PAGE_SIZE`.
     Second,
-    /// The next read of page 1 gets the true one.
+    /// Round 2: the next read of page 1 gets the true page size.
     Returning,
-    /// The page size is right and cannot change any more.
+    /// Round 3: SQLite's page size is right and cannot change any more, so the file can seem empty again.
     Checked,
+    /// The connection needs no special treatment.
     Over,
 }
 
 impl Creation {
-    /// Notes the begin of a transaction or of a round. Returns whether the file is empty in it.
+    /// Advances the state when a transaction or a round begins. `exists` says whether the cluster has the
+    /// database. Returns whether the file must seem empty.
     pub fn begin(&mut self, exists: bool) -> bool {
         let (next, is_empty) = match *self {
             _ if exists => (Creation::Over, false),
@@ -40,7 +57,8 @@ impl Creation {
         is_empty
     }
 
-    /// Notes a read of page 1 in a transaction, and changes its answer.
+    /// Advances the state at a read of page 1 in a transaction. In round 1, also changes the page size in
+    /// `page`.
     pub fn show_first_page(&mut self, page: &mut [u8]) {
         *self = match (*self, page.len()) {
             (Creation::Second, PAGE_SIZE) => {

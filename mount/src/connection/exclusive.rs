@@ -1,10 +1,17 @@
-//! `locking_mode=EXCLUSIVE` and `vfs=unix-excl`, with which SQLite locks the main file once, and never drops
-//! its cache.
+//! Supports connections in SQLite's exclusive locking mode (`locking_mode=EXCLUSIVE` or `vfs=unix-excl`).
 //!
-//! The connection keeps the write lock of the cluster for that time, and reads one state, which only its own
-//! commits change. Each commit names that state, so none succeeds after another client has written.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! The mount normally learns of each transaction from SQLite's locks, and makes SQLite drop its page cache
+//! when another client has written. In exclusive mode neither is possible: SQLite locks the main file once,
+//! takes no locks for transactions, and never drops its cache.
 //!
-//! For another journal mode, SQLite closes its WAL. It then finds the file again, and goes on with it.
+//! The connection therefore holds the database's write lock in the cluster for as long as the mode lasts. It
+//! reads a single state of the database, which only its own commits change. The write lock can still be lost,
+//! for example in a failover. That is safe, because each commit names the state on which it is based, and the
+//! leader refuses the commit if another client has written since.
+//!
+//! If the application asks for another journal mode, SQLite closes its WAL. The mount lets SQLite find the
+//! WAL file again afterwards, so the connection continues in WAL mode.
 
 use std::collections::BTreeMap;
 
@@ -19,12 +26,13 @@ use super::{Connection, READ_LOCKS, Store};
 use crate::index::Change;
 
 impl Connection {
-    /// Whether SQLite is in exclusive locking mode, and so takes no lock for a transaction.
+    /// Returns whether SQLite is in exclusive locking mode, and so takes no locks for a transaction.
     pub fn is_exclusive(&self) -> bool {
         self.state.mode == Mode::Exclusive
     }
 
-    /// Enters the mode: before SQLite opens the WAL, or in a transaction that is about to write.
+    /// Enters exclusive mode, and takes the write lock in the cluster. SQLite enters the mode either before
+    /// it opens the WAL, or in a transaction that is about to write.
     pub(super) fn enter_exclusive_mode(&mut self) -> Result<(), Error> {
         let is_idle = self.state.phase == Phase::Idle;
         self.creation = Creation::Over;
@@ -40,13 +48,14 @@ impl Connection {
             }
             return Err(error);
         }
-        // SQLite keeps its cache from now on, so a file that seems empty must stay so until a commit.
+        // SQLite keeps its cache from here on, so a file that seems empty must stay empty until a commit.
         self.state.pages = if self.seems_empty { 0 } else { self.main.view()?.size };
         self.state.mode = Mode::Exclusive;
         Ok(())
     }
 
-    /// Takes back an exclusive lock on the main file whose caller has not waited for the answer.
+    /// Undoes an exclusive lock on the main file. This is for an application that was interrupted while it
+    /// waited for the lock, and so believes that the lock was refused.
     pub fn undo_exclusive_lock(&mut self) {
         match self.state.mode {
             Mode::ClosingWal => self.state.mode = Mode::Wal,
@@ -59,7 +68,9 @@ impl Connection {
         }
     }
 
-    /// Leaves the mode. After `locking_mode=NORMAL`, SQLite has just taken a read lock.
+    /// Leaves exclusive mode for `next`, and releases the write lock in the cluster. After
+    /// `locking_mode=NORMAL`, SQLite has just taken a read lock, so the read transaction stays open until
+    /// that lock is released.
     pub(super) fn leave_exclusive_mode(&mut self, next: Mode) {
         self.state.mode = next;
         self.needs_restart = true;
@@ -69,7 +80,8 @@ impl Connection {
         self.end_if_unlocked();
     }
 
-    /// Answers the unlock with which SQLite enters the mode, and the read lock with which it leaves.
+    /// Handles the only two lock calls on the WAL-index in exclusive mode: the unlock with which SQLite
+    /// enters the mode, and the read lock with which SQLite leaves it.
     pub(super) fn lock_index_in_exclusive_mode(
         &mut self,
         lock: &Lock,
@@ -80,7 +92,7 @@ impl Connection {
             self.state.phase = Phase::Idle;
             self.state.locks = 0;
             self.state.holder = None;
-            // From now on, only the checkpoints of SQLite can empty the WAL.
+            // From here on the mount cannot empty the WAL, so SQLite's own checkpoints must do that.
             return store(Change::Checkpointed { frames: 0 });
         }
         self.state.locks = bits & READ_LOCKS;
@@ -88,7 +100,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Writes to the WAL. SQLite shows no rollback, so a transaction ends when the next one writes.
+    /// Writes to the WAL in exclusive mode. No unlock marks a rollback or the end of a commit, so a
+    /// transaction counts as ended when the next transaction writes.
     pub(super) fn write_wal_in_exclusive_mode(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         if self.wal.has_committed() && !self.wal.is_committed(offset) {
             self.wal.end_write();
@@ -96,7 +109,8 @@ impl Connection {
         let Some(commit) = self.store_frame(offset, bytes)? else { return Ok(()) };
         self.return_to_pinned_state()?;
         self.main.view()?;
-        // This finds the newest version of the state. If it fails, the commit tells why.
+        // Asking for the lock finds the newest version that has the content of our state. If that fails, the
+        // commit is sent anyway, and reports the reason.
         if !self.has_ticket() && self.main.lock().is_err() {
             self.main.source().assume_lock();
         }
@@ -107,8 +121,11 @@ impl Connection {
         committed
     }
 
-    /// Notes the state after a commit that was not told its version. A digest is a sum, in which the changed
-    /// pages replace their parts.
+    /// Computes and pins the digest of the state after a commit whose reply did not include the new version.
+    /// The connection later uses the digest to check that the database is still in that state.
+    ///
+    /// A digest is the sum of the hashes of all pages. So it is enough to subtract the old hash of each
+    /// changed page and to add the new hash.
     pub(super) fn pin_state_after(&mut self, commit: &Commit) -> Result<(), Error> {
         let base = self.main.source().bookmark();
         let resized = base.size.min(commit.size) + 1..=base.size.max(commit.size);

@@ -1,4 +1,11 @@
-//! Passing a connection to the next worker, through its [`super::record`].
+//! Saves a SQLite connection's state, and restores it in the mount's next worker process.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! The worker, which answers the kernel's requests, can crash or be replaced for an upgrade while
+//! applications have transactions open. Each connection therefore saves a record in shared memory after every
+//! call. This file has the methods of `Connection` that write the record and rebuild a connection from it,
+//! without contacting the cluster. [`super::record`] defines the record, and explains why a transaction
+//! survives.
 
 use dqlite_client::main_file::first_page::Cookie;
 use dqlite_client::main_file::wal::Wal;
@@ -11,7 +18,8 @@ use super::record::Saved;
 use super::state::{Condition, State};
 
 impl Connection {
-    /// Stores the record at the end of a call.
+    /// Saves the connection's record. Must be called at the end of each call, before the kernel gets the
+    /// reply.
     pub fn save(&mut self) {
         self.store_record(false);
     }
@@ -21,17 +29,20 @@ impl Connection {
         self.saved.store(self.state, &mut self.main, &self.wal, write_failure, keeps_ticket);
     }
 
-    /// Writes for no holder of a lock from now on.
+    /// Removes the fencing token, so that later writes are not made on behalf of a holder of
+    /// `dqlite run --lock`.
     pub fn forget_token(&mut self) {
         self.main.source().forget_token();
     }
 
-    /// Whether an earlier worker may have sent the commit of the open transaction.
+    /// Returns whether the record has a commit ticket, which means that an earlier worker may have sent the
+    /// commit of the open transaction.
     pub(super) fn has_ticket(&self) -> bool {
         self.saved.record().ticket.is_some()
     }
 
-    /// Continues a connection of a worker that may have ended at any moment. Sends no request.
+    /// Rebuilds a connection from the record of an earlier worker, which may have died at any moment. Sends
+    /// no request to the cluster.
     pub fn resume(source: Box<dyn Source>, saved: Saved) -> Connection {
         let record = saved.record();
         let wal = saved.load_wal();
@@ -48,7 +59,8 @@ impl Connection {
         connection
     }
 
-    /// Returns a connection of an earlier worker, without a view.
+    /// Builds a connection from the given parts, without a read transaction in the cluster. The next
+    /// transaction begins with an empty WAL.
     pub fn inherit(
         source: Box<dyn Source>,
         saved: Saved,
@@ -68,7 +80,8 @@ impl Connection {
             seems_empty: false,
             may_hide_errors: false,
         };
-        // Any other connection gets another schema cookie, and so reads its schema again.
+        // This worker has not seen the pages that SQLite has read, so it must assume the worst. An idle,
+        // sound connection is the exception: it gets another schema cookie, and so reads its schema again.
         connection.may_hide_errors =
             !connection.is_idle() || connection.is_exclusive() || state.condition != Condition::Sound;
         let keeps_lock = connection.is_exclusive() && connection.may_commit();

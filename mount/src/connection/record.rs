@@ -1,9 +1,39 @@
-//! State of a connection that outlives its worker, with its open transaction.
+//! Keeps a copy of a SQLite connection's open transaction in shared memory, so that the transaction survives
+//! a crash of the mount's worker process.
 //!
-//! The record is stored before the answer to each call that has changed it, and before a commit is sent. So
-//! the next worker runs an unanswered call on the state before or after it, and each call is right on both.
-//! It reads on at the same version, and has the frames that were not committed. A commit that is under way
-//! has its ticket in the record, and is sent again under the same id.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! The worker answers the kernel's FUSE requests. If the worker dies, its parent process starts another
+//! worker, which runs all unanswered requests again. The application notices only a pause. For that, the new
+//! worker needs each connection's locks, the version of the database that the transaction reads, and the WAL
+//! frames that are not committed yet. The *record* defined here holds the locks and the version, and the
+//! frames are saved next to it.
+//!
+//! # Why a crash is safe at any moment
+//!
+//! The worker saves the record before it replies to a call that has changed the record. So the next worker
+//! runs an unanswered call either on the state before that call or on the state after it, and every call is
+//! written to be correct on both.
+//!
+//! A commit needs more care, because the cluster may have applied it. Before the worker sends a commit, it
+//! saves the commit's *ticket*: a random id and the version on which the commit is based. The next worker
+//! sends the commit again with the same ticket, so the leader applies it at most once.
+//!
+//! # Example
+//!
+//! A transaction reads version 41 of a database, and changes pages 2 and 7.
+//!
+//! 1. SQLite writes the frame of page 2 to the WAL. Worker W1 saves the frame and the record, and replies.
+//! 2. SQLite writes the frame of page 7, which is the commit frame. W1 saves that frame, adds the ticket (id
+//!    900, base 41) to the record, and sends the commit to the leader. W1 is killed before it can reply to
+//!    SQLite.
+//! 3. Worker W2 loads the record and the frames, and runs SQLite's unanswered write again. W2 finds the
+//!    ticket, and so sends the commit with id 900 and base 41.
+//! 4. If W1's commit was applied, the leader recognises id 900 and reports success. If W1's commit never
+//!    arrived, the leader applies W2's copy. But if another client has committed on version 41 first, the
+//!    leader refuses, the write fails, and SQLite rolls back.
+//!
+//! With a fresh id, W2 could not tell the first case from the last, and might report a failure for a
+//! transaction that is committed.
 
 use std::io;
 use std::sync::Arc;
@@ -18,24 +48,24 @@ use serde::{Deserialize, Serialize};
 use super::state::{Mode, State};
 use crate::records::{Inherited, MappedRecord, Stream, StreamName};
 
-/// All that the next worker needs beside the frames. Its form has no names of fields, so any change needs
-/// another [`crate::records::VERSION`].
+/// Everything that the next worker needs to continue a connection, apart from the WAL frames. The encoding
+/// (postcard) has no field names, so any change to this type needs a new [`crate::records::VERSION`].
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Record {
     pub state: State,
     #[serde(with = "CookieFields")]
     pub cookie: Cookie,
-    /// Whether a transaction reads the state of `bookmark`.
+    /// Whether a transaction is open and reads the state that `bookmark` identifies.
     pub has_view: bool,
     #[serde(with = "BookmarkFields")]
     pub bookmark: Bookmark,
     #[serde(with = "OutlineFields")]
     wal: Outline,
-    /// Frame with which the stream of frames begins.
+    /// Position in the WAL of the first frame that [`Saved::frames`] holds.
     first_frame: usize,
-    /// Code with which the commit of the open transaction will fail.
+    /// Error code with which the commit of the open transaction will fail, if that is known already.
     pub write_failure: Option<i32>,
-    /// Commit that may have been sent.
+    /// Ticket of a commit that may have been sent to the leader.
     pub ticket: Option<[u8; CommitTicket::SIZE]>,
 }
 
@@ -73,8 +103,8 @@ struct OutlineFields {
     has_committed: bool,
 }
 
-/// Places of the record, of the frames of the latest write transaction, and of the page numbers of the
-/// committed frames.
+/// A connection's storage in shared memory: its [`Record`], the frames of its latest write transaction, and
+/// the page numbers of all committed frames in its WAL.
 pub struct Saved {
     record: Arc<Mutex<MappedRecord<Record>>>,
     frames: Stream,
@@ -84,7 +114,8 @@ pub struct Saved {
 }
 
 impl Saved {
-    /// Takes the places of a connection, or makes new ones.
+    /// Takes over the storage of the connection with this serial number from an earlier worker, or allocates
+    /// new storage.
     pub fn open(serial: u64, inherited: &mut Inherited) -> io::Result<Saved> {
         let record: MappedRecord<Record> = inherited.mapped_record(serial)?;
         Ok(Saved {
@@ -96,7 +127,7 @@ impl Saved {
         })
     }
 
-    /// Records each commit of a session before it is sent.
+    /// Makes `session` add the ticket of each commit to the record before the commit is sent.
     pub fn watch(&self, session: &mut Session) {
         let mapped = self.record.clone();
         session.before_commit(Box::new(move |ticket| {
@@ -106,7 +137,7 @@ impl Saved {
         }));
     }
 
-    /// Keeps bytes that a WAL has taken for a frame that is not committed.
+    /// Saves bytes that SQLite has written at `offset` in the WAL, to a frame that is not committed yet.
     pub(super) fn add_to_frames(&mut self, wal: &Wal, offset: u64, bytes: &[u8]) {
         if !wal.has_committed() {
             self.first_frame = wal.committed_frames();
@@ -120,7 +151,8 @@ impl Saved {
         *self.record.lock().get()
     }
 
-    /// Stores the record if it has changed. Only a commit that is about to be sent `keeps_ticket`.
+    /// Stores the record if it has changed. `keeps_ticket` is true only when a commit is about to be sent. At
+    /// any other time the ticket of an earlier commit is dropped.
     pub(super) fn store(
         &mut self,
         state: State,
@@ -169,7 +201,9 @@ impl Saved {
 }
 
 impl Record {
-    /// Returns the frames up to `end` whose pages the cluster cannot supply.
+    /// Returns the positions of the frames before `end` that the next worker needs, because the cluster
+    /// cannot supply their pages. These are the uncommitted frames, and also the frames of the last commit if
+    /// the version after that commit is unknown.
     fn needed_frames(&self, end: usize) -> std::ops::Range<usize> {
         let is_overtaken = self.has_view && self.bookmark.is_overtaken;
         if is_overtaken { self.first_frame..end } else { self.wal.committed..end }

@@ -1,14 +1,23 @@
-//! Plain data of a connection: its locks, and the use that SQLite makes of its files.
+//! Defines the plain data that describes one SQLite connection on the mount.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Its *worker* is the process that answers the kernel's requests.
+//!
+//! The mount sees only file operations, so it infers from them what SQLite is doing: which locks SQLite
+//! holds, and whether SQLite is opening, using or closing its WAL. [`State`] holds these conclusions. It is
+//! serialized into shared memory after each call, so that another worker process can continue the connection
+//! after a crash or an upgrade.
 
 use std::ops::RangeInclusive;
 
 use dqlite_client::main_file::Phase;
 use serde::{Deserialize, Serialize};
 
-/// Holder of locks, as the kernel names it: a process, or an open file for locks that belong to one.
+/// The kernel's id for the owner of a lock. The owner of a POSIX lock is a process, and the owner of an open
+/// file description lock is an open file.
 pub type Owner = u64;
 
-/// Change of a lock.
+/// Kind of change that a lock call asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockKind {
     Shared,
@@ -16,7 +25,7 @@ pub enum LockKind {
     Unlock,
 }
 
-/// Call of `fcntl` that changes a lock.
+/// An `fcntl` call that takes or releases a lock on a range of bytes.
 #[derive(Debug, Clone)]
 pub struct Lock {
     pub owner: Owner,
@@ -24,55 +33,62 @@ pub struct Lock {
     pub bytes: RangeInclusive<u64>,
 }
 
-/// Use that SQLite makes of the files.
+/// Way in which the application currently uses the connection's files.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mode {
-    /// Nothing was locked, and only the header was read.
+    /// The main file is open. Nothing was locked, and at most the database header was read.
     #[default]
     Opened,
-    /// Reads without locks get one state of the database. The first lock ends this mode.
+    /// The application reads without locks, and gets one fixed state of the database. The first lock ends
+    /// this mode.
     Snapshot,
-    /// SQLite has no WAL open. Page 1 tells it to open one.
+    /// SQLite has no WAL open. The mount shows a page 1 that tells SQLite to open the WAL.
     BeforeWal,
+    /// SQLite has the WAL and the WAL-index open. This is the normal mode.
     Wal,
-    /// SQLite has the exclusive lock, and runs the checkpoint with which it closes the WAL.
+    /// SQLite has the exclusive lock on the main file, and runs the checkpoint with which it closes the WAL.
     ClosingWal,
-    /// SQLite has closed the WAL. Only in exclusive locking mode does it read before it lowers its lock.
+    /// SQLite has closed the WAL, and still has the exclusive lock. A read at this point reveals exclusive
+    /// locking mode, because SQLite would otherwise downgrade the lock first.
     WalClosed,
-    /// SQLite has lowered that lock to a shared one. Page 1 tells it that the change of the journal mode is
-    /// done, so that it writes nothing.
+    /// SQLite has closed the WAL, and downgraded its lock to a shared lock. The mount shows a page 1 in which
+    /// the journal mode has changed already, so that SQLite writes nothing.
     AfterWal,
-    /// SQLite keeps the exclusive lock; see `exclusive`.
+    /// SQLite is in exclusive locking mode, and keeps the exclusive lock; see the module `exclusive`.
     Exclusive,
 }
 
-/// Whether a connection can be trusted to know its transaction.
+/// How far the mount can trust its own knowledge of a connection's transaction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
+    /// The mount knows the state of the connection.
     #[default]
     Sound,
-    /// A worker of 0.1.2 has served it, so it may be in a transaction that was not recorded.
+    /// The connection was taken over from a worker of 0.1.2, which did not record transactions. So a
+    /// transaction may be open without the mount's knowledge.
     Migrated,
-    /// A read can never succeed, so all later transactions fail. SQLite may have hidden the error.
+    /// A read has failed permanently, so all later transactions fail. SQLite may have hidden that error from
+    /// the application, and `may_have_writes` says whether the transaction may have written by then.
     Broken { may_have_writes: bool },
 }
 
-/// Last read or write, if it tells what the next call means.
+/// The previous read or write, in the cases where it determines the meaning of the next call.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LastCall {
     #[default]
     Other,
-    /// The read of the header of the database, as SQLite does when it opens one.
+    /// A read of the database header, which SQLite makes when it opens a database.
     Header,
-    /// The read of the page of a frame, which a checkpoint then copies.
+    /// A read of the page in a WAL frame. A checkpoint writes that page to the main file next.
     Frame,
-    /// The write of that copy.
+    /// A checkpoint's write of such a page to the main file.
     Copy,
-    /// A write of a commit that is stored. It comes again after a crash of the worker, or after `EINTR`.
+    /// A write to the WAL whose transaction the cluster has committed. The same write arrives again after a
+    /// crash of the worker, or after `EINTR`.
     Committed { offset: u64 },
 }
 
-/// State of a connection.
+/// Locks and mode of a connection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     pub mode: Mode,
@@ -80,18 +96,21 @@ pub struct State {
     pub may_write: bool,
     /// Size of the main file in pages.
     pub pages: u32,
-    /// Holder of the shared lock on the main file, and that of the lock which says that the index is in use.
+    /// Holder of the shared lock on the main file.
     pub file_user: Option<Owner>,
+    /// Holder of the shared lock with which SQLite marks the WAL-index as in use.
     pub index_user: Option<Owner>,
-    /// Whether the owners of locks are processes, and so can be compared with those of reads and writes.
+    /// Whether the locks are owned by processes. Only then can the owner of a lock be compared with the owner
+    /// that the kernel reports for a read or write.
     pub has_process_locks: bool,
-    /// Holder of `locks` and of the transaction.
+    /// Owner of `locks`, and so of the open transaction.
     pub holder: Option<Owner>,
+    /// Locks held on the WAL-index. Bit `n` stands for byte `120 + n`.
     pub locks: u8,
     #[serde(with = "Phases")]
     pub phase: Phase,
-    /// Digest of the one state that a snapshot or the exclusive mode can read, while its version is not
-    /// known.
+    /// Digest (checksum of the content) of the only state that a snapshot or a connection in exclusive mode
+    /// may read. Set only while the version of that state is unknown.
     pub pinned_digest: Option<u64>,
     pub last_call: LastCall,
 }

@@ -1,4 +1,9 @@
-//! Connection of one mount to the kernel: an open `/dev/fuse`, and the inbox with its latest requests.
+//! Wraps one FUSE connection to the kernel: receives its requests, and sends replies and notifications.
+//!
+//! A [`Device`] is an open `/dev/fuse` together with an *inbox*, an in-memory file with one slot for each
+//! thread that reads requests. Each request is read directly into a slot. Both descriptors can be passed to
+//! another process. So if the serving process dies, its successor still finds the unanswered requests in the
+//! inbox, and applications do not wait for their replies forever.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -16,29 +21,31 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::abi::{INTERRUPT_BIT, InvalidateOut, NOTIFY_INVALIDATE, NOTIFY_STORE, OutHeader, StoreOut};
 use crate::shared_memory;
 
-/// Longest write in one request. The kernel writes back whole pages of memory, which have up to this size.
+/// Maximum size of the data in one write request. The kernel writes back whole memory pages, which can be
+/// this large.
 pub const WRITE_BYTES_MAX: usize = 64 << 10;
-/// Longest message that is sent in one piece.
+/// Maximum size of a message whose parts are copied into one buffer instead of being sent with `writev`.
 const JOINED_BYTES_MAX: usize = 512;
 const MEMORY_PAGE_BYTES_MIN: usize = 4096;
-/// Size of a slot of the inbox, with room for the headers of a write.
+/// Size of a slot of the inbox: the data of the largest write, plus room for its headers.
 const SLOT_BYTES: usize = WRITE_BYTES_MAX + MEMORY_PAGE_BYTES_MIN;
 
-/// Descriptors of a mount. It ends when it is unmounted and unused, or when no process has them any more.
+/// The descriptors of one FUSE connection. The connection ends when the file system is unmounted and has no
+/// open files, or when no process holds the descriptors any more.
 pub struct Device {
-    /// Number that is the same in all processes.
+    /// Identifies the device in all processes. This is the inode number of the inbox.
     pub id: u64,
     fuse: OwnedFd,
     inbox: File,
 }
 
 impl Device {
-    /// Returns the device of a new mount.
+    /// Returns the device for a newly mounted `/dev/fuse` descriptor, with an empty inbox.
     pub fn new(fuse: OwnedFd) -> io::Result<Device> {
         Device::adopt(fuse, memfd_create("dqlite-inbox", MemfdFlags::CLOEXEC)?)
     }
 
-    /// Returns the device with the [`Device::descriptors`] of another process.
+    /// Rebuilds a device from the [`Device::descriptors`] that another process has sent.
     pub fn adopt(fuse: OwnedFd, inbox: OwnedFd) -> io::Result<Device> {
         let inbox = File::from(inbox);
         Ok(Device { id: inbox.metadata()?.ino(), fuse, inbox })
@@ -49,36 +56,39 @@ impl Device {
         [self.fuse.as_fd(), self.inbox.as_fd()]
     }
 
-    /// Whether the kernel has closed the connection.
+    /// Returns whether the kernel has closed the FUSE connection.
     pub fn has_ended(&self) -> bool {
         let mut polled = [PollFd::new(&self.fuse, PollFlags::empty())];
         poll(&mut polled, Some(&Timespec::default())) == Ok(1)
     }
 
-    /// Changes the kernel's cache of a file, and so the memory of the programs that have mapped it.
+    /// Writes into the kernel's page cache for a file, and so into the memory of the applications that have
+    /// mapped the file.
     pub fn store(&self, inode: u64, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
         let store = StoreOut { inode, offset, length: bytes.len() as u32, unused: 0 };
         self.send(0, NOTIFY_STORE, store.as_bytes(), bytes)
     }
 
-    /// Makes the kernel ask for the attributes of a file again. This waits for no lock.
+    /// Makes the kernel ask for the attributes of a file again. This call waits for no lock in the kernel.
     pub fn invalidate_attributes(&self, inode: u64) -> Result<(), Errno> {
         self.send(0, NOTIFY_INVALIDATE, InvalidateOut { inode, offset: -1, length: 0 }.as_bytes(), &[])
     }
 
-    /// Answers a request. That fails only if nobody waits for it any more.
+    /// Sends the reply to a request. Errors are ignored, because sending fails only if nobody waits for the
+    /// reply any more.
     pub(super) fn answer(&self, id: u64, result: Result<&[u8], Errno>) {
         let error = result.err().map_or(0, |number| -number.raw_os_error());
         let _ = self.send(id, error, result.unwrap_or_default(), &[]);
     }
 
-    /// Whether a request was read and not answered. An answer to its interrupt finds that out, and has no
-    /// other effect.
+    /// Returns whether the request `id` was read and has no reply yet. The test is a reply to the request's
+    /// INTERRUPT message: the kernel accepts that reply only for a pending request, and it has no other
+    /// effect.
     pub(super) fn is_waiting(&self, id: u64) -> bool {
         self.send(id | INTERRUPT_BIT, 0, &[], &[]).is_ok()
     }
 
-    /// Has the kernel send the interrupt of a request again, if there was one.
+    /// Makes the kernel send the INTERRUPT message for a request again, if the request was interrupted.
     pub(super) fn resend_interrupt(&self, id: u64) {
         self.answer(id | INTERRUPT_BIT, Err(Errno::AGAIN));
     }
@@ -87,7 +97,8 @@ impl Device {
         let length = (size_of::<OutHeader>() + body.len() + rest.len()) as u32;
         let header = OutHeader { length, error, id };
         let parts = [header.as_bytes(), body, rest];
-        // The kernel pins the memory of each part, which costs more than a short copy.
+        // With `writev` the kernel pins the memory of each part, which costs more than copying a short
+        // message.
         let written = match length as usize {
             ..=JOINED_BYTES_MAX => rustix::io::write(&self.fuse, &parts.concat()),
             _ => writev(&self.fuse, &parts.map(IoSlice::new)),
@@ -95,7 +106,8 @@ impl Device {
         written.map(drop)
     }
 
-    /// Waits for a request without sleeping, but no longer than this time. Other threads may run meanwhile.
+    /// Polls for the next request without sleeping, for at most `time`. Yields to other threads between
+    /// polls.
     pub(super) fn busy_poll(&self, time: Duration) {
         let start = Instant::now();
         let mut polled = [PollFd::new(&self.fuse, PollFlags::IN)];
@@ -104,7 +116,7 @@ impl Device {
         }
     }
 
-    /// Waits for a request, and reads it into a slot. Returns false if the mount has ended.
+    /// Waits for a request, and reads it into `slot`. Returns false if the FUSE connection has ended.
     pub(super) fn receive(&self, slot: &mut [u8]) -> bool {
         loop {
             match rustix::io::read(&self.fuse, &mut *slot) {
@@ -116,22 +128,23 @@ impl Device {
         }
     }
 
-    /// Returns the number of slots that were ever used.
+    /// Returns the number of slots that any worker has ever used.
     pub(super) fn used_slots(&self) -> io::Result<usize> {
         Ok(self.inbox.metadata()?.len() as usize / SLOT_BYTES)
     }
 
-    /// Copies a structure out of a slot.
+    /// Copies a structure out of a slot, starting at `offset`.
     pub(super) fn peek<T: FromBytes + IntoBytes>(&self, slot: usize, offset: usize) -> io::Result<T> {
         let mut value = T::new_zeroed();
         self.inbox.read_exact_at(value.as_mut_bytes(), (slot * SLOT_BYTES + offset) as u64)?;
         Ok(value)
     }
 
-    /// Maps a slot, for the one reader that owns it.
+    /// Maps a slot into memory. Only the one thread that owns the slot may call this.
     pub(super) fn map(&self, slot: usize) -> io::Result<MmapMut> {
         let mut memory = shared_memory::map(&self.inbox, (slot * SLOT_BYTES) as u64, SLOT_BYTES)?;
-        // The kernel handles no page fault for a process that was just killed, and would fail the request.
+        // Touch every page in advance. If this process is killed while the kernel copies a request, the
+        // kernel handles no page fault for the process any more, and would fail the request.
         for byte in memory.iter_mut().step_by(MEMORY_PAGE_BYTES_MIN) {
             *byte = std::hint::black_box(*byte);
         }

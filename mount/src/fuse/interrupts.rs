@@ -1,12 +1,22 @@
-//! Signals for a program that waits for an answer.
+//! Lets a signal terminate an application that is waiting for the mount, without failing its calls on
+//! harmless signals.
 //!
-//! Not even SIGKILL ends such a program. The kernel only sends one interrupt, at the first signal of any
-//! kind. A disk does not fail because of a signal, so the request is *abandoned*, with `EINTR`, only when
-//! `/proc` shows that the program is dying. Its work goes on.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! The mount may wait for an unreachable cluster indefinitely. Once the mount has read a FUSE request, not
+//! even SIGKILL terminates the calling thread until the request has a reply. The kernel only sends the mount
+//! one INTERRUPT message, at the first signal of any kind.
 //!
-//! A sidecar sees no program, and cannot tell a fatal signal from one with a handler. A second after any
-//! signal it abandons a read, a write or an open, which SQLite retries after `EINTR`. Other calls would fail,
-//! so they go on waiting, and a program that is killed in one ends only with the pause.
+//! Replying `EINTR` to every INTERRUPT would be wrong, because applications do not expect disk I/O to fail on
+//! a signal that they handle. So the mount watches the calling thread in `/proc`, and *abandons* the request,
+//! by replying `EINTR`, only when the thread is being killed. The handler of the request keeps running, and
+//! its result is discarded.
+//!
+//! # Callers that the mount cannot see
+//!
+//! A mount in another PID namespace, such as a sidecar container, cannot tell a fatal signal from a handled
+//! signal. One second after any signal, it abandons a read, a write or an open, because SQLite retries these
+//! calls after `EINTR`. Other calls would fail, so they keep waiting. An application that is killed in such a
+//! call exits only when the cluster is back.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -19,10 +29,12 @@ use crate::caller::Caller;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
-/// Time after a signal at which the request of a thread that `/proc` does not show is abandoned.
+/// Time after a signal at which a request is abandoned if `/proc` does not show its caller.
 const UNSEEN_CALLER_WAIT: Duration = Duration::from_secs(1);
 
-/// Watches the request that an interrupt names, until that has an answer.
+/// Watches the request that an INTERRUPT message names until that request has a reply, and abandons the
+/// request when `is_due` says so. If no other thread is free to read requests, returns early and has the
+/// kernel send the INTERRUPT again.
 pub(super) fn follow(interrupt: &Request<'_>, claims: &[Claim]) {
     let Ok(id) = interrupt.arguments::<u64>() else { return };
     let device = interrupt.device;
@@ -44,10 +56,11 @@ pub(super) fn follow(interrupt: &Request<'_>, claims: &[Claim]) {
     }
 }
 
-/// Whether to abandon a request, so long after the signal. `lock` is the body of a request for a lock.
+/// Returns whether to abandon a request, given the time `waited` since the signal. `lock` is the request's
+/// body, and is meaningful only for a lock request.
 fn is_due(header: &InHeader, lock: &LockIn, waited: Duration) -> bool {
     let is_retried = match header.opcode {
-        // Programs limit this wait with an alarm.
+        // Applications limit a blocking `flock` with `alarm`, and expect `EINTR`.
         opcode::SETLKW if lock.flags & IS_FLOCK != 0 && lock.lock.kind != libc::F_UNLCK => return true,
         opcode::READ | opcode::WRITE | opcode::OPEN | opcode::CREATE => true,
         _ => false,

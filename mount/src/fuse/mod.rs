@@ -1,9 +1,26 @@
-//! Transport of FUSE whose requests outlive the process that has read them.
+//! Exchanges FUSE messages with the kernel in such a way that no request is lost when the serving process
+//! dies.
 //!
-//! The kernel copies each request straight into a slot of the device's *inbox*, a file in memory that the
-//! keeper holds too. The next worker asks the kernel which of these requests still wait, and runs them again.
-//! So no request is lost at any moment, also on kernels without `FUSE_NOTIFY_RESEND` (before Linux 6.9).
-//! The crate fuser cannot do that: it reads into buffers of its own, and serves only new mounts.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Its *worker* is the process that answers the kernel's requests.
+//!
+//! The kernel delivers each FUSE request once. If the mount's worker process died after reading a request,
+//! the application would wait for the reply forever, because the worker's parent keeps `/dev/fuse` open.
+//!
+//! So the worker reads each request straight into a slot of the *inbox*, an in-memory file that the parent
+//! process also holds. The next worker asks the kernel which of the requests in the inbox are still
+//! unanswered, and runs those again. The kernel itself copies the request into the inbox, so there is no
+//! moment at which a crash loses the request. This also works on kernels without `FUSE_NOTIFY_RESEND` (before
+//! Linux 6.9).
+//!
+//! The crate `fuser` cannot do this: it reads into buffers of its own, and serves only mounts that it has
+//! created.
+//!
+//! * `abi` defines the messages.
+//! * `device` wraps `/dev/fuse` and the inbox.
+//! * `readers` has the threads that read and run requests.
+//! * `request` is a request while it runs.
+//! * `interrupts` handles signals to an application that waits for a reply.
 
 pub mod abi;
 mod device;

@@ -1,7 +1,14 @@
-//! Threads that read the requests of a device and answer them.
+//! Runs the pool of threads that read FUSE requests from the kernel and reply to them.
 //!
-//! A reader runs its request itself, however long that waits. The last free reader first starts another one.
-//! So page faults and write-backs are always answered, which the storing of a header may wait for.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Each of its request threads, called *readers*, handles the request that it has read, even if that means a
+//! long wait for the cluster. A pool of fixed size could deadlock. For example, while the mount handles a
+//! lock request, it writes into the kernel's page cache for SQLite's WAL-index. That write may have to wait
+//! for a page fault or a write-back of the same page, which is another FUSE request and needs another reader.
+//!
+//! So before the last free reader handles its request, it starts a new reader. Surplus readers exit when they
+//! have finished a request. When the pool starts, it first runs the requests that a crashed predecessor
+//! process has read but not answered.
 
 use std::io;
 use std::sync::Arc;
@@ -19,17 +26,18 @@ use super::interrupts;
 use super::request::{Claim, Request};
 use crate::log;
 
-/// Most readers. Further requests wait in the kernel, at most one for each thread of the programs.
+/// Maximum number of readers. Further requests wait in the kernel, at most one for each application thread.
 const READERS_MAX: usize = 4096;
-/// Number of free readers at which one ends when its request is done.
+/// Number of free readers at which a reader exits after its request instead of waiting for the next.
 const FREE_READERS_MAX: usize = 32;
-/// Time for which one reader polls after its answer. A transaction is several requests in quick succession,
-/// and waking a processor costs more than one of them.
+/// Time for which one reader polls for the next request after its reply. A transaction consists of several
+/// requests in quick succession, and waking a processor costs more than one such request.
 const BUSY_POLL_TIME: Duration = Duration::from_micros(60);
 
-/// File system that answers requests.
+/// A file system that handles FUSE requests.
 pub trait Handler: Send + Sync {
-    /// Runs a request, and appends the body of its answer. A second run by the next worker must be harmless.
+    /// Handles a request, and appends the body of the reply to `body`. After a crash, the next worker may run
+    /// the same request again, and that must be harmless.
     fn handle(&self, request: &Request<'_>, body: &mut Vec<u8>) -> Result<(), Errno>;
 }
 
@@ -37,16 +45,16 @@ struct Readers {
     device: Arc<Device>,
     handler: Arc<dyn Handler>,
     claims: Vec<Claim>,
-    /// Slots without a reader. The lowest ones come last.
+    /// Slots of the inbox that no reader owns, in descending order, so that the lowest slot is used first.
     unused_slots: Mutex<Vec<usize>>,
     free: AtomicUsize,
-    /// Lock of the one reader that polls.
+    /// Held by the one reader that is busy-polling.
     polling: Mutex<()>,
     at_end: Box<dyn Fn() + Send + Sync>,
 }
 
-/// Starts to answer requests, first those that an earlier worker has left. That worker must have ended.
-/// Readers call `at_end` when the kernel has closed the connection.
+/// Starts the readers for a device. They first run the requests that an earlier worker has left unanswered,
+/// so that worker must have exited. The readers call `at_end` when the kernel has closed the FUSE connection.
 pub fn serve(
     device: Arc<Device>,
     handler: Arc<dyn Handler>,
@@ -133,7 +141,8 @@ impl Readers {
         (self.at_end)();
     }
 
-    /// Counts this reader as busy. Returns whether another one is free.
+    /// Counts this reader as busy, and starts another reader if this one was the last free reader. Returns
+    /// whether another reader is free.
     fn leave_free_reader(self: &Arc<Self>) -> bool {
         let report = |error: &io::Error| {
             log::say_once(&format!("cannot start a thread, so requests wait for each other: {error}"));

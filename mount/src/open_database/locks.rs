@@ -1,4 +1,20 @@
-//! Locks on the files of a connection: those of SQLite, the turn at its name, and `flock`.
+//! Handles the kernel's lock requests for the files of one SQLite connection on the mount.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Its *worker* is the process that answers the kernel's requests.
+//!
+//! The mount infers transactions from SQLite's `fcntl` locks on the main file and the WAL-index. This module
+//! passes these locks to the state machine in `connection`, and deals with what can happen around such a
+//! call:
+//!
+//! * The cluster is unreachable: the request is repeated, so that the application just waits.
+//! * A signal has made the application give up: the lock is undone, because the application will never
+//!   release it.
+//! * The mount's worker process is about to exit: a new transaction waits for the next worker.
+//! * Several connections use the same file name: they take turns at opening their WALs (see `main_name`).
+//!
+//! Other `fcntl` locks are refused, because each open file has a private inode, and so they would exclude
+//! nobody. `flock` works, through a table for each database.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -20,13 +36,13 @@ use crate::log;
 use crate::main_name::NameTurn;
 use crate::open_files::{MainLock, Record};
 
-/// Longest wait for the turn at a name. Only a program that is stopped keeps its turn for so long.
+/// Maximum wait for the turn to open the WAL. Only a suspended application keeps its turn for so long.
 const TURN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes of the main file that SQLite locks. The last one belongs to its shared and its exclusive lock.
+/// Bytes of the main file that SQLite locks. The last byte is part of both its shared and its exclusive lock.
 const SQLITE_BYTES: RangeInclusive<u64> = 1 << 30..=(1 << 30) + 511;
 
 impl OpenDatabase {
-    /// Changes a lock of `fcntl` on the main file.
+    /// Handles an `fcntl` lock or unlock on the main file.
     pub fn lock_main(&self, request: &Request<'_>, lock: &Lock) -> Result<(), Errno> {
         self.check_locker(lock)?;
         self.outlast_outage(request, || self.try_lock_main(request, lock))
@@ -52,7 +68,8 @@ impl OpenDatabase {
             return Ok(None);
         }
         let locked = self.report_lock(lock, locked);
-        // The caller has got `EINTR`, and so takes its lock for refused.
+        // If the application has received `EINTR`, it believes that the lock was refused, so the lock must be
+        // undone.
         let undo = |connection: &mut Connection| {
             if after.is_exclusive && !before.is_exclusive {
                 connection.undo_exclusive_lock();
@@ -69,7 +86,8 @@ impl OpenDatabase {
         !self.database.limits.limits_begin && self.must_wait(locked)
     }
 
-    /// Refuses the locks that would exclude nobody.
+    /// Refuses a lock that would not exclude anybody: a lock outside SQLite's byte range, or on a file
+    /// without an inode number of its own.
     fn check_locker(&self, lock: &Lock) -> Result<(), Errno> {
         let (number, problem) = match lock.kind {
             LockKind::Unlock => return Ok(()),
@@ -77,7 +95,8 @@ impl OpenDatabase {
                 Errno::NOLCK,
                 "only SQLite can lock it with fcntl or lockf: use flock, or a lock file outside the mount",
             ),
-            // SQLite shares locks among files with the same inode. It would take `ENOLCK` for "busy".
+            // SQLite shares locks among files with the same inode number, so the mount would miss some. The
+            // error is not `ENOLCK`, which SQLite would interpret as "busy".
             _ if !self.is_of_sqlite() => (
                 Errno::PERM,
                 "a snapshot has no locks, nor has a file that SQLite before 3.31 has opened for reading. \
@@ -102,7 +121,8 @@ impl OpenDatabase {
         }
     }
 
-    /// Waits for the turn at the name, if SQLite is about to open its WAL.
+    /// Called at an `fstat` of the main file. If SQLite is about to open its WAL, waits until the connection
+    /// has the turn at its file name; see the module `main_name`.
     pub fn await_turn(&self) -> Result<(), Errno> {
         if self.main_lock().turn != NameTurn::Needed {
             return Ok(());
@@ -123,7 +143,7 @@ impl OpenDatabase {
         }
     }
 
-    /// Changes a lock on the index.
+    /// Handles an `fcntl` lock or unlock on the WAL-index.
     pub fn lock_index(&self, request: &Request<'_>, gate: &Gate, lock: &Lock) -> Result<(), Errno> {
         if request.device.id != self.identity.device && self.main_lock().turn == NameTurn::Held {
             self.files.update(|record| record.holder_alias = Some(lock.owner));
@@ -137,7 +157,7 @@ impl OpenDatabase {
                 let was_idle = connection.is_idle();
                 let store = &mut |change| self.store(change, request.device);
                 connection.lock_index(lock, store)?;
-                // The caller has got `EINTR`, and so will not unlock.
+                // The application has received `EINTR`, and so will not release the lock.
                 if lock.kind != LockKind::Unlock && request.claim().is_err() {
                     connection.lock_index(&Lock { kind: LockKind::Unlock, ..lock.clone() }, store)?;
                     if was_idle {
@@ -150,14 +170,16 @@ impl OpenDatabase {
         })
     }
 
-    /// Waits for the state, and for the gate if a lock on the index would begin a transaction.
+    /// Locks the state of the connection. If `lock` would begin a transaction or a write that `gate` holds
+    /// back, waits for the gate first.
     fn state_behind(
         &self,
         gate: &Gate,
         request: &Request<'_>,
         lock: &Lock,
     ) -> Result<MutexGuard<'_, State>, Errno> {
-        // SQLite holds its global mutex while it locks that byte.
+        // SQLite holds its global mutex while it locks `IN_USE_BYTE`, so waiting would block its other
+        // connections.
         let is_exempt = lock.kind == LockKind::Unlock || lock.bytes.contains(&IN_USE_BYTE);
         loop {
             let state = self.state_for(request)?;
@@ -189,16 +211,17 @@ impl OpenDatabase {
         Err(Errno::AGAIN)
     }
 
-    /// Changes the index in the memory of the program, which is waiting for its lock. The kernel may first
-    /// have to finish a read or a write of that page, so the index is unlocked meanwhile.
+    /// Applies a change to the WAL-index, including the memory of the application, which is waiting for its
+    /// lock. The kernel may first have to finish a read or write-back of that page, which needs the mutex of
+    /// `index`. So the mutex is released before the kernel is called.
     fn store(&self, change: Change, device: &Device) -> Result<(), Error> {
         let (offset, bytes) = self.index.lock().apply(change);
         let stored = device.store(file_inode(self.identity.serial, Part::Index), offset, &bytes);
         stored.map_err(|cause| error(IOERR_LOCK, format!("the kernel does not take the WAL-index: {cause}")))
     }
 
-    /// Changes the lock of `flock`. Even a call that must not block waits for a moment, because the kernel
-    /// reports the close of the last holder late.
+    /// Handles a `flock` call. Even a non-blocking call waits for a moment, because the kernel reports the
+    /// close of the previous holder late.
     pub fn flock(&self, request: &Request<'_>, kind: LockKind, blocks: bool) -> Result<(), Errno> {
         let wanted = match kind {
             LockKind::Shared => Some(Flock::Shared),
@@ -228,7 +251,7 @@ impl OpenDatabase {
         self.database.flocks.release(self.identity.serial);
     }
 
-    /// Whether a test of these bytes of the index finds a shared lock.
+    /// Returns whether `F_GETLK` on these bytes of the WAL-index should report another process's shared lock.
     pub fn seems_locked(&self, owner: Owner, bytes: &RangeInclusive<u64>) -> bool {
         self.state.lock().connection.seems_locked(self.without_alias(owner), bytes)
     }

@@ -1,7 +1,14 @@
-//! Messages between a keeper and a worker: JSON with descriptors, over a Unix socket that keeps their bounds.
-//! After an upgrade the two are of different releases, so messages only ever gain optional fields.
+//! Carries messages and file descriptors between the two processes of a mount.
 //!
-//! The socket closes when the last thread of a process has ended. Only then may the next worker serve.
+//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! The supervisor process of `dqlite mount` starts, replaces and stops a worker process, which answers the
+//! kernel's FUSE requests. Their messages are JSON, sent over a Unix socket of type `SOCK_SEQPACKET`, which
+//! preserves message boundaries. After an upgrade the two processes are of different releases, so a message
+//! may only ever gain optional fields.
+//!
+//! The socket also tells each process when the other has died, because the socket closes only after the last
+//! thread of a process has exited. The supervisor waits for that before it lets the next worker serve, so two
+//! workers never handle requests at the same time.
 
 use std::ffi::OsString;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -20,76 +27,85 @@ use serde::{Deserialize, Serialize};
 use super::events::spawn;
 use crate::databases::ClusterName;
 
-/// Time in which write transactions may end before another worker takes over.
+/// Time that open write transactions get to finish before another worker takes over.
 pub const HANDOVER_GRACE: Duration = Duration::from_secs(5);
-/// Most descriptors that Linux passes in a message.
+/// Maximum number of descriptors that Linux passes in one message.
 const DESCRIPTORS_MAX: usize = 253;
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// Facts that travel with the descriptors of a mount.
+/// Facts about a mount that are sent along with its descriptors.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Description {
-    /// Version of the records.
+    /// Format version of the records that the worker saves; see `records::VERSION`.
     pub version: u32,
     pub path: OsString,
-    /// Number of the newest mount in the table of mounts.
+    /// Device number (`major:minor`) of the newest mount, as the kernel's mount table shows it.
     pub number: Option<String>,
 }
 
-/// Order of a keeper, or report of a worker.
+/// A command from the supervisor to a worker, or a report from a worker to the supervisor.
 #[derive(Serialize, Deserialize)]
 pub enum Message {
-    /// Order to check the settings and the version of the records, and perhaps that the cluster answers.
+    /// Command: check the settings, and check that records of `version` can be read. With `asks_cluster`,
+    /// also check that the cluster replies.
     Prepare {
         version: u32,
         asks_cluster: bool,
     },
+    /// Report: the checks have passed, and the worker will use this cluster.
     Prepared(ClusterName),
+    /// Report: the worker cannot serve, for this reason.
     Failed(String),
-    /// Order to answer the kernel. It has the descriptors.
+    /// Command: start to answer the kernel. The message carries the descriptors of the mount.
     Serve(Description),
+    /// Report: the worker is answering the kernel.
     Serving,
-    /// Report that somebody else has unmounted, or has aborted the connection to the kernel.
+    /// Report: another process has unmounted the file system, or has aborted the FUSE connection.
     Unmounted,
-    /// Order to drain and exit.
+    /// Command: let the current writers finish, and exit, so that another worker can take over.
     Leave,
-    /// Order to wait for the next keeper. A worker that has nothing to hand over exits instead.
+    /// Command: wait for the next supervisor, after unmounting if `unmounts` is set. A worker that has
+    /// nothing to hand over exits instead.
     Linger {
         unmounts: bool,
     },
+    /// Report: the worker is waiting for the next supervisor.
     Lingering,
-    /// Greeting of a lingering worker to the next keeper. It has the descriptors.
+    /// First message of a waiting worker to the next supervisor. The message carries the descriptors of the
+    /// mount.
     Offer(Description, ClusterName),
-    /// Order to end the mount for good.
+    /// Command: end the mount permanently, which makes all open connections fail.
     End,
 }
 
-/// Message with its descriptors, or `None` when the other process has ended.
+/// A message with its descriptors, or `None` when the other process has exited.
 pub type Received = Option<(Message, Vec<OwnedFd>)>;
 
-/// One end of a socket.
+/// One end of the socket between a supervisor and a worker.
 #[derive(Clone)]
 pub struct Channel(Arc<OwnedFd>);
 
 impl Channel {
-    /// Returns a channel, and its other end for the standard input of a child.
+    /// Creates a channel. Also returns the other end of the socket, to be used as the standard input of a
+    /// child process.
     pub fn pair() -> io::Result<(Channel, OwnedFd)> {
         let (ours, theirs) =
             net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         Ok((Channel(ours.into()), theirs))
     }
 
-    /// Returns the channel to the parent.
+    /// Returns the channel to the parent process, whose socket is this process's standard input.
     pub fn from_standard_input() -> io::Result<Channel> {
         Ok(Channel(io::stdin().as_fd().try_clone_to_owned()?.into()))
     }
 
-    /// Sends a message. The end of the other process shows in what is received.
+    /// Sends a message. Errors are ignored, because the receiving side reports when the other process has
+    /// exited.
     pub fn send(&self, message: &Message) {
         self.send_with(message, &[]);
     }
 
-    /// Sends a message with descriptors.
+    /// Sends a message with file descriptors. Errors are ignored, as in [`Channel::send`].
     pub fn send_with(&self, message: &Message, descriptors: &[BorrowedFd<'_>]) {
         let text = serde_json::to_vec(message).expect("a message is plain data");
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
@@ -100,7 +116,7 @@ impl Channel {
         });
     }
 
-    /// Waits for the bytes and descriptors of a message.
+    /// Waits for a message, and returns its bytes and descriptors. Returns `None` when the socket is closed.
     pub fn receive_bytes(&self) -> Option<(Vec<u8>, Vec<OwnedFd>)> {
         let mut bytes = vec![0; MESSAGE_BYTES_MAX];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
@@ -116,7 +132,8 @@ impl Channel {
         (!bytes.is_empty()).then_some((bytes, descriptors))
     }
 
-    /// Starts a thread that passes on all that is received.
+    /// Starts a thread that passes each received message to `deliver`, and finally `None` when the socket is
+    /// closed.
     pub fn forward(&self, deliver: impl Fn(Received) + Send + 'static) -> Result<(), String> {
         let channel = self.clone();
         spawn("dqlite/channel", move || {

@@ -1,4 +1,10 @@
-//! Threads that turn signals and messages into the events of a main thread.
+//! Provides the thread and signal helpers that both processes of a mount use.
+//!
+//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! The supervisor process and its worker process each run an event loop on the main thread, which reads from
+//! one channel. Background threads wait for signals and messages, and send them to that channel. This module
+//! starts such threads. It also makes a panic on any thread abort the process, so that the other process
+//! notices the failure and keeps the mount alive.
 
 use std::sync::mpsc::Sender;
 use std::thread;
@@ -6,19 +12,21 @@ use std::thread;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR2};
 use signal_hook::iterator::Signals;
 
-/// Turns the signals that stop and reload a mount into events.
+/// Starts a thread that sends `event(signal)` to `sender` for each signal that stops or reloads a mount.
 pub fn watch_signals<E: Send + 'static>(sender: Sender<E>, event: fn(i32) -> E) -> Result<(), String> {
     let signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGUSR2]);
     let mut signals = signals.map_err(|error| format!("cannot wait for signals: {error}"))?;
     spawn("dqlite/signals", move || signals.forever().for_each(|signal| drop(sender.send(event(signal)))))
 }
 
+/// Starts a detached thread with the given name.
 pub fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<(), String> {
     let spawned = thread::Builder::new().name(name.into()).spawn(body);
     spawned.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
 }
 
-/// Ends the process at a panic, so that another one takes over. Unwinding would leave a request unanswered.
+/// Makes a panic abort the process, so that another process takes over. If only the panicking thread ended,
+/// its FUSE request would never get a reply.
 pub fn abort_at_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

@@ -1,8 +1,18 @@
-//! Socket at which a lingering worker offers its descriptors to the next keeper.
+//! Provides the Unix socket through which a restarted `dqlite mount` takes over the open files of its
+//! predecessor.
 //!
-//! They give power over the mount and the directory beneath it. So the socket is a file in a new directory
-//! that only this user can enter. Its name ends at random, so that nobody can take it first. Root of a
-//! container has the same user id, so the other process must also be in this mount namespace.
+//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! When `dqlite mount` stops while applications have databases open, its worker process stays behind with the
+//! descriptors of the FUSE mount. The worker listens on this socket. The next `dqlite mount` for the same
+//! directory finds the socket by a name derived from the mount point, and receives the descriptors.
+//!
+//! The descriptors give full control over the mount and over the directory beneath it, so no other user may
+//! get them:
+//!
+//! * The socket is a file in a new directory that only this user can enter.
+//! * The name of that directory has a random suffix, so nobody can create the directory first.
+//! * Root in a container has the same user id as root outside. So the peer must also be in the same mount
+//!   namespace, unless `/proc` hides the peer's namespace.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -22,17 +32,18 @@ use super::channel::Channel;
 
 const SOCKET_NAME: &str = "socket";
 const PRIVATE_MODE: u32 = 0o700;
-/// Age at which a directory without a listener is left over from a worker that was killed.
+/// Age at which a socket directory without a listener counts as left over from a killed worker, and is
+/// removed.
 const LEFT_OVER_AGE: Duration = Duration::from_secs(60);
 
-/// Socket of a lingering worker. Its directory ends with it.
+/// The listening socket of a worker that waits for the next supervisor. Dropping it removes its directory.
 pub struct Listener {
     socket: OwnedFd,
     _directory: TempDir,
 }
 
 impl Listener {
-    /// Listens for the next keeper of a mount point.
+    /// Creates the socket on which the next supervisor for `mount_point` can connect.
     pub fn bind(mount_point: &Path) -> io::Result<Listener> {
         let prefix = prefix(mount_point)?;
         let mut builder = tempfile::Builder::new();
@@ -46,14 +57,14 @@ impl Listener {
         Ok(Listener { socket, _directory: directory })
     }
 
-    /// Returns the channel to a keeper that has connected. Never waits.
+    /// Returns the channel to a supervisor that has connected, if there is one. Never blocks.
     pub fn accept(&self) -> Option<Channel> {
         let socket = net::accept_with(&self.socket, SocketFlags::CLOEXEC).ok()?;
         is_peer_ours(&socket).unwrap_or(true).then(|| socket.into())
     }
 }
 
-/// Connects to the worker that lingers for a mount point, if there is one.
+/// Connects to the worker that an earlier `dqlite mount` has left for `mount_point`, if there is one.
 pub fn connect(mount_point: &Path) -> io::Result<Option<Channel>> {
     let prefix = prefix(mount_point)?;
     for entry in places().iter().flat_map(fs::read_dir).flatten().flatten() {
@@ -71,20 +82,23 @@ pub fn connect(mount_point: &Path) -> io::Result<Option<Channel>> {
             _ => {}
         }
     }
-    // A worker of 0.1.2 has an abstract socket, whose name anybody in the network namespace can take.
+    // A worker of 0.1.2 listens on an abstract socket. Any process in the network namespace can take such a
+    // name, so here the peer's mount namespace must be visible and the same.
     let name = format!("dqlite-mount/{}", names(mount_point)?.join("/"));
     let socket = connected(&SocketAddrUnix::new_abstract_name(name.as_bytes())?).ok();
     Ok(socket.filter(|socket| is_peer_ours(socket) == Some(true)).map(Channel::from))
 }
 
-/// Returns the directories that may have the socket. No variable chooses them: the next keeper may lack it.
+/// Returns the directories in which the socket's directory may be. They do not depend on environment
+/// variables, because the next supervisor may have another environment.
 fn places() -> [PathBuf; 4] {
     let of_user = format!("/run/user/{}", geteuid().as_raw());
     ["/run", &of_user, "/dev/shm", "/tmp"].map(PathBuf::from)
 }
 
-/// Returns words that stand for a mount point. The path alone would not do: containers may have different
-/// directories with one path.
+/// Returns three strings that identify a mount point: the device and the inode of its parent directory, and a
+/// hash of its path. The path alone is not enough, because it may name different directories in different
+/// containers.
 fn names(mount_point: &Path) -> io::Result<[String; 3]> {
     let parent = mount_point.parent().unwrap_or(mount_point).metadata()?;
     let hash = digest(&SHA256, mount_point.as_os_str().as_bytes());
@@ -96,7 +110,8 @@ fn prefix(mount_point: &Path) -> io::Result<String> {
     Ok(format!("dqlite-mount-{device}-{inode}-{}-", &hash[..16]))
 }
 
-/// Whether the other process has this user and this mount namespace. `None` if `/proc` hides the second.
+/// Returns whether the peer has the same user id and mount namespace as this process. Returns `None` if the
+/// user id matches but `/proc` hides the namespace.
 fn is_peer_ours(socket: &OwnedFd) -> Option<bool> {
     let Some(peer) = socket_peercred(socket).ok().filter(|peer| peer.uid == geteuid()) else {
         return Some(false);

@@ -1,4 +1,16 @@
-//! Descriptors that make up a mount, which keepers and workers pass to each other.
+//! Bundles the file descriptors that keep a mount alive, so that one process can pass them to another.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Its *worker* is the process that answers the kernel's requests.
+//!
+//! Applications keep their open databases when the mount's worker process is replaced, or when `dqlite mount`
+//! is restarted. For that, the new process needs three things: the in-memory file in which workers save the
+//! state of all connections, the directory beneath the mount point, and each FUSE connection with its
+//! unanswered requests.
+//!
+//! There can be several FUSE connections. Stopping `dqlite mount` unmounts the file system, but files that
+//! are open stay on the old FUSE connection. The next `dqlite mount` mounts again, and serves the old
+//! connection along with the new one.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -15,21 +27,24 @@ use crate::fuse::{self, Device, Handler, Request};
 use crate::records::{self, Records};
 use crate::{log, open_files};
 
-/// Most mounts that are served. Each stop leaves one behind, until its last file is closed.
+/// Maximum number of FUSE connections that are served. Each stop that unmounts leaves one behind, until its
+/// last file is closed.
 const DEVICES_MAX: usize = 120;
 
-/// Mount, and those of earlier commands at its path that still have open files.
+/// The descriptors of the current mount, and of earlier mounts at the same path that still have open files.
 pub struct Holdings {
     pub description: Description,
+    /// In-memory file in which workers save their state.
     pub records: OwnedFd,
-    /// Directory that the mount hides.
+    /// The directory that the mount hides.
     pub beneath: OwnedFd,
-    /// Devices, with the newest one last.
+    /// The FUSE connections, with the newest last.
     pub devices: Vec<Arc<Device>>,
 }
 
 impl Holdings {
-    /// Mounts on a prepared directory, and takes over the connections of an earlier command.
+    /// Mounts a new file system on a prepared directory. Keeps the records and the live FUSE connections of
+    /// `earlier`, so that its open files continue to work.
     pub fn mount(
         path: &Path,
         beneath: Prepared,
@@ -51,7 +66,7 @@ impl Holdings {
         Ok(Holdings { description, records, beneath: beneath.directory.into(), devices })
     }
 
-    /// Returns the holdings that another process has sent.
+    /// Rebuilds the holdings from a message of another process.
     pub fn adopt(description: Description, descriptors: Vec<OwnedFd>) -> io::Result<Holdings> {
         let mut descriptors = descriptors.into_iter();
         let mut next_pair = || descriptors.next().zip(descriptors.next());
@@ -61,7 +76,7 @@ impl Holdings {
         Ok(Holdings { description, records, beneath, devices: devices.collect::<io::Result<_>>()? })
     }
 
-    /// Returns the descriptors for [`Holdings::adopt`].
+    /// Returns the descriptors in the order that [`Holdings::adopt`] expects.
     pub fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         let devices = self.devices.iter().flat_map(|device| device.descriptors());
         [self.records.as_fd(), self.beneath.as_fd()].into_iter().chain(devices).collect()
@@ -72,18 +87,20 @@ impl Holdings {
         self.description.path.as_ref()
     }
 
-    /// Returns the line of the newest mount, if the path still leads to it and to no other one.
+    /// Returns the mount table's entry for the newest mount, if that mount is alive and the path still leads
+    /// to it.
     pub fn attached(&self) -> Option<FuseMount> {
         self.listed().filter(|_| self.devices.last().is_some_and(|device| !device.has_ended()))
     }
 
-    /// Returns that line also if the connection has ended. Another mount may then have got its number.
+    /// Returns the entry like [`Holdings::attached`], but also if the FUSE connection has ended. In that case
+    /// the entry may belong to another mount that has reused the device number.
     pub fn listed(&self) -> Option<FuseMount> {
         let mount = mount_table::find(self.path()).ok()??;
         (Some(&mount.number) == self.description.number.as_ref()).then_some(mount)
     }
 
-    /// Unmounts, if it is attached.
+    /// Unmounts the newest mount if it is still attached to the path.
     pub fn unmount(&self) -> Result<(), String> {
         let shown = self.path().display();
         if self.attached().is_some() {
@@ -92,7 +109,8 @@ impl Holdings {
         Ok(())
     }
 
-    /// Gives up the oldest mounts if there are too many. No worker may be serving.
+    /// Closes the oldest FUSE connections if there are more than `DEVICES_MAX`, which makes their open files
+    /// fail. Must not be called while a worker is serving.
     pub fn limit_devices(&mut self) {
         let excess = self.devices.len().saturating_sub(DEVICES_MAX);
         if excess > 0 {
@@ -105,13 +123,13 @@ impl Holdings {
         }
     }
 
-    /// Makes all connections fail for good, and unmounts.
+    /// Makes all SQLite connections fail permanently, and unmounts.
     pub fn end(&self) -> Result<(), String> {
         self.dismiss(&self.devices);
         self.unmount()
     }
 
-    /// Does what [`Holdings::end`] does, when no worker is left.
+    /// Ends the mount like [`Holdings::end`], in the case that no worker is left to answer the kernel.
     pub fn end_unserved(&self) -> Result<(), String> {
         refuse_requests(&self.devices);
         self.end()
@@ -124,7 +142,8 @@ impl Holdings {
     }
 }
 
-/// Fails all requests from now on. A dismissal would otherwise wait for ever behind a page fault.
+/// Starts threads that fail all requests on `devices`. `Holdings::dismiss` writes into the kernel's page
+/// cache, and would otherwise wait forever behind a page fault that nobody answers.
 fn refuse_requests(devices: &[Arc<Device>]) {
     struct Refusal;
 

@@ -1,4 +1,22 @@
-//! Keeper: mounts or takes a mount over, and sees to it that one worker serves. It runs on the main thread.
+//! Implements the supervisor process of `dqlite mount`, which mounts the file system and keeps one worker
+//! process serving it.
+//!
+//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! The worker, a child process, answers the kernel's FUSE requests. The supervisor holds the same
+//! descriptors, so the mount and the applications' open databases survive when the worker exits. The
+//! supervisor runs an event loop on its main thread:
+//!
+//! * At the start, it mounts the file system, or takes over the descriptors from a worker that an earlier
+//!   `dqlite mount` has left behind.
+//! * If the worker crashes, the supervisor starts another worker. If no worker stays up within `--timeout`,
+//!   the mount ends.
+//! * On SIGHUP, it replaces the worker by one from the installed executable, which may be a newer release.
+//! * On SIGTERM, SIGINT or SIGUSR2, it exits, and leaves the worker to wait for the next `dqlite mount` if
+//!   the mount is still in use.
+//!
+//! A replacement has two steps. The new worker is first *prepared*: it starts, and checks its settings. Only
+//! then is the old worker told to exit, and the new worker gets the descriptors once the old worker is gone.
+//! So a failed upgrade leaves the old worker serving, and two workers never serve at once.
 
 use std::collections::VecDeque;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -20,30 +38,31 @@ use crate::file_name::{DIRECTORY_NAME, resolve};
 use crate::settings::{Settings, WORKER_OPTION};
 use crate::{log, records};
 
-/// Time in which a worker must answer, beyond what it may wait for.
+/// Time within which a worker must reply to a command, in addition to any waiting that the command involves.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time in which the worker of a keeper that was just killed begins to linger.
+/// Time that the worker of a just killed supervisor gets to start listening for the next supervisor.
 const PREDECESSOR_WAIT: Duration = Duration::from_secs(2);
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
-/// Age below which a worker that crashes counts as one that has never returned.
+/// Minimum lifetime of a worker that counts as a successful start. If a worker crashes sooner, the timeout
+/// for getting a working worker keeps running.
 const SETTLED_AGE: Duration = Duration::from_secs(2);
-/// Program of this process, also if its file was replaced or removed.
+/// Path of this process's executable, which works even if the file was replaced or removed.
 const RUNNING_PROGRAM: &str = "/proc/self/exe";
 
 enum Event {
     Signal(i32),
-    /// Message or end of the worker with this number.
+    /// A message from the worker with this number, or the exit of that worker.
     Worker(u64, Received),
 }
 
-/// Reason for which a mount has ended.
+/// Reason why the supervisor has stopped serving a mount.
 #[derive(PartialEq)]
 enum Ending {
     Stopped,
     Aborted,
 }
 
-/// Worker of this keeper, or one that an earlier keeper has left.
+/// A worker process: a child of this supervisor, or a worker that an earlier supervisor has left behind.
 struct Worker {
     number: u64,
     channel: Channel,
@@ -52,7 +71,7 @@ struct Worker {
 }
 
 impl Worker {
-    /// Ends a child at once, and waits until it is gone.
+    /// Kills the worker if it is a child of this process, and waits for its exit status.
     fn kill(&mut self) -> Option<ExitStatus> {
         let mut child = self.child.take()?;
         let _ = child.kill();
@@ -62,22 +81,23 @@ impl Worker {
 
 struct Keeper<'a> {
     settings: &'a Settings,
-    /// Tells the service manager a state.
+    /// Reports a state, such as `READY=1`, to the service manager.
     notify: fn(&str),
-    /// Path at which an upgrade installs the next program.
+    /// Path at which an upgrade installs the new executable.
     installed_program: PathBuf,
     sender: Sender<Event>,
     events: Receiver<Event>,
-    /// Events that have come during the wait for another one.
+    /// Events that arrived while the supervisor was waiting for a particular worker.
     deferred: VecDeque<Event>,
     last_number: u64,
-    /// Number of the worker that serves.
+    /// Number of the worker that is serving.
     serving: u64,
-    /// Time since which no worker has lasted.
+    /// Start of the current series of workers that have failed to start or have crashed early.
     failing_since: Option<Instant>,
 }
 
-/// Runs the keeper until it is stopped. `notify` tells the service manager its states.
+/// Runs the supervisor until it is told to stop. `notify` reports states such as `READY=1` to the service
+/// manager.
 pub fn run(settings: &Settings, notify: fn(&str)) -> Result<(), String> {
     abort_at_panic();
     let (sender, events) = mpsc::channel();
@@ -114,7 +134,8 @@ pub fn run(settings: &Settings, notify: fn(&str)) -> Result<(), String> {
     }
 }
 
-/// Returns the path by which the program was started. An upgrade may change a symbolic link in it.
+/// Returns the path by which the `dqlite` command was started. Symbolic links in the path are not resolved,
+/// because an upgrade may change them.
 fn installed_program() -> PathBuf {
     let running = env::current_exe().unwrap_or_else(|_| RUNNING_PROGRAM.into());
     let typed = PathBuf::from(env::args_os().next().unwrap_or_default());
@@ -124,7 +145,8 @@ fn installed_program() -> PathBuf {
 }
 
 impl Keeper<'_> {
-    /// Returns a prepared worker, and a mount that no other worker serves.
+    /// Mounts the file system, or takes over an earlier mount. Returns a prepared worker, and the descriptors
+    /// of a mount that no other worker is serving.
     fn start(&mut self) -> Result<(Worker, Holdings), String> {
         let path = resolve(&self.settings.directory)?;
         let mut predecessor = self.find_predecessor(&path)?;
@@ -160,8 +182,9 @@ impl Keeper<'_> {
         Ok((worker, holdings))
     }
 
-    /// Creates the links, and prepares the first worker. If connections of an earlier mount wait, neither a
-    /// replaced link nor an outage of their cluster fails the start, which would end them.
+    /// Creates the symbolic links of `--link`, and prepares the first worker. `earlier` is the cluster of an
+    /// earlier mount whose connections are waiting. In that case, neither a replaced link nor an outage of
+    /// that cluster fails the start, because a failed start would end these connections.
     fn prepare_first(
         &mut self,
         path: &Path,
@@ -181,7 +204,8 @@ impl Keeper<'_> {
         })
     }
 
-    /// Returns the worker that lingers for a directory, with its offer.
+    /// Looks for a worker that an earlier `dqlite mount` has left for `path`. Returns the worker, the
+    /// descriptors that it has sent, and its cluster.
     fn find_predecessor(&mut self, path: &Path) -> Result<Option<(Worker, Holdings, ClusterName)>, String> {
         let start = Instant::now();
         let channel = loop {
@@ -210,12 +234,13 @@ impl Keeper<'_> {
         }
     }
 
-    /// Starts a worker, and waits until it could serve.
+    /// Starts a worker from `program`, and waits until the worker reports that it is able to serve.
     fn prepare(&mut self, program: &Path, asks_cluster: bool) -> Result<(Worker, ClusterName), String> {
         let failed = |error| format!("cannot start {}: {error}", program.display());
         let (channel, theirs) = Channel::pair().map_err(failed)?;
         let mut words = env::args_os();
-        // In a group of its own, it outlives the signals of a terminal and those for the keeper's group.
+        // In its own process group, the worker gets neither the terminal's signals nor signals sent to the
+        // supervisor's group.
         let child = Command::new(program)
             .arg0(words.next().unwrap_or_default())
             .args(words.next())
@@ -250,7 +275,8 @@ impl Keeper<'_> {
         Ok(Worker { number, channel, child, started_at: Instant::now() })
     }
 
-    /// Waits for a message or the end of a worker. Returns `None` at the timeout, or if `gives_up` says so.
+    /// Waits for the next message or the exit of the worker `from`, and defers all other events. Returns
+    /// `None` after `timeout`, or as soon as `gives_up` returns true.
     fn receive(
         &mut self,
         from: &Worker,
@@ -275,7 +301,8 @@ impl Keeper<'_> {
         self.deferred.iter().any(|event| matches!(event, Event::Signal(signal) if *signal != SIGHUP))
     }
 
-    /// Gives a worker its last order. Returns whether it is gone.
+    /// Sends a worker the command to exit, and waits for that. A child that does not exit in time is killed.
+    /// Returns whether the worker is gone.
     fn dismiss(&mut self, worker: &mut Worker, order: &Message) -> bool {
         worker.channel.send(order);
         loop {
@@ -291,10 +318,11 @@ impl Keeper<'_> {
         worker.channel.send_with(&Message::Serve(holdings.description.clone()), &holdings.descriptors());
     }
 
-    /// Lets the worker serve, and handles events until the command ends.
+    /// Lets the worker serve, and handles events until the supervisor is stopped or the kernel aborts the
+    /// mount.
     fn keep(&mut self, mut worker: Worker, holdings: &Holdings) -> Result<Ending, String> {
         let databases = holdings.path().join(DIRECTORY_NAME);
-        // Lines for the moment at which a worker serves.
+        // Lines to log once a worker reports that it is serving.
         let mut news = vec![format!("ready: the databases of the cluster are in {}", databases.display())];
         loop {
             if self.serving != worker.number {
@@ -335,7 +363,7 @@ impl Keeper<'_> {
         }
     }
 
-    /// Creates the links that are missing, and prepares a worker from the installed program.
+    /// Creates the missing symbolic links of `--link`, and prepares a worker from the installed executable.
     fn prepare_reload(&mut self, path: &Path) -> Result<(Worker, ClusterName), String> {
         for link in &self.settings.links {
             link.create(path, self.settings.rights).unwrap_or_else(|problem| log::say(&problem));
@@ -343,7 +371,7 @@ impl Keeper<'_> {
         self.prepare(&self.installed_program.clone(), true)
     }
 
-    /// Prepares the successor of a worker that has crashed. Fails if none has lasted within the timeout.
+    /// Prepares the successor of a crashed worker. Fails if no worker has stayed up within `--timeout`.
     fn replace(&mut self, mut crashed: Worker) -> Result<Worker, String> {
         let status = crashed.kill().unwrap_or_default();
         log::say(&format!("the worker has ended with {status}"));
@@ -360,7 +388,8 @@ impl Keeper<'_> {
                 }
                 thread::sleep(RETRY_BACKOFF);
             }
-            // The installed program may be what fails, as in the middle of an upgrade.
+            // The installed executable may be the cause, for example in the middle of an upgrade. So later
+            // attempts use the supervisor's own executable.
             let is_first_attempt = self.failing_since.is_none();
             let program =
                 if is_first_attempt { self.installed_program.clone() } else { RUNNING_PROGRAM.into() };
@@ -374,7 +403,7 @@ impl Keeper<'_> {
 
     fn stop(&mut self, mut worker: Worker, holdings: &Holdings, unmounts: bool) -> Result<(), String> {
         (self.notify)("STOPPING=1");
-        // All processes of a container end with its first one.
+        // All processes of a container are killed when its process 1 exits, so no worker could stay behind.
         let is_final = std::process::id() == 1;
         let resident =
             holdings.attached().filter(|_| unmounts && !is_final).as_ref().and_then(mount_point::resident);
@@ -399,7 +428,7 @@ impl Keeper<'_> {
                     holdings.end_unserved()?;
                     break;
                 }
-                // The worker needs no keeper to finish.
+                // The worker can finish the stop without a supervisor.
                 None if self.is_told_to_stop() => return Err("ended by a second signal".into()),
                 None => {
                     worker.kill();

@@ -1,7 +1,14 @@
-//! Directory on which the command mounts: checks before the mount, and the guard beneath it.
+//! Prepares the directory on which `dqlite mount` mounts its file system.
 //!
-//! Many programs create the directory of their database, and root may do that anywhere. So a regular file
-//! with the name of that directory stays beneath the mount. Without the mount, each path of a database fails.
+//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! Before mounting, this module removes dead FUSE mounts that a killed process has left on the directory. It
+//! refuses a directory that another mount is using, or that contains files which the mount would hide.
+//!
+//! It also leaves a *guard file* in the directory. Applications open their databases as `DIR/db/NAME`, where
+//! `DIR` is the mount point. If an application starts while nothing is mounted, it may create the directory
+//! `db` (many applications do, and root may do so anywhere), and then silently use an empty local database.
+//! The guard is a regular file named `db`, which stays hidden beneath the mount. While nothing is mounted,
+//! every path `DIR/db/NAME` therefore fails.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -22,17 +29,18 @@ use crate::log;
 
 const GUARD_TEXT: &str = "While `dqlite mount` runs, this is the directory of the databases. This file keeps \
     programs from creating local ones meanwhile.\n";
-/// Time after which an earlier mount counts as stopped.
+/// Time after which an earlier mount that does not reply counts as suspended rather than dead.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Directory that is ready for a mount, with a lock that keeps a second command out until this one has
-/// mounted. The lock is on the guard, because others may be allowed to open the directory.
+/// A directory that is ready to be mounted on, with a lock that keeps a second `dqlite mount` out until the
+/// first has mounted. The lock is on the guard file and not on the directory, which other users may be able
+/// to open and lock.
 pub struct Prepared {
     pub directory: File,
     _lock: Option<File>,
 }
 
-/// Checks a directory, removes dead mounts from it, and puts the guard into it.
+/// Removes dead mounts from a directory, checks that it is empty and unused, and puts the guard file into it.
 pub fn prepare(path: &Path) -> Result<Prepared, String> {
     clear(path)?;
     let directory = File::open(path).map_err(|error| format!("{}: {error}", path.display()))?;
@@ -44,7 +52,7 @@ pub fn prepare(path: &Path) -> Result<Prepared, String> {
     Ok(Prepared { directory, _lock: guard })
 }
 
-/// Removes the mounts of FUSE whose processes have ended. Fails for any other one.
+/// Unmounts the FUSE mounts on `path` whose processes have exited. Fails if a live FUSE mount is there.
 fn clear(path: &Path) -> Result<(), String> {
     let shown = path.display();
     while let Some(mount) = mount_table::find(path)? {
@@ -64,18 +72,20 @@ fn clear(path: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the error for a directory that another command serves.
+/// Returns the error message for a directory that another `dqlite mount` is serving.
 pub fn in_use(path: &Path) -> String {
     format!("{} is in use by another `dqlite mount`: end that, or choose another directory", path.display())
 }
 
-/// Whether the process of a mount has ended. One that is only stopped never answers.
+/// Returns whether the processes of a FUSE mount have exited. A process that is only suspended never replies,
+/// and counts as alive after `ANSWER_TIMEOUT`.
 pub fn is_dead(path: &Path, mount: &FuseMount) -> bool {
     let Ok(root) = open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) else { return false };
     let owner = mount.owner.filter(|(user, _)| !mount.allows_other && *user != geteuid().as_raw());
     let (sender, receiver) = mpsc::channel();
     let asking = thread::Builder::new().spawn(move || {
-        // The kernel tells only the user of a mount. Root can become that, on this thread alone.
+        // Without `allow_other`, the kernel reveals the state of a mount only to the user who has mounted it.
+        // Root can switch to that user, on this thread alone.
         if let Some((user, group)) = owner.map(|(user, group)| (Uid::from_raw(user), Gid::from_raw(group))) {
             let _ =
                 set_thread_res_gid(group, group, group).and_then(|()| set_thread_res_uid(user, user, user));
@@ -86,7 +96,8 @@ pub fn is_dead(path: &Path, mount: &FuseMount) -> bool {
     matches!(answer, Some(Some(Errno::NOTCONN | Errno::CONNABORTED)))
 }
 
-/// Returns a process whose working directory is in a mount. It would not find its way into another one.
+/// Returns the id of a process whose working directory is in `mount`. After an unmount, that process would
+/// stay in the old mount and never reach the next one.
 pub fn resident(mount: &FuseMount) -> Option<u32> {
     fs::read_dir("/proc").ok()?.flatten().find_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
@@ -96,16 +107,19 @@ pub fn resident(mount: &FuseMount) -> Option<u32> {
     })
 }
 
-/// Returns the open guard, unless the directory is read-only.
+/// Checks that the directory has no other content, and creates the guard file. Returns the open file, or
+/// `None` if the directory is read-only.
 fn place_guard(directory: &Path) -> Result<Option<File>, String> {
     let shown = directory.display();
     let guard = directory.join(DIRECTORY_NAME);
-    // This removes only an empty directory, as a program or a container leaves that was started too early.
+    // An application or container that was started too early may have left an empty directory `db`. This call
+    // removes nothing else.
     let _ = fs::remove_dir(&guard);
-    // A crash may have left the guard empty.
+    // A crash may have left the guard file empty or incomplete.
     let is_guard = |path: &Path| {
         let is_small = |found: fs::Metadata| found.is_file() && found.len() <= GUARD_TEXT.len() as u64;
-        // The guard of another user cannot be read, but has the whole text.
+        // Another user's guard file cannot be read, so it is recognized by having the length of the whole
+        // text.
         let has_text = |found: fs::Metadata| match fs::read(path) {
             Ok(text) => GUARD_TEXT.as_bytes().starts_with(&text),
             Err(_) => found.len() == GUARD_TEXT.len() as u64,
@@ -122,7 +136,8 @@ fn place_guard(directory: &Path) -> Result<Option<File>, String> {
             entry.path().display()
         ));
     }
-    // Whoever has opened a guard that others can read could hold its lock.
+    // If other users can read the guard file, one of them could have opened it and hold its lock. So such a
+    // file is replaced.
     let is_private = |found: fs::Metadata| found.uid() == geteuid().as_raw() && found.mode() & 0o077 == 0;
     if has_guard && !guard.metadata().is_ok_and(is_private) && fs::remove_file(&guard).is_err() {
         return Ok(None);
@@ -130,7 +145,7 @@ fn place_guard(directory: &Path) -> Result<Option<File>, String> {
     let opened = File::options().write(true).create(true).truncate(false).mode(0o600).open(&guard);
     match opened.and_then(|file| file.write_all_at(GUARD_TEXT.as_bytes(), 0).map(|()| file)) {
         Ok(file) => Ok(Some(file)),
-        // No program can create a database there either.
+        // No application can create a database on a read-only file system either.
         Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => Ok(None),
         Err(error) => Err(format!("cannot write into {shown}: {error}. Mount as its owner")),
     }

@@ -1,4 +1,10 @@
-//! Mounts of the kernel: looking one up, mounting and unmounting, as root or through `fusermount3`.
+//! Mounts and unmounts the FUSE file system of `dqlite mount`, and looks up existing mounts in
+//! `/proc/self/mountinfo`.
+//!
+//! That file system shows a cluster's databases as SQLite files, and an ordinary user must be able to mount
+//! it. But the `mount` and `umount` system calls need privileges. This module tries them first, and falls
+//! back to libfuse's setuid helper `fusermount3`. Lookups read only the kernel's mount table, and so do not
+//! block on a mount whose process is suspended or dead.
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -15,21 +21,21 @@ use rustix::process::{getegid, geteuid};
 use super::channel::Channel;
 
 pub const DEVICE: &str = "/dev/fuse";
-/// Source that the table shows for our mounts.
+/// Source and subtype that the mount table shows for our mounts.
 pub const SOURCE: &str = "dqlite";
 const TABLE: &str = "/proc/self/mountinfo";
 
-/// Line of the table for a mount of FUSE.
+/// The mount table's entry for a FUSE mount.
 pub struct FuseMount {
-    /// Major and minor number, which no other file system gets while this one lives.
+    /// Device number as `major:minor`. No other file system gets this number while this file system exists.
     pub number: String,
     pub source: String,
     pub allows_other: bool,
-    /// User and group who have mounted.
+    /// Ids of the user and group that have mounted the file system.
     pub owner: Option<(u32, u32)>,
 }
 
-/// Returns the uppermost mount on a path, if that is one of FUSE.
+/// Returns the topmost mount on `path`, if that is a FUSE mount.
 pub fn find(path: &Path) -> Result<Option<FuseMount>, String> {
     let table = fs::read(TABLE).map_err(|error| format!("{TABLE}: {error}"))?;
     let escape = |&byte: &u8| match byte {
@@ -54,7 +60,7 @@ pub fn find(path: &Path) -> Result<Option<FuseMount>, String> {
     })
 }
 
-/// Returns the paths of all our mounts, also of dead ones.
+/// Returns the mount points of all file systems of `dqlite mount`, including dead ones.
 pub fn mount_points() -> Vec<PathBuf> {
     let table = fs::read(TABLE).unwrap_or_default();
     let kind = format!(" - fuse.{SOURCE} ");
@@ -65,7 +71,8 @@ pub fn mount_points() -> Vec<PathBuf> {
     places.map(|place| b" \t\n\\".iter().copied().fold(place.into(), unescape).into()).collect()
 }
 
-/// Mounts, and returns the open device. Calls of programs wait until somebody reads it.
+/// Mounts a FUSE file system on `path`, and returns its open `/dev/fuse`. Calls of applications block until a
+/// process reads from that descriptor.
 pub fn attach(path: &Path, allows_other: bool) -> Result<OwnedFd, String> {
     let options = if allows_other { "default_permissions,allow_other" } else { "default_permissions" };
     let attached = match attach_directly(path, options) {
@@ -103,7 +110,7 @@ fn attach_as_user(path: &Path, options: &str) -> io::Result<OwnedFd> {
     device.ok_or_else(|| io::Error::other("fusermount3 has passed no descriptor"))
 }
 
-/// Unmounts. Files that are open go on working while somebody reads the device.
+/// Unmounts lazily. Files that are already open keep working as long as a process serves the FUSE connection.
 pub fn detach(path: &Path) -> io::Result<()> {
     match rustix::mount::unmount(path, UnmountFlags::DETACH) {
         Err(Errno::PERM) => fusermount(&["-u", "-z"], path, None),
@@ -111,7 +118,8 @@ pub fn detach(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Runs the program of libfuse 3 or 2 that mounts for ordinary users. It sends the device to the socket.
+/// Runs libfuse's helper for ordinary users: `fusermount3`, or `fusermount` from libfuse 2. After mounting,
+/// the helper sends the descriptor of `/dev/fuse` to `socket`.
 fn fusermount(options: &[&str], path: &Path, socket: Option<OwnedFd>) -> io::Result<()> {
     let run = |program: &std::ffi::OsStr| {
         let input = socket.as_ref().map(OwnedFd::try_clone).transpose()?.map_or(Stdio::null(), Stdio::from);

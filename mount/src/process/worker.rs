@@ -1,7 +1,20 @@
-//! Worker: serves the mount, and follows the orders of its keeper. This part runs on the main thread.
+//! Implements the main thread of the worker, the process of `dqlite mount` that answers the kernel's FUSE
+//! requests.
 //!
-//! Signals are the keeper's business, because `pkill` and service managers send them to both processes. Only
-//! a worker that has lingered for a while takes one as the order to end the mount.
+//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! The worker is a child of a supervisor process, which replaces the worker after a crash or for an upgrade.
+//! The worker receives the mount's descriptors from the supervisor, restores the connections that earlier
+//! workers have saved, and starts the threads that handle requests. The main thread then executes the
+//! supervisor's commands.
+//!
+//! If the supervisor stops or dies while the mount is in use, the worker *lingers*: it holds back new
+//! transactions, and waits to pass the descriptors to the next `dqlite mount`. Applications so keep their
+//! open databases across a restart. If no successor arrives within `--timeout`, the worker makes all
+//! connections fail, and exits.
+//!
+//! The worker normally ignores signals, because `pkill` and service managers send them to both processes, and
+//! the supervisor decides what they mean. Only a worker that has lingered for two seconds takes SIGTERM or
+//! SIGINT as the command to end the mount.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -26,16 +39,18 @@ use crate::open_database::OpenDatabase;
 use crate::settings::{Catalog, Settings};
 use crate::{fuse, log, records};
 
-/// Time in which write transactions may end before the keeper does, which in a container ends the worker too.
+/// Time that open write transactions get to finish before the supervisor exits. In a container, that exit
+/// kills the worker too.
 const STOP_GRACE: Duration = Duration::from_secs(1);
-/// Time between the looks at the write locks.
+/// Interval at which the worker checks for lost write locks.
 const RENEWAL_PERIOD: Duration = Duration::from_millis(100);
-/// Time between the checks of the symbolic links.
+/// Interval at which the worker checks the symbolic links of `--link`.
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
 const LINGER_POLL_PERIOD: Duration = Duration::from_millis(10);
-/// Time in which the answer to the last commit reaches its program.
+/// Time that the reply to the last commit gets to reach its application before the worker exits.
 const LAST_ANSWER_WAIT: Duration = Duration::from_millis(100);
-/// Time after the keeper's signal in which another one counts as the same.
+/// Time after the start of lingering during which a signal counts as a copy of the signal that stopped the
+/// supervisor.
 const SIGNAL_ECHO: Duration = Duration::from_secs(2);
 
 enum Event {
@@ -49,12 +64,13 @@ struct Worker {
     holdings: Holdings,
     timeout: Duration,
     keeper: Option<Channel>,
-    /// Socket for the next keeper, and the time since which the worker waits there.
+    /// While the worker lingers: the socket for the next supervisor, and the time at which lingering began.
     lingering: Option<(Listener, Instant)>,
     sender: Sender<Event>,
 }
 
-/// Runs a worker with what `setup` returns. Returns only if it cannot begin to serve.
+/// Runs the worker process with the settings that `setup` returns. Returns only if the worker cannot start to
+/// serve.
 pub fn run(setup: impl FnOnce() -> Result<(Settings, Box<dyn Catalog>), String>) {
     abort_at_panic();
     if let Ok(keeper) = Channel::from_standard_input() {
@@ -95,7 +111,7 @@ fn start(settings: &Settings, catalog: Box<dyn Catalog>, keeper: &Channel) -> Re
     let file_system = FileSystem::resume(settings, holdings.path(), databases, &records, beneath);
     let file_system = Arc::new(file_system.map_err(failed)?);
     records.own();
-    // Dropping it after a failure would erase the records that the next worker needs.
+    // Dropping the file system after a failure would erase the records that the next worker needs.
     std::mem::forget(file_system.clone());
     file_system.directory.close_files_beside(&holdings.devices);
     let watched = file_system.clone();
@@ -111,11 +127,13 @@ fn start(settings: &Settings, catalog: Box<dyn Catalog>, keeper: &Channel) -> Re
         .run(&events)
 }
 
-/// Takes the write locks again that connections have lost, with a worker or a leader.
+/// Periodically takes the write locks again that connections have lost because the worker or the leader has
+/// changed. Never returns.
 fn renew_locks(file_system: &FileSystem) {
     loop {
         let writers = file_system.directory.writers();
-        // A renewal may wait for its silent leader, while that of another database is due.
+        // Each renewal gets a thread of its own, because one may wait for a silent leader while another
+        // database's renewal is due.
         thread::scope(|scope| {
             for open in writers.iter().skip(1) {
                 let renewing = thread::Builder::new().spawn_scoped(scope, || open.renew_lock());
@@ -166,7 +184,9 @@ impl Worker {
         }
     }
 
-    /// Waits for a moment without write transactions. The servers keep the lock of a sole user anyway.
+    /// Holds back new writers, and waits up to `grace` for the open write transactions to finish. A
+    /// connection in exclusive locking mode counts only while it commits, because the servers reserve its
+    /// write lock for it anyway.
     fn drain(&self, grace: Duration) {
         let is_writing = |open: &Arc<OpenDatabase>| !open.is_exclusive() || open.is_committing();
         self.file_system.gate.drain(grace, || self.file_system.directory.writers().iter().any(is_writing));
@@ -185,7 +205,7 @@ impl Worker {
         self.linger();
         self.drain(STOP_GRACE);
         if unmounts {
-            // The keeper tries again, and reports a failure.
+            // If this fails, the supervisor tries again and reports the failure.
             let _ = self.holdings.unmount();
         }
         self.end_if_unused();
@@ -195,7 +215,8 @@ impl Worker {
     fn lose_keeper(&mut self) {
         self.keeper = None;
         self.linger();
-        // A script that reads the output of the command waits until the pipe is closed.
+        // A script that captures the output of `dqlite mount` waits until the pipe is closed, so close our
+        // end.
         let is_pipe = |mode| FileType::from_raw_mode(mode) == FileType::Fifo;
         if fstat(io::stderr()).is_ok_and(|status| is_pipe(status.st_mode))
             && let Ok(null) = File::options().write(true).open("/dev/null")
@@ -220,7 +241,7 @@ impl Worker {
         }
     }
 
-    /// Whether the worker has lingered for so long, and no keeper is about to take over.
+    /// Returns whether the worker has lingered for at least `time`, and no supervisor is about to take over.
     fn has_lingered(&self, time: Duration) -> bool {
         self.keeper.is_none() && self.lingering.as_ref().is_some_and(|(_, since)| since.elapsed() >= time)
     }
@@ -247,7 +268,8 @@ impl Worker {
         }
     }
 
-    /// Ends the mount for good. The process stays until programs know the outcomes of their commits.
+    /// Ends the mount permanently, and exits. Commits that are in progress finish first, so that applications
+    /// learn their outcomes.
     fn end(&mut self) -> ! {
         self.file_system.gate.set(Position::Ended);
         if let Err(problem) = self.holdings.end() {
@@ -260,7 +282,8 @@ impl Worker {
             thread::sleep(LINGER_POLL_PERIOD);
         }
         thread::sleep(LAST_ANSWER_WAIT);
-        // These commits have overwritten the first dismissal.
+        // When SQLite finished those commits, it overwrote the WAL-index headers that the first `end` had
+        // stored.
         let _ = self.holdings.end();
         exit()
     }

@@ -1,12 +1,24 @@
-//! Cells of the file of records.
+//! Stores small JSON records in an in-memory file, so that each record stays intact if the writing process is
+//! killed.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Its *worker* is the process that answers the kernel's requests.
+//!
+//! The mount's worker process saves its state in this file, and its successor reads the state after a crash
+//! or an upgrade. The file is an array of *cells* of a fixed size, each with one record. A record lives as
+//! long as its [`Cell`] value.
 //!
 //! ```text
 //! cell:   head (4096 bytes)   area 1   area 2
 //! head:   kind (1 byte; 0 if unused)   area (1 byte; 0 for the head itself)   the record as JSON   0
 //! ```
 //!
-//! A head changes by one write within a page of memory, which no signal cuts short. A longer record first
-//! goes into the area that is not in use. A cell with a short record may have data in both areas instead.
+//! A short record is stored in the head. The head is replaced by a single write within one memory page, which
+//! no signal can cut short. A record that does not fit is first written to the area (32 KiB) that is not in
+//! use, and the head is then switched to that area. Either way, the successor finds the old record or the new
+//! record, never a mixture.
+//!
+//! A cell whose record is short may instead use both areas for raw data, such as WAL frames.
 
 use std::fs::File;
 use std::io;
@@ -29,7 +41,7 @@ const CELL_BYTES: u64 = (HEAD_BYTES + DATA_BYTES) as u64;
 const UNUSED: u8 = 0;
 const WRITE_SUCCEEDS: &str = "only a lack of memory fails this write, which ends a process anyway";
 
-/// Subject of a record.
+/// Says what the record in a cell describes. The number is the first byte of the cell.
 #[derive(Clone, Copy)]
 pub enum Kind {
     Cluster = 1,
@@ -42,7 +54,7 @@ pub enum Kind {
     Announcement = 8,
 }
 
-/// File of the records.
+/// The file of records, with the bookkeeping of its free cells.
 pub struct Records {
     file: File,
     space: Mutex<Space>,
@@ -53,13 +65,13 @@ struct Space {
     is_owned: bool,
     cells: u64,
     unused: Vec<u64>,
-    /// Cells that were dropped before the file was owned.
+    /// Cells that were dropped before [`Records::own`] was called, and that are not erased yet.
     abandoned: Vec<u64>,
-    /// Numbers, kinds and records of the cells of earlier workers that nobody has taken yet.
+    /// Number, kind and JSON text of each cell of earlier workers that has not been taken over yet.
     inherited: Vec<(u64, u8, Vec<u8>)>,
 }
 
-/// Place of one record, which ends when this is dropped.
+/// Storage for one record. Dropping the cell erases the record, once [`Records::own`] has been called.
 pub struct Cell {
     records: Arc<Records>,
     kind: Kind,
@@ -67,7 +79,8 @@ pub struct Cell {
 }
 
 impl Records {
-    /// Reads the file. Only the one process that serves the mount may write afterwards.
+    /// Reads all records in the file. Only the one process that serves the mount may write to the file
+    /// afterwards.
     pub fn open(file: &OwnedFd) -> io::Result<Arc<Records>> {
         let file = File::from(file.try_clone()?);
         let mut space = Space { cells: file.metadata()?.len().div_ceil(CELL_BYTES), ..Space::default() };
@@ -85,14 +98,14 @@ impl Records {
         Ok(Arc::new(Records { file, space: Mutex::new(space) }))
     }
 
-    /// Returns the inherited records of a kind, and leaves them in the file.
+    /// Returns the records of one kind that earlier workers have left, without taking over their cells.
     pub fn peek<T: DeserializeOwned>(&self, kind: Kind) -> io::Result<Vec<T>> {
         let space = self.space.lock();
         let cells = space.inherited.iter().filter(|(_, found, _)| *found == kind as u8);
         cells.map(|(.., text)| Ok(serde_json::from_slice(text)?)).collect()
     }
 
-    /// Takes over the inherited records of a kind.
+    /// Takes over the records of one kind that earlier workers have left, and returns each with its cell.
     pub fn take<T: DeserializeOwned>(self: &Arc<Self>, kind: Kind) -> io::Result<Vec<(T, Cell)>> {
         let values = self.peek(kind)?;
         let mut space = self.space.lock();
@@ -101,12 +114,15 @@ impl Records {
         Ok(values.into_iter().zip(cells).collect())
     }
 
-    /// Takes over the only record of a kind, or begins it.
+    /// Takes over the record of a kind that has at most one. If there is none, returns the default value and
+    /// a new cell.
     pub fn take_single<T: DeserializeOwned + Default>(self: &Arc<Self>, kind: Kind) -> io::Result<(T, Cell)> {
         Ok(self.take(kind)?.pop().unwrap_or_else(|| (T::default(), self.cell(kind))))
     }
 
-    /// Lets cells erase their records when they are dropped. A worker that fails earlier leaves them all.
+    /// Makes dropped cells erase their records, including the cells that were dropped earlier. A worker calls
+    /// this once it has restored its state. A worker that fails before then leaves all records for its
+    /// successor.
     pub fn own(self: &Arc<Self>) {
         self.space.lock().is_owned = true;
         let abandoned = std::mem::take(&mut self.space.lock().abandoned);
@@ -115,7 +131,7 @@ impl Records {
             .for_each(|number| drop(Cell { records: self.clone(), kind: Kind::Piece, number }));
     }
 
-    /// Returns an empty cell.
+    /// Allocates a cell. The file has no record in the cell until [`Cell::store`] is called.
     pub fn cell(self: &Arc<Self>, kind: Kind) -> Cell {
         let mut space = self.space.lock();
         let number = space.unused.pop().unwrap_or(space.cells);
@@ -123,7 +139,8 @@ impl Records {
         Cell { records: self.clone(), kind, number }
     }
 
-    /// Returns a cell with a short record, whose data is zeros.
+    /// Allocates a cell for raw data, which starts as zeros. `record` identifies the data, and must fit into
+    /// the head.
     pub(super) fn data_cell(self: &Arc<Self>, kind: Kind, record: &impl Serialize) -> Cell {
         let cell = self.cell(kind);
         cell.free_data();
@@ -133,7 +150,7 @@ impl Records {
 }
 
 impl Cell {
-    /// Replaces the record.
+    /// Replaces the cell's record atomically.
     pub fn store(&self, record: &impl Serialize) {
         let mut head = Vec::with_capacity(HEAD_BYTES / 4);
         head.extend([self.kind as u8, 0]);
@@ -150,7 +167,8 @@ impl Cell {
         self.records.file.write_all_at(bytes, self.data_offset(start)).expect(WRITE_SUCCEEDS);
     }
 
-    /// Reads into a buffer of zeros, because the file may end earlier.
+    /// Reads raw data into `buffer`. The buffer must be zeroed, because the file may end before the data
+    /// does.
     pub(super) fn read_data(&self, start: usize, buffer: &mut [u8]) {
         self.records.file.read_at(buffer, self.data_offset(start)).expect("a file in memory can be read");
     }
@@ -177,7 +195,7 @@ impl Cell {
     }
 }
 
-/// Returns kind and area of a cell.
+/// Returns the first two bytes of a cell: its kind, and the area that holds its record.
 fn read_head(file: &File, number: u64) -> io::Result<[u8; 2]> {
     let mut head = [UNUSED, 0];
     file.read_at(&mut head, number * CELL_BYTES).map(|_| head)

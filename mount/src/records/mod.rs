@@ -1,7 +1,16 @@
-//! Records from which the next worker continues, in a file in memory that the keeper holds too. A worker
-//! writes a record before it answers the request that has changed it.
+//! Stores the state of the mount in shared memory, so that a new worker process can continue where a crashed
+//! worker has stopped.
 //!
-//! The file consists of `cells`. One has a record that seldom changes, or a piece of a `transaction`.
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! The worker answers the kernel's FUSE requests. The worker keeps *records* of everything that its successor
+//! would need, such as open files, locks and uncommitted WAL frames. The records are in an in-memory file (a
+//! memfd) that the worker's parent process also holds, so they outlive the worker. A worker writes a record
+//! before it replies to the request that has changed the record. An application therefore never sees an
+//! effect that the next worker does not know.
+//!
+//! `cells` divides the file into cells of a fixed size, each with one record that seldom changes.
+//! `transaction` builds faster and larger storage on top of cells, for the data that every transaction
+//! changes.
 
 mod cells;
 mod transaction;
@@ -9,6 +18,7 @@ mod transaction;
 pub use cells::{Cell, Kind, Records};
 pub use transaction::{Inherited, MappedRecord, Stream, StreamName};
 
-/// Version of all that one worker leaves to the next: the records, the inboxes and the numbers of inodes. A
-/// worker refuses to take over from a later version. Version 1 is that of `migration`.
+/// Version of everything that one worker leaves to the next: the records, the buffers of unanswered FUSE
+/// requests, and the inode numbering. A worker refuses to take over from a later version. Version 1 is the
+/// format of release 0.1.2, which the module `migration` reads.
 pub const VERSION: u32 = 2;

@@ -1,9 +1,24 @@
-//! Places for what each transaction changes: a record that is stored without a system call, and streams of
-//! any length. Both are in the areas of cells whose heads name the connection.
+//! Provides crash-safe storage in shared memory for the data that every SQLite transaction on the mount
+//! changes.
+//!
+//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
+//! Its *worker* is the process that answers the kernel's requests.
+//!
+//! The mount's worker process saves each connection's state after every call, so that a successor can
+//! continue open transactions after a crash. The JSON records of the module `cells` would be too slow for
+//! that, and too small for WAL frames. This module adds two kinds of storage. Both use the raw data areas of
+//! cells (fixed-size slots of an in-memory file), whose heads name the connection.
+//!
+//! A [`MappedRecord`] is a small value in mapped memory, which is stored without a system call:
 //!
 //! ```text
 //! mapped record:   copy in use (1 byte: 1 or 2)   copy 1   copy 2
 //! ```
+//!
+//! A new value is written to the copy that is not in use, and then the first byte is switched. So the
+//! successor finds a complete value, at whichever moment the worker was killed.
+//!
+//! A [`Stream`] is a byte array of any length, which is spread over as many cells as it needs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +33,8 @@ use super::cells::{Cell, DATA_BYTES, Kind, Records};
 
 const COPY_BYTES: usize = 512;
 
-/// Content of a stream.
+/// Says which data of a connection a stream holds: WAL frames, the page numbers of committed frames, or the
+/// WAL-index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum StreamName {
     Frames,
@@ -26,10 +42,11 @@ pub enum StreamName {
     Index,
 }
 
-/// Serial of the connection, stream and position of a piece.
+/// Identifies one cell (a piece) of a stream: the connection's serial number, the stream, and the piece's
+/// position in the stream.
 type PieceName = (u64, StreamName, usize);
 
-/// Places of earlier workers that no connection has taken yet.
+/// The mapped records and streams of earlier workers that no connection has taken over yet.
 pub struct Inherited {
     records: Arc<Records>,
     mapped: BTreeMap<u64, Cell>,
@@ -37,12 +54,12 @@ pub struct Inherited {
 }
 
 impl Inherited {
-    /// Returns none, for a new connection.
+    /// Returns an empty set, from which a new connection gets fresh storage.
     pub fn none(records: &Arc<Records>) -> Inherited {
         Inherited { records: records.clone(), mapped: BTreeMap::new(), pieces: BTreeMap::new() }
     }
 
-    /// Takes over all.
+    /// Takes over all mapped records and streams that earlier workers have left in `records`.
     pub fn take(records: &Arc<Records>) -> io::Result<Inherited> {
         let mapped = records.take(Kind::Mapped)?.into_iter().collect();
         Ok(Inherited {
@@ -52,7 +69,7 @@ impl Inherited {
         })
     }
 
-    /// Takes the record of a connection, or begins it.
+    /// Takes over the mapped record of the connection `serial`, or creates one with the default value.
     pub fn mapped_record<T: DeserializeOwned + Default>(
         &mut self,
         serial: u64,
@@ -67,7 +84,7 @@ impl Inherited {
         Ok(MappedRecord { value, memory, _cell: cell })
     }
 
-    /// Takes a stream of a connection, or begins it.
+    /// Takes over a stream of the connection `serial`, or creates an empty stream.
     pub fn stream(&mut self, serial: u64, name: StreamName) -> Stream {
         let pieces = (0..).map_while(|position| self.pieces.remove(&(serial, name, position))).collect();
         Stream { records: self.records.clone(), serial, name, pieces }
@@ -79,7 +96,7 @@ fn place_of(copy: u8) -> Range<usize> {
     start..start + COPY_BYTES
 }
 
-/// Small record that changes often. It is whole at whichever moment the process is killed.
+/// A small value that changes often. The saved copy is complete at whichever moment the process is killed.
 pub struct MappedRecord<T> {
     value: T,
     memory: MmapMut,
@@ -97,13 +114,13 @@ impl<T: Serialize + PartialEq> MappedRecord<T> {
         }
         let copy = self.memory[0] % 2 + 1;
         postcard::to_slice(&value, &mut self.memory[place_of(copy)]).expect("a record has no lists");
-        // The compiler must have written the copy before it is put to use.
+        // `black_box` keeps the compiler from moving this switch before the writes to the copy.
         std::hint::black_box(&mut self.memory[..])[0] = copy;
         self.value = value;
     }
 }
 
-/// Bytes that are 0 until they are written.
+/// A growable byte array in shared memory. Bytes that were never written are 0.
 pub struct Stream {
     records: Arc<Records>,
     serial: u64,
@@ -122,7 +139,7 @@ impl Stream {
         }
     }
 
-    /// Reads into a buffer of zeros.
+    /// Reads from `offset` into `buffer`, which must be zeroed.
     pub fn read(&self, offset: u64, buffer: &mut [u8]) {
         for (position, start, part) in parts(offset, buffer.len()) {
             if let Some(piece) = self.pieces.get(position) {
@@ -131,7 +148,7 @@ impl Stream {
         }
     }
 
-    /// Frees all but the first piece, from the end.
+    /// Frees all pieces but the first. The last piece goes first, so that a crash leaves no gap.
     pub fn shrink(&mut self) {
         while self.pieces.len() > 1 {
             self.pieces.pop();
@@ -139,7 +156,8 @@ impl Stream {
     }
 }
 
-/// Splits bytes of a stream. Returns for each part its piece, its start in there, and its place in the bytes.
+/// Splits a byte range of a stream at the boundaries of its pieces. Yields for each part the position of its
+/// piece, its offset in that piece, and its range within the `length` bytes.
 fn parts(offset: u64, length: usize) -> impl Iterator<Item = (usize, usize, Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
