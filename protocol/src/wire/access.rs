@@ -1,24 +1,29 @@
-//! Rights of a client to all databases. [`super::rights`] has the general form. Without certificates every
-//! client has all rights, as in C.
+//! Defines [`Access`], the four levels of access that a TLS client can have to all databases of a cluster.
+//!
+//! This is the simple form of access rights in the public API. [`super::rights`] has the general form, which
+//! can limit a right to some databases. Without TLS, every client has all rights, as in C dqlite (Canonical's
+//! original implementation).
 
-/// Rights of a client, which are bound to a name in its certificate.
+/// A level of access to all databases, which a node grants to a DNS name in a client's certificate. Each
+/// level includes the levels before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
-    /// Copy databases with DUMP and CHANGES, and see the servers of the cluster.
+    /// The client may copy databases, as a backup does, and may list the servers of the cluster.
     Dump = 0,
-    /// Also read databases with SQL.
+    /// The client may also read databases with SQL.
     ReadOnly = 1,
-    /// Also write to databases.
+    /// The client may also write to databases with SQL.
     ReadWrite = 2,
-    /// Everything: also change the cluster, and be one of its servers.
+    /// The client may do everything, including changing the cluster's membership and acting as one of its
+    /// servers.
     Admin = 3,
 }
 
 impl Access {
-    /// All rights, from the least to the greatest.
+    /// All levels, from the lowest to the highest.
     pub const ALL: [Access; 4] = [Access::Dump, Access::ReadOnly, Access::ReadWrite, Access::Admin];
 
-    /// Returns the name for users: admin, read-write, read-only or dump.
+    /// Returns the name that users write: `dump`, `read-only`, `read-write` or `admin`.
     pub fn name(self) -> &'static str {
         match self {
             Access::Dump => "dump",
@@ -28,7 +33,7 @@ impl Access {
         }
     }
 
-    /// Returns the rights with this name, or `None` if it is unknown.
+    /// Returns the level with this name, or `None` if the name is unknown.
     pub fn from_name(name: &str) -> Option<Access> {
         Access::ALL.into_iter().find(|access| access.name() == name)
     }

@@ -1,5 +1,12 @@
-//! EXEC_SQL with a list of statements, each with its own parameters and results. It may be sent only if
-//! [`Options::runs_batches`](super::options::Options::runs_batches) is in force.
+//! Encodes and decodes batches: requests with a list of SQL statements, each with its own parameters and
+//! results.
+//!
+//! With one request for each statement, a transaction holds the database's write lock during several round
+//! trips. With BEGIN and COMMIT in a batch, the whole transaction takes one round trip.
+//!
+//! A batch is EXEC_SQL, the ordinary request for executing SQL text, with the value 128 in the frame header's
+//! `schema` field. A client may send one only if the server has confirmed
+//! [`Options::runs_batches`](super::options::Options::runs_batches).
 //!
 //! ```text
 //! request 8, schema 128   u64 database, u64 n, n x { u64 changes, text sql, blob parameters of schema 1 }
@@ -7,9 +14,10 @@
 //! 171 FAILED_AT           u64 position of a statement, from 0
 //! ```
 //!
-//! `changes` is the number of rows that the statement must change, or 2^64-1 for any. The first failure ends
-//! the request, and rolls back a transaction that has begun in it. FAILED_AT precedes the FAILURE of a
-//! statement. So with BEGIN and COMMIT in the list, a whole transaction takes one round trip.
+//! `changes` is the number of rows that the statement must change, or 2^64-1 for any number. If all
+//! statements succeed, the response is RESULTS. The first failure ends the request, and rolls back a
+//! transaction that began in the batch. The server then sends FAILED_AT, which identifies the statement,
+//! followed by the usual FAILURE response.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -20,23 +28,24 @@ use super::rows::Rows;
 use super::tuple::{self, Params, Schema, Value};
 use crate::codec::{Reader, Truncated, Writer};
 
-/// Schema of EXEC_SQL that makes it a batch. C dqlite counts its own up from 0.
+/// Value of the header field `schema` that turns EXEC_SQL into a batch. C dqlite numbers its own schemas
+/// upwards from 0, so a clash is unlikely.
 pub const BATCH_SCHEMA: u8 = 128;
 const ANY_CHANGES: u64 = u64::MAX;
 
-/// Statement of a batch.
+/// One statement of a batch.
 #[derive(Debug, Clone)]
 pub struct BatchStatement {
     /// SQL text of one statement.
     pub sql: Bytes,
-    /// Values of its parameters.
+    /// Values of the statement's parameters.
     pub params: Params,
-    /// Number of rows that it must change.
+    /// Number of rows that the statement must change, or `None` for any number.
     pub expected_changes: Option<u64>,
 }
 
-/// Body of the request, which yields its statements. They are decoded one at a time, because a list of them
-/// would need several times the memory of the request.
+/// The body of a batch request, as an iterator over its statements. The statements are decoded one at a time,
+/// because a list of them would need several times the memory of the request.
 #[derive(Debug, Clone)]
 pub struct Batch {
     /// Database id.
@@ -46,7 +55,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Returns a batch of these statements for the first database.
+    /// Builds a batch of these statements for the database with id 0.
     pub fn of(statements: &[BatchStatement]) -> Batch {
         let mut body = BytesMut::new();
         for BatchStatement { sql, params, expected_changes } in statements {
@@ -56,7 +65,7 @@ impl Batch {
         Batch { db: 0, remaining: statements.len() as u64, body: Reader::new(body.freeze()) }
     }
 
-    /// Decodes the body, and checks that all its statements are there.
+    /// Decodes the start of the body, and checks that all announced statements are present.
     pub(super) fn decode(body: &mut Reader) -> Result<Batch, Truncated> {
         let batch = Batch { db: body.u64()?, remaining: body.u64()?, body: body.clone() };
         (0..batch.remaining).try_for_each(|_| decode_statement(body).map(drop))?;
@@ -102,8 +111,8 @@ fn put_statement<E>(
     Ok(())
 }
 
-/// Appends the request for statements, each of which is a text, its parameters and its expected changes.
-/// Leaves `out` unchanged if it returns an error.
+/// Appends a batch request to `out`. Each statement is given as its SQL text, its parameters, and the number
+/// of rows that it must change. Leaves `out` unchanged after an error.
 pub fn encode_request<'a, P>(
     statements: impl ExactSizeIterator<Item = (&'a str, P, Option<u64>)>,
     out: &mut BytesMut,
@@ -121,17 +130,17 @@ where
     })
 }
 
-/// Begins RESULTS, and returns its offset for [`end_results`].
+/// Starts a RESULTS frame in `out`, and returns its offset for [`end_results`].
 pub fn begin_results(out: &mut BytesMut) -> usize {
     frame::begin(out)
 }
 
-/// Ends RESULTS after the frames of the last statement.
+/// Completes a RESULTS frame, after the caller has appended the frames of the last statement.
 pub fn end_results(out: &mut BytesMut, start: usize) -> Result<(), TooLarge> {
     frame::end(out, start, ResponseType::Results as u8, 0)
 }
 
-/// Appends FAILED_AT.
+/// Appends FAILED_AT for the statement at `position`, counted from 0.
 pub fn failed_at(out: &mut BytesMut, position: u64) {
     response::put(out, ResponseType::FailedAt, 0, |out| out.put_u64_le(position));
 }
@@ -139,9 +148,9 @@ pub fn failed_at(out: &mut BytesMut, position: u64) {
 /// Result of one statement in RESULTS.
 #[derive(Debug, Clone)]
 pub struct StatementResult {
-    /// Frames of its rows.
+    /// The ROWS frames of the statement. Empty if the statement has no columns.
     pub rows: Vec<Rows>,
-    /// Counters of the connection after it.
+    /// The connection's last insert id and number of changed rows after the statement.
     pub counters: ExecResult,
 }
 

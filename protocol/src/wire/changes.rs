@@ -1,9 +1,20 @@
-//! Request CHANGES and its response, by which a client follows the committed transactions of a database. The
-//! request is an extension of CLUSTER, which C answers with the failure for an unknown format, and up to 1.11
-//! with the list of servers.
+//! Encodes and decodes the requests CHANGES and DIGEST, with which a client follows the committed
+//! transactions of a database.
+//!
+//! A continuous backup first takes a copy of a database, together with the copy's position (index and term)
+//! in the Raft log. It then repeatedly asks for the pages that later transactions have changed. For example,
+//! a client with a copy at index 40 sends CHANGES for 40. It gets the pages of the transactions at 43 and 47,
+//! and the new position 50; the other entries did not change this database. The next request names 50, and
+//! waits if nothing is new.
+//!
+//! Both requests are sent as the request CLUSTER (which normally lists the servers) with a special value in
+//! its `format` field. C dqlite, Canonical's original implementation, replies with the failure for an unknown
+//! format, or up to version 1.11 with the list of servers.
+//!
+//! # CHANGES
 //!
 //! ```text
-//! request    u64 format              [`CHANGES_FORMAT`](super::request::CHANGES_FORMAT)
+//! request    u64 format              `CHANGES_FORMAT`
 //!            u64 index, u64 term     the client has everything up to this entry of the log
 //!            u64 wait ms             how long to wait if nothing is new
 //!            text database
@@ -12,27 +23,31 @@
 //! change     u64 index, u64 term, u64 time in ms since 1970, u64 p, p x u64 page number, p x page
 //! ```
 //!
-//! A word with [`Extras`] may follow the name, unless the index is 0. Servers before 0.1.2 ignore it.
+//! A client that has no copy yet sends index 0. The response is then FILES, a list of files: first a file of
+//! 16 bytes with index and term, and then the copy of the database. If the wait is 0, any node sends the
+//! state that it has. Otherwise only the leader replies, after it has confirmed that its state is the newest.
+//!
+//! Unless the index is 0, a word with the flags of [`Extras`] may follow the database name. Servers before
+//! 0.1.2 ignore that word.
 //!
 //! ```text
-//! bit 0      the client takes a response of any size
-//! bit 1      it wants the changes of all databases that it may dump. The response then ends with u64 n and
-//!            n x text, the database of each change. A large change comes without pages: ask for it by name
-//! bit 2      it wants to know of a backlog. If the wait ends while the server still passes over entries from
-//!            before the request, the response has no change, and ends with u64 0, u64 1
+//! bit 0   The client accepts a response of any size.
+//! bit 1   The client wants the changes of all databases that it may dump. The response then ends with
+//!         u64 n and n x text, the database of each change. A large change comes without its pages,
+//!         and the client asks for it again with the name of its database.
+//! bit 2   The client wants to know of a backlog. If the wait ends while the server is still skipping
+//!         entries from before the request, the response has no change, and ends with u64 0, u64 1.
 //! ```
 //!
-//! With index 0, the client has nothing. The response is then FILES with a copy of the database, after a
-//! file of 16 bytes that contains index and term. Any node sends the state that it has. But if the wait is
-//! not 0, only the leader answers, after it has confirmed that its state is the newest one.
+//! # DIGEST
 //!
-//! Request DIGEST is another extension of CLUSTER. With it a client checks that what it has is a state of
-//! this history. The response is RESULT.
+//! With DIGEST, a client checks that its copy really is a state in this cluster's history. The response has
+//! the type RESULT, and contains the database's *digest*, a checksum of its content.
 //!
 //! ```text
-//! request    u64 format              [`DIGEST_FORMAT`](super::request::DIGEST_FORMAT)
+//! request    u64 format              `DIGEST_FORMAT`
 //!            u64 index, text database
-//! response   u64 digest              of the database after this entry, as in `dqlite_digests`
+//! response   u64 digest              of the database after this entry, as in the table `dqlite_digests`
 //!            u64 known               0 if the server has forgotten it, or if it is the current digest
 //! ```
 
@@ -45,9 +60,9 @@ use super::response::{ResponseType, decode_count};
 use crate::codec::{Reader, Truncated, Writer};
 use crate::config::PAGE_SIZE;
 
-/// Place in the history of a cluster: an entry of its log, and the term in which a leader created it. The
-/// index alone could belong to another history, for instance after the cluster was recovered from an old
-/// copy.
+/// A position in the history of a cluster: the index of a Raft log entry, and the term in which a leader
+/// created the entry. The index alone could belong to another history, for example after the cluster was
+/// recovered from an old copy of its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Position {
     /// Index of the entry. Every committed transaction of any database has an index of its own.
@@ -57,94 +72,99 @@ pub struct Position {
 }
 
 impl Position {
-    /// Position before the first entry.
+    /// The position before the first entry.
     #[doc(hidden)]
     pub const NONE: Position = Position { index: 0, term: 0 };
     /// Size of an encoded position in bytes.
     #[doc(hidden)]
     pub const SIZE: usize = 16;
 
-    /// Appends the position to a buffer.
+    /// Appends index and term to a buffer.
     #[doc(hidden)]
     pub fn encode(self, out: &mut BytesMut) {
         out.put_u64_le(self.index);
         out.put_u64_le(self.term);
     }
 
-    /// Reads a position.
+    /// Reads index and term.
     #[doc(hidden)]
     pub fn decode(body: &mut Reader) -> Result<Position, Truncated> {
         Ok(Position { index: body.u64()?, term: body.u64()? })
     }
 }
 
-/// Pages that one committed transaction has changed in a database.
+/// The pages that one committed transaction has changed in a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     /// Position of the transaction. It increases from change to change, and identifies the change.
     pub position: Position,
-    /// Time by which the transaction was committed, by the clock of the server that sent the change. It is
-    /// usually exact to a second. After a restart of the server, it may be the time of the restart.
+    /// A time by which the transaction was committed, according to the clock of the server that sent the
+    /// change. It is usually accurate to a second. After a restart of that server, it may be the time of the
+    /// restart.
     pub time: SystemTime,
-    /// Page numbers, the first being 1, and contents of 4096 bytes. If a page occurs twice, the last content
-    /// is valid.
+    /// The changed pages, each with its number (counted from 1) and its 4096 bytes. If a page occurs twice,
+    /// the last content is valid.
     pub pages: Vec<(u32, Bytes)>,
 }
 
 impl Change {
-    /// Returns the new size of the database in pages; `None` if the transaction has not changed it. Pages
-    /// after it do not exist any more.
+    /// Returns the size of the database in pages after the transaction. Pages beyond that size do not exist
+    /// any more. Returns `None` if the transaction did not write page 1, and so did not change the size.
     pub fn database_size(&self) -> Option<u32> {
         let (_, page1) = self.pages.iter().rev().find(|(number, _)| *number == 1)?;
         let size = page1.get(28..32)?.first_chunk().map(|size| u32::from_be_bytes(*size))?;
-        // A deleted database declares the size 0, and has one page.
+        // Page 1 of a deleted database declares the size 0, but that page itself exists.
         Some(size.max(1))
     }
 }
 
-/// Wishes in a request CHANGES.
+/// Optional flags of a CHANGES request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Extras {
-    /// Whether the response may have any size.
+    /// Whether the client accepts a response of any size.
     pub any_size: bool,
-    /// Whether the changes of all databases are wanted.
+    /// Whether the client wants the changes of all databases that it may dump.
     pub all_databases: bool,
-    /// Whether a response without changes must tell of a backlog.
+    /// Whether a response without changes should say if the server is still behind; see
+    /// [`Changes::has_backlog`].
     pub backlog: bool,
 }
 
 impl Extras {
-    /// Decodes the word. Unknown bits are ignored.
+    /// Decodes the flags from their word. Unknown bits are ignored.
     pub fn from_bits(bits: u64) -> Extras {
         Extras { any_size: bits & 1 != 0, all_databases: bits & 2 != 0, backlog: bits & 4 != 0 }
     }
 
-    /// Encodes the word.
+    /// Encodes the flags as a word.
     pub fn bits(self) -> u64 {
         u64::from(self.any_size) | u64::from(self.all_databases) << 1 | u64::from(self.backlog) << 2
     }
 }
 
-/// Size in bytes of a response before its changes. The last word is their number.
+/// Size in bytes of the fields of a response that precede its changes. The last of these words is the number
+/// of changes.
 pub const CHANGES_HEAD_SIZE: usize = 24;
-/// Size in bytes of a change before its page numbers. The last word is their number.
+/// Size in bytes of the fields of a change that precede its page numbers. The last of these words is the
+/// number of pages.
 pub const CHANGE_HEAD_SIZE: usize = 32;
 
-/// Response to CHANGES.
+/// The decoded response to CHANGES.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changes {
-    /// Position up to which the client has everything.
+    /// Position up to which the client has everything once it has applied `changes`.
     pub position: Position,
-    /// Changes of the database up to there, oldest first.
+    /// The changes up to `position`, oldest first.
     pub changes: Vec<Change>,
-    /// Database of each change, if the response has those of all databases.
+    /// The database of each change, if the client has asked for the changes of all databases.
     pub databases: Option<Vec<Bytes>>,
-    /// Whether it has no changes only because the server has not come to them.
+    /// Whether `changes` is empty only because the server has not worked through the older log entries yet.
     pub has_backlog: bool,
 }
 
-/// Appends the beginning of the response: everything before the first change. Each number in `pages` is that
-/// of the pages of one change. `trailer` will follow the last change.
+/// Appends the start of a CHANGES response, up to the first change. `pages` yields the number of pages in
+/// each change, and `trailer` is what the caller will append after the last change. Both are needed to
+/// compute the frame's size.
 pub fn changes_head(
     out: &mut BytesMut,
     position: Position,
@@ -160,7 +180,8 @@ pub fn changes_head(
     Ok(())
 }
 
-/// Appends the beginning of a change. The contents of its pages follow in the same order.
+/// Appends a change up to and including its page numbers. The caller then appends the pages in the same
+/// order.
 pub fn change_head(
     out: &mut BytesMut,
     position: Position,
@@ -171,7 +192,7 @@ pub fn change_head(
     numbers.for_each(|number| out.put_u64_le(number.into()));
 }
 
-/// Appends a change up to the numbers of its pages.
+/// Appends the fields of a change that precede its page numbers.
 pub fn change_start(out: &mut BytesMut, position: Position, time: SystemTime, pages: usize) {
     position.encode(out);
     let since_1970 = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -179,7 +200,7 @@ pub fn change_start(out: &mut BytesMut, position: Position, time: SystemTime, pa
     out.put_u64_le(pages as u64);
 }
 
-/// Returns the end of a response with the changes of all databases.
+/// Returns the end of a response with the changes of all databases: the database name of each change.
 pub fn changes_trailer<'a>(databases: impl ExactSizeIterator<Item = &'a Bytes>) -> BytesMut {
     let mut out = BytesMut::new();
     out.put_u64_le(databases.len() as u64);
@@ -187,7 +208,7 @@ pub fn changes_trailer<'a>(databases: impl ExactSizeIterator<Item = &'a Bytes>) 
     out
 }
 
-/// Appends the response that tells of a backlog after this position.
+/// Appends a response without changes which says that the server has a backlog after `position`.
 pub fn backlog(out: &mut BytesMut, position: Position) -> Result<(), TooLarge> {
     let mut trailer = changes_trailer(std::iter::empty());
     trailer.put_u64_le(1);
@@ -196,7 +217,7 @@ pub fn backlog(out: &mut BytesMut, position: Position) -> Result<(), TooLarge> {
     Ok(())
 }
 
-/// Decodes the body of the response.
+/// Decodes the body of a CHANGES response.
 pub(super) fn decode(body: &mut Reader) -> Result<Changes, Truncated> {
     let position = Position::decode(body)?;
     let changes: Vec<_> =
@@ -215,7 +236,7 @@ fn decode_change(body: &mut Reader) -> Result<Change, Truncated> {
     Ok(change)
 }
 
-/// Decodes a change up to the contents of its pages, which stay empty.
+/// Decodes a change up to and including its page numbers. The contents of the pages stay empty.
 pub fn decode_change_head(body: &mut Reader) -> Result<Change, Truncated> {
     let position = Position::decode(body)?;
     let offset = body.offset();

@@ -1,15 +1,25 @@
-//! Request PART, by which a page client sends a large COMMIT in several requests on one connection. It is a
-//! format of CLUSTER, which releases before 0.1.2 refuse as unknown.
+//! Encodes and decodes the request PART, which splits a large commit of a page client into several requests.
+//!
+//! A page client runs its own SQLite, and normally sends all pages that a transaction has changed to the
+//! leader in one COMMIT request. But a request is limited to 512 MiB, and a transaction may be larger.
+//! Clients send every transaction above 8 MiB in parts of 2 MiB, all on one connection. PART is sent as the
+//! request CLUSTER (which normally lists the servers) with a special value in its `format` field. Releases
+//! before 0.1.2 refuse that format as unknown.
 //!
 //! ```text
 //! request 16   u64 format "commpart", text name, u32 pages in earlier parts, u32 pages in all parts,
 //!              and then the fields of a COMMIT with the next pages and its checksum
 //! ```
 //!
-//! The first part takes the write lock unless the connection has it. The leader keeps the pages with the
-//! lock, and answers EMPTY. The last part commits them all, and is answered like a COMMIT. A failure of an
-//! earlier part tells nothing about other copies of the commit. If it says that the version is old or the
-//! right is missing, the client skips to the last part, whose answer does.
+//! The first part takes the database's write lock, unless the connection already holds it. The leader keeps
+//! the received pages for as long as the connection holds the lock, and replies EMPTY. The last part commits
+//! all pages atomically, and gets the same response as a COMMIT. For example, a transaction of 2100 pages is
+//! sent as five parts, which start at the pages 0, 512, 1024, 1536 and 2048 of the list.
+//!
+//! A client that has lost its connection sends the whole commit again, although the first attempt may have
+//! succeeded. Only the response to the last part says whether it did. So if an earlier part fails because the
+//! database has changed, or because the right to write is missing, the client skips to the last part to learn
+//! the outcome.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -20,24 +30,25 @@ use crate::codec::{Reader, Truncated};
 
 pub(super) const PART_FORMAT: u64 = u64::from_be_bytes(*b"commpart");
 
-/// Number of pages above which clients send a commit in parts: 8 MiB.
+/// Number of pages above which a client sends a commit in parts: 8 MiB.
 const WHOLE_COMMIT_PAGES_MAX: usize = 2048;
-/// Number of pages in a part that clients send: 2 MiB.
+/// Number of pages that a client puts into each part: 2 MiB.
 const PART_PAGES: usize = 512;
 
-/// Part of a transaction of a page client.
+/// One part of a page client's large transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommitPart {
     /// Number of pages in the earlier parts.
     pub offset: u32,
     /// Number of pages in all parts.
     pub total: u32,
-    /// Fields of the whole commit, with the pages of this part.
+    /// The fields of the whole commit, but with only the pages of this part.
     pub commit: Commit,
 }
 
 impl Commit {
-    /// Divides a commit whose images the caller sends. A small one has no parts, and is sent as a COMMIT.
+    /// Splits a commit into parts. The parts have page numbers but no page contents, which the caller sends
+    /// itself. Returns an empty list for a commit that is small enough for a single COMMIT request.
     pub fn parts(&self) -> Vec<CommitPart> {
         if self.numbers.len() <= WHOLE_COMMIT_PAGES_MAX {
             return Vec::new();
@@ -58,12 +69,12 @@ impl From<Commit> for CommitPart {
 }
 
 impl CommitPart {
-    /// Whether no further part follows.
+    /// Returns whether this is the last part, which commits the transaction.
     pub fn is_last(&self) -> bool {
         self.commit.numbers.len() >= self.total.saturating_sub(self.offset) as usize
     }
 
-    /// Does for this request what [`Commit::encode_head`] does.
+    /// Appends the frame of this request up to the page contents, like [`Commit::encode_head`].
     pub fn encode_head(
         &self,
         name: &[u8],

@@ -1,5 +1,9 @@
-//! Decoder of the response FILES for clients that do not keep it in memory. The caller passes the bytes as
-//! they arrive and gets the content of the files in pieces. [`super::response`] describes the format.
+//! Decodes the response FILES incrementally, so that a client can save a database dump without holding it in
+//! memory.
+//!
+//! FILES carries whole database files in a single frame, which can have many gigabytes. The caller passes the
+//! bytes to [`FilesDecoder`] as they arrive, and gets the content of each file back in pieces. The body is a
+//! count, followed by the name, the size and the bytes of each file; see [`super::response`].
 
 use std::ffi::CStr;
 
@@ -10,49 +14,49 @@ use super::response::ResponseType;
 use crate::codec::{Truncated, pad8};
 use crate::config::DATABASE_NAME_MAX;
 
-/// Longest name of a file in bytes, with its NUL. It may have the suffix `-wal`.
+/// Maximum size of a file name in bytes, including its NUL. The limit leaves room for the suffix `-wal`.
 const NAME_SIZE_MAX: usize = 2 * (DATABASE_NAME_MAX + 1);
 
-/// Part of a response.
+/// Result of one step of [`FilesDecoder::next`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum FilesPart {
-    /// Beginning of the next file. Its content follows.
+    /// The next file begins. Its content follows.
     File,
-    /// Next bytes of the current file.
+    /// The next bytes of the current file.
     Content(Bytes),
-    /// More bytes must be received.
+    /// The caller must receive more bytes first.
     Incomplete,
-    /// End of the response.
+    /// The response is complete.
     End,
 }
 
-/// State between two parts.
+/// Incremental decoder for the body of one FILES response.
 #[derive(Debug)]
 pub struct FilesDecoder {
     /// Size of the whole body in bytes.
     size: u64,
     /// Number of bytes of the body that were not decoded yet.
     left: u64,
-    /// Number of files after the current one, or `None` before it was read.
+    /// Number of files after the current file, or `None` until the count has been read.
     files: Option<u64>,
     /// Number of bytes of the current file that were not returned yet.
     content: u64,
 }
 
 impl FilesDecoder {
-    /// Returns a decoder for the body after this header, or `None` if it is another response.
+    /// Returns a decoder for the body that follows `header`, or `None` if the response is not FILES.
     pub fn new(header: Header) -> Option<FilesDecoder> {
         let size = header.body_size();
         let is_files = header.kind == ResponseType::Files as u8;
         is_files.then_some(FilesDecoder { size, left: size, files: None, content: 0 })
     }
 
-    /// Returns the size of the body in bytes, which is little more than that of the files.
+    /// Returns the size of the body in bytes, which is slightly more than the total size of the files.
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// Removes the next part from the received bytes.
+    /// Decodes the next part of the response, and removes its bytes from `received`.
     pub fn next(&mut self, received: &mut BytesMut) -> Result<FilesPart, Truncated> {
         let Some(files) = self.files else {
             let Some(count) = received.first_chunk().map(|word| u64::from_le_bytes(*word)) else {

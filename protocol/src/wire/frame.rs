@@ -1,10 +1,13 @@
-//! Frame header, which is the same in requests and responses.
+//! Encodes and decodes the 8-byte header that precedes every request and response of the client protocol.
+//!
+//! A header and its body form a *frame*. The header tells the receiver how long the body is, and how to
+//! decode it. Numbers are little-endian.
 //!
 //! ```text
 //! offset 0  u32  words    length of the body in 8-byte words
 //!        4  u8   kind     request or response type
-//!        5  u8   schema   revision of the body's layout, per type
-//!        6  u16  extra    sent as 0, ignored when received
+//!        5  u8   schema   version of the body's layout, counted for each type
+//!        6  u16  extra    normally 0; announces a checksum or a process name at the end of some requests
 //! ```
 
 use bytes::{BufMut, BytesMut};
@@ -15,31 +18,32 @@ use crate::config::REQUEST_SIZE_MAX;
 /// Size of a frame header in bytes.
 pub const HEADER_SIZE: usize = 8;
 
-/// Frame body that is larger than a header can express or than the receiver accepts.
+/// Error for a frame body that is larger than a header can express, or than the receiver accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("frame body of {size} bytes is larger than the limit of {limit} bytes")]
 pub struct TooLarge {
     /// Length of the body in bytes.
     pub size: u64,
-    /// Largest length allowed, in bytes.
+    /// Maximum allowed length in bytes.
     pub limit: u64,
 }
 
 /// Header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// Length of the body in 8-byte words. [`super::request`] refuses 0.
+    /// Length of the body in 8-byte words. [`super::request`] refuses a request with length 0.
     pub words: u32,
     /// Request or response type.
     pub kind: u8,
-    /// Revision of the body's layout.
+    /// Version of the body's layout.
     pub schema: u8,
-    /// Unused in C. Sent as 0, except as [`super::pages`] and [`super::program`] say.
+    /// Unused in C dqlite. Sent as 0, except in the cases that [`super::pages`] and [`super::program`]
+    /// describe.
     pub extra: u16,
 }
 
 impl Header {
-    /// Decodes a header. Every value is valid.
+    /// Decodes a header. Any 8 bytes are a valid header.
     pub fn decode(bytes: [u8; HEADER_SIZE]) -> Header {
         let [w0, w1, w2, w3, kind, schema, e0, e1] = bytes;
         Header {
@@ -57,12 +61,12 @@ impl Header {
         [w0, w1, w2, w3, self.kind, self.schema, e0, e1]
     }
 
-    /// Whether this is the header of an INTERRUPT request.
+    /// Returns whether this is the header of an INTERRUPT request, which cancels a running query.
     pub fn is_interrupt(self) -> bool {
         self.kind == RequestType::Interrupt as u8
     }
 
-    /// Whether this is the header of a request that executes SQL.
+    /// Returns whether this is the header of a request that executes SQL.
     pub fn executes_sql(self) -> bool {
         use RequestType::{Exec, ExecSql, Query, QuerySql};
         matches!(RequestType::from_u8(self.kind), Some(Exec | ExecSql | Query | QuerySql))
@@ -73,7 +77,7 @@ impl Header {
         u64::from(self.words) * 8
     }
 
-    /// Returns the length of a request's body in bytes, if it is within [`REQUEST_SIZE_MAX`].
+    /// Returns the length of a request's body in bytes. Fails if the length exceeds [`REQUEST_SIZE_MAX`].
     pub fn request_size(self) -> Result<usize, TooLarge> {
         let size = self.body_size();
         let too_large = TooLarge { size, limit: REQUEST_SIZE_MAX };
@@ -84,7 +88,7 @@ impl Header {
     }
 }
 
-/// Builds the header of a body of `size` bytes, which must be a multiple of 8.
+/// Builds the header for a body of `size` bytes, which must be a multiple of 8.
 pub(super) fn header(kind: u8, schema: u8, size: u64) -> Result<Header, TooLarge> {
     assert!(size % 8 == 0, "frame body of {size} bytes is not a whole number of words");
     let words = u32::try_from(size / 8).map_err(|_| TooLarge { size, limit: u64::from(u32::MAX) * 8 })?;

@@ -1,18 +1,24 @@
-//! Protocol version: the first 8 bytes that a client sends on a connection. The server does not answer them.
+//! Encodes and decodes the protocol version, which a client sends as the first 8 bytes of a connection.
+//!
+//! The server does not reply to these bytes. It uses them to choose the protocol, and closes the connection
+//! if it does not know the version:
 //!
 //! ```text
 //! 01 00 00 00 00 00 00 00   the current protocol
-//! e5 3f 43 60 d7 4d 10 86   the protocol before 1.0; only the response to LEADER differs, it has no id
-//! 16 03 .. .. .. .. .. ..   TLS: the other side encrypts
+//! e5 3f 43 60 d7 4d 10 86   the protocol before dqlite 1.0, which reports the leader without its server id
+//! 16 03 .. .. .. .. .. ..   not a version: the peer has started a TLS handshake
 //! any other value           the server closes the connection without a response
 //! ```
+//!
+//! The module also recognises when only one side of a connection uses TLS, so that the error can name that
+//! cause.
 
 /// Size of the version word in bytes.
 pub const SIZE: usize = 8;
 
-/// First byte that a server with TLS sends to a client without.
+/// First byte of a TLS alert, which a server with TLS sends to a client that does not use TLS.
 pub const TLS_ALERT: u8 = 0x15;
-/// Meaning of this byte, for operators.
+/// Error message for a client that has received [`TLS_ALERT`].
 pub const NEEDS_TLS: &str = "the server encrypts its connections: a certificate of the cluster is needed";
 
 const CURRENT: u64 = 1;
@@ -23,12 +29,13 @@ const LEGACY: u64 = 0x8610_4dd7_6043_3fe5;
 pub enum Protocol {
     /// Version 1.
     Current,
-    /// Version before 1.0, which differs only in the response to LEADER.
+    /// The version before dqlite 1.0, which differs only in the response to LEADER.
     Legacy,
 }
 
 impl Protocol {
-    /// Decodes a version word. `None` means that the connection must be closed.
+    /// Decodes a version word. Returns `None` for an unknown version, in which case the connection must be
+    /// closed.
     pub fn decode(word: [u8; SIZE]) -> Option<Protocol> {
         match u64::from_le_bytes(word) {
             CURRENT => Some(Protocol::Current),
@@ -46,12 +53,13 @@ impl Protocol {
     }
 }
 
-/// Whether this is the beginning of a connection with TLS.
+/// Returns whether the first 8 bytes of a connection are the start of a TLS handshake.
 pub fn is_tls(word: [u8; SIZE]) -> bool {
     word.starts_with(&[0x16, 3])
 }
 
-/// Whether a connection without TLS has ended with nothing but the alert of a server with TLS.
+/// Returns whether `received`, all that an unencrypted connection has received before it was closed, is just
+/// the alert of a server that expects TLS.
 pub fn is_tls_alert(received: &[u8]) -> bool {
     received.len() < SIZE && received.first() == Some(&TLS_ALERT)
 }

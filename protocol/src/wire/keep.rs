@@ -1,12 +1,26 @@
-//! KEEP, with which a page client names the versions that its long transactions read. It is a format of
-//! CLUSTER, which every server accepts, and its response is EMPTY.
+//! Encodes and decodes the request KEEP, with which a client asks a server to retain old versions of a
+//! database.
+//!
+//! A page client runs its own SQLite, and fetches database pages from the cluster as it needs them. All reads
+//! of one transaction must come from one version, which is identified by a Raft log index and a checksum of
+//! the content (the digest). Servers normally discard old versions, which would make a long transaction fail.
+//! So the client lists the versions that its long transactions are reading.
+//!
+//! KEEP is sent as the request CLUSTER (which normally lists the servers) with a special value in its
+//! `format` field. Followers accept it as well as the leader, and the response is EMPTY. Brackets mark
+//! optional fields:
 //!
 //! ```text
 //! request 16   u64 "keepview", text name, u64 n, n x (u64 index, u64 digest), [u64 flags, [token]]
 //! ```
 //!
-//! The server keeps the pages of these versions until the next KEEP of the connection, or a while beyond its
-//! end. With the flag 1, the client claims the write lock for as long.
+//! The server keeps the pages of these versions until the connection's next KEEP, or until shortly after the
+//! connection closes.
+//!
+//! With the flag 1, the client also reserves the database's write lock for that time. This is for SQLite's
+//! exclusive locking mode: if the client loses the lock, for example in a failover, the leader briefly keeps
+//! other writers out so that the client can take the lock again. `token` is the client's fencing token; see
+//! [`super::token`].
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -17,19 +31,20 @@ use crate::codec::{Reader, Truncated, Writer};
 pub(super) const KEEP_FORMAT: u64 = u64::from_be_bytes(*b"keepview");
 const CLAIMS_LOCK: u64 = 1;
 
-/// Largest number of versions in a request. A server ignores further ones.
+/// Maximum number of versions in a request. A server ignores further versions.
 pub const KEPT_VERSIONS_MAX: usize = 1024;
 
-/// Fields of KEEP.
+/// The fields of a KEEP request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keep {
     /// Name of the database.
     pub name: Bytes,
-    /// Versions that are being read.
+    /// The versions that the client's transactions are reading.
     pub versions: Vec<Version>,
-    /// Whether the client is the sole user of the database, and takes its write lock again after a loss.
+    /// Whether the client reserves the write lock, because it uses the database exclusively and will take the
+    /// lock again after a loss.
     pub claims_lock: bool,
-    /// Holder of a lock for which it does so.
+    /// Fencing token of the `dqlite run --lock` holder on whose behalf the client reserves the write lock.
     pub token: Option<Token>,
 }
 

@@ -1,13 +1,19 @@
-//! MEMBERS: the servers of a cluster together with its id.
+//! Encodes and decodes MEMBERS, an extension that returns the list of servers together with the cluster's id.
+//!
+//! The cluster id is a random number by which a client notices that a reused address has led it to another
+//! cluster. MEMBERS extends CLUSTER, the ordinary request for the list of servers, with a second word:
 //!
 //! ```text
 //! request    CLUSTER: u64 format 1, u64 "members"
 //! response   MEMBERS: the body of SERVERS with roles, u64 n, n x u128 id: the current one, then former ones
 //! ```
 //!
-//! C and 0.1.0 ignore the second word and answer SERVERS, so asking costs no round trip. A node
-//! that knows no id yet answers SERVERS, too. Only the leader of a new cluster answers with n = 0: its
-//! cluster is none of those whose id a client knows.
+//! Former ids are those that the cluster had before an operator forced a recovery from a lost quorum.
+//!
+//! C dqlite (Canonical's original implementation) and our release 0.1.0 ignore the second word, and send the
+//! ordinary response SERVERS. So asking for the id never costs an extra round trip. A node that does not know
+//! its cluster's id yet also sends SERVERS. The exception is the leader of a newly created cluster, which
+//! sends MEMBERS with n = 0. That tells a client that this cannot be any cluster whose id the client knows.
 
 use bytes::{BufMut, BytesMut};
 
@@ -15,10 +21,10 @@ use super::response::{self, ClusterFormat, ResponseType, ServerEntry, decode_cou
 use crate::cluster_id::{ClusterId, FORMER_IDS_MAX, Lineage};
 use crate::codec::{Reader, Truncated};
 
-/// Word after format 1 of CLUSTER that asks for the id: "members" in ASCII.
+/// The word after format 1 of CLUSTER that asks for the cluster id: "members" in ASCII.
 pub const MEMBERS_WORD: u64 = u64::from_be_bytes(*b"members\0");
 
-/// Appends the response.
+/// Appends a MEMBERS response. `lineage` is `None` for a new cluster that has no id yet.
 pub fn encode<B: AsRef<[u8]>>(
     out: &mut BytesMut,
     servers: impl ExactSizeIterator<Item = ServerEntry<B>>,
@@ -34,7 +40,7 @@ pub fn encode<B: AsRef<[u8]>>(
     });
 }
 
-/// Decodes the ids after the servers.
+/// Decodes the cluster ids that follow the list of servers.
 pub(super) fn decode_lineage(body: &mut Reader) -> Result<Option<Lineage>, Truncated> {
     let offset = body.offset();
     let mut ids = Vec::new();

@@ -1,13 +1,35 @@
-//! Encoding and decoding of the client protocol. This module uses no sockets, no clock and no SQL.
+//! Encodes and decodes the messages of dqlite's client protocol. This module uses no sockets, no clock and no
+//! SQL.
 //!
 //! ```text
 //! client -> server   u64 protocol version, then request frames
-//! server -> client   one response frame per request, or a series of ROWS frames
-//! frame              header (8 bytes, [`frame::Header`]), body (whole 8-byte words)
+//! server -> client   one response frame per request, or a series of ROWS frames for a query
+//! frame              header (8 bytes, `frame::Header`), body (whole 8-byte words)
 //! ```
+//!
+//! The protocol is that of C dqlite, Canonical's original implementation, so clients and servers of both work
+//! together. Our extensions add no request types. They reuse the request CLUSTER, which normally lists the
+//! servers, with special values in its `format` field. Every server replies to CLUSTER, so a client can tell
+//! from the reply whether an extension is supported.
 //!
 //! Texts, SQL and blobs are byte strings and need not be valid UTF-8, because neither SQLite nor C dqlite
 //! checks this. Decoded values are slices of the received frame.
+//!
+//! | modules | content |
+//! |---|---|
+//! | [`handshake`], [`frame`] | the protocol version, and the frame header |
+//! | [`request`], [`response`] | all requests and responses; begin here |
+//! | [`mod@tuple`], [`rows`], [`files`], [`role`] | SQL values, query results, database dumps, server roles |
+//! | [`failure`], [`result_code`] | error codes and texts |
+//! | [`rights`], [`access`], [`permission`] | access rights, and which request needs which right |
+//! | [`options`] | extension: negotiation of optional features |
+//! | [`batch`] | extension: several statements in one request |
+//! | [`outcome`] | extension: finding out whether an unanswered request was committed |
+//! | [`reads`] | extension: reading from followers |
+//! | [`changes`] | extension: following the commits of a database, as backups do |
+//! | [`members`], [`moves`] | extensions: the cluster's id, and address changes of servers |
+//! | [`pages`], [`commit_parts`], [`keep`] | extensions for clients that run their own SQLite |
+//! | [`token`], [`program`] | optional request suffixes: a fencing token, and the client's process name |
 
 pub mod access;
 pub mod batch;

@@ -1,6 +1,11 @@
-//! OPTIONS, with which a client asks for extensions of the protocol on its connection, and the response
-//! STATE, which is one of them. OPTIONS follows OPEN and is a format of CLUSTER. C dqlite and early
-//! 0.1.0 answer it with a failure or with the list of servers.
+//! Encodes and decodes OPTIONS, with which a client enables optional protocol features on its connection, and
+//! two messages of such features.
+//!
+//! Our clients must also work with servers that lack these features. So after it has opened a database, a
+//! client sends the flags of the features that it wants, and the server replies with the flags that are in
+//! force. OPTIONS is sent as the request CLUSTER (type 16, which normally lists the servers) with a special
+//! value in its `format` field. C dqlite (Canonical's original implementation) and early builds of our
+//! release 0.1.0 reply with a failure or with the list of servers, which means that no feature is available.
 //!
 //! ```text
 //! request 16     u64 "options\0", u64 flags, i64 last insert id
@@ -9,20 +14,25 @@
 //! request 16     u64 "patience", u64 milliseconds
 //! ```
 //!
-//! PATIENCE has no response, so that it can precede a statement at no cost. It limits how long each later
-//! request waits for other writers. The client then gets an error that names the cause before its own time is
-//! over, and knows that nothing was written. It may be sent only if [`Options::limits_waits`] is in force.
+//! STATE is an extra response frame that tells the client the state of its SQLite connection after a
+//! statement, such as whether a transaction is open. The last insert id in OPTIONS carries that value over
+//! from the client's previous connection.
 //!
-//! Receivers ignore unknown flags and further words, so that a later release can add both.
+//! The request PATIENCE limits how long each later request waits for other writers. The client then gets an
+//! error that names the cause before its own timeout expires, and knows that nothing was written. PATIENCE
+//! has no response, so it can precede a statement without costing a round trip. A client may send it only if
+//! [`Options::limits_waits`] is in force.
+//!
+//! Receivers ignore unknown flags and additional words, so that a later release can add both.
 
 use bytes::{BufMut, BytesMut};
 
 use super::response::{self, ExecResult, ResponseType};
 use crate::codec::{Reader, Truncated};
 
-/// Format of CLUSTER that makes it the request OPTIONS: "options" in ASCII.
+/// The `format` of CLUSTER that makes it the request OPTIONS: "options" in ASCII.
 pub const OPTIONS_FORMAT: u64 = 0x6f70_7469_6f6e_7300;
-/// Format of CLUSTER that makes it the request PATIENCE: "patience" in ASCII.
+/// The `format` of CLUSTER that makes it the request PATIENCE: "patience" in ASCII.
 pub const PATIENCE_FORMAT: u64 = 0x7061_7469_656e_6365;
 
 const EXACT_VALUES: u64 = 1;
@@ -33,26 +43,29 @@ const REPORTS_SEEN: u64 = 16;
 const RUNS_BATCHES: u64 = 32;
 const IN_TRANSACTION: u64 = 1;
 
-/// Extensions of the protocol on a connection.
+/// The optional protocol features of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Options {
-    /// Whether rows and parameters have the types that keep every value: see [`super::tuple`].
+    /// Whether rows and parameters may use two additional types, without which some values would be altered;
+    /// see [`super::tuple`].
     pub exact_values: bool,
-    /// Whether STATE precedes the last frame of a response to EXEC, QUERY, EXEC_SQL or QUERY_SQL, also of a
-    /// failure, if the state has changed. The state begins with the id in OPTIONS, and zeros.
+    /// Whether the server sends STATE when the connection's state has changed. STATE precedes the last frame
+    /// of the response to EXEC, QUERY, EXEC_SQL or QUERY_SQL, even if that frame is a failure. The initial
+    /// state has the last insert id from OPTIONS, and zeros.
     pub reports_state: bool,
-    /// Whether the server knows PATIENCE.
+    /// Whether the server supports the request PATIENCE.
     pub limits_waits: bool,
-    /// Whether requests have ids, by which the client can ask for their outcome: see [`super::outcome`].
+    /// Whether requests have ids, by which the client can ask for their outcome after a lost connection; see
+    /// [`super::outcome`].
     pub tracks_commits: bool,
-    /// Whether responses say how new their state is: see [`super::reads`].
+    /// Whether responses report the log index of the state that they show; see [`super::reads`].
     pub reports_seen: bool,
-    /// Whether the server knows EXEC_SQL with a list of statements: see [`super::batch`].
+    /// Whether the server supports EXEC_SQL with a list of statements; see [`super::batch`].
     pub runs_batches: bool,
 }
 
 impl Options {
-    /// Returns the flags.
+    /// Encodes the options as a word of flags.
     pub fn bits(self) -> u64 {
         u64::from(self.exact_values) * EXACT_VALUES
             + u64::from(self.reports_state) * REPORTS_STATE
@@ -62,7 +75,7 @@ impl Options {
             + u64::from(self.runs_batches) * RUNS_BATCHES
     }
 
-    /// Returns the known options among these flags.
+    /// Decodes a word of flags. Unknown flags are ignored.
     pub fn from_bits(flags: u64) -> Options {
         Options {
             exact_values: flags & EXACT_VALUES != 0,
@@ -80,7 +93,7 @@ impl Options {
     }
 }
 
-/// State of a SQLite connection between two statements.
+/// The state of a SQLite connection between two statements, as the response STATE reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ConnectionState {
     /// Row id of the last INSERT, and number of rows that the last INSERT, UPDATE or DELETE changed.
@@ -90,7 +103,7 @@ pub struct ConnectionState {
 }
 
 impl ConnectionState {
-    /// Returns the state after OPTIONS with this id.
+    /// Returns the state that both sides assume after an OPTIONS request with this `last_insert_id`.
     pub fn initial(last_insert_id: i64) -> ConnectionState {
         ConnectionState {
             counters: ExecResult { last_insert_id, rows_affected: 0 },

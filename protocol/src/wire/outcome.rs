@@ -1,5 +1,10 @@
-//! OUTCOME, with which a client asks the leader whether a request that got no answer is committed, and
-//! TRACKING, which gives the client what it needs for that question.
+//! Encodes and decodes the messages with which a client finds out whether a write was committed after its
+//! response was lost.
+//!
+//! If a connection breaks during a write, the client cannot simply retry, because the write might then be
+//! applied twice. So each SQL request has an id, which the leader stores in the Raft log entry of the
+//! request's commit. The entry also has a *receipt* with the request's result. The client sends the id to the
+//! current leader in an OUTCOME request, and the leader searches the committed entries for it.
 //!
 //! ```text
 //! 140 TRACKING   u64 first id, u64 index
@@ -8,44 +13,66 @@
 //! receipt        i64 last insert id, u48 rows affected, u16 code
 //! ```
 //!
-//! With [`Options::tracks_commits`](super::options::Options::tracks_commits), TRACKING precedes the response
-//! to OPTIONS. Whenever the index has changed, it also precedes the responses to LEADER and PREPARE, and the
-//! last frame of a response to EXEC, QUERY, EXEC_SQL or QUERY_SQL. Both ends count the requests of the last
-//! four types from 1, and request number n has the first id plus n.
+//! Requests do not carry their ids. The node chooses a random *first id* for each connection. Both sides
+//! count the connection's SQL requests (EXEC, QUERY, EXEC_SQL and QUERY_SQL) from 1, and request number n has
+//! the first id plus n. The extra response frame TRACKING tells the client the first id. It also names a
+//! committed log index, after which the entries of all later requests will be, so that the search can start
+//! there.
 //!
-//! The node draws the first id. So it is also a secret, with which only this client can end its connection.
+//! # Example
+//!
+//! 1. TRACKING gives a client the first id 5000 and the index 40.
+//! 2. The client's third SQL request is an INSERT, and so has the id 5003. The connection breaks before the
+//!    response arrives.
+//! 3. The client sends OUTCOME with the first id 5000, the id 5003 and the index 40.
+//! 4. The leader makes sure that the request cannot commit any more, by closing the old connection if that is
+//!    still open. It finds 5003 in entry 43, and returns the receipt. If no entry after 40 had the id, the
+//!    client could safely retry.
+//!
+//! Because OUTCOME can close a connection, the first id also serves as a secret that only that connection's
+//! client knows.
+//!
+//! # Enabling the feature
+//!
+//! OUTCOME is sent as the request CLUSTER (type 16, which normally lists the servers) with a special
+//! `format`. The client enables the feature with
+//! [`Options::tracks_commits`](super::options::Options::tracks_commits), and TRACKING precedes the response
+//! to that OPTIONS request. Whenever the index has changed, TRACKING also precedes the responses to LEADER
+//! and PREPARE, and the last frame of the response to a counted request.
 
 use bytes::{BufMut, BytesMut};
 
 use super::response::{self, ExecResult, ResponseType};
 use crate::codec::{Reader, Truncated};
 
-/// Format of CLUSTER that makes it the request OUTCOME: "outcome" in ASCII.
+/// The `format` of CLUSTER that makes it the request OUTCOME: "outcome" in ASCII.
 pub const OUTCOME_FORMAT: u64 = 0x6f75_7463_6f6d_6500;
 
 const NOT_COMMITTED: u64 = 0;
 const COMMITTED: u64 = 1;
 const FORGOTTEN: u64 = 2;
 
-/// Number of bits for the changed rows in a receipt. The largest database of SQLite has fewer rows.
+/// Number of bits for the count of changed rows in a receipt. Even the largest SQLite database has fewer than
+/// 2^48 rows.
 const ROWS_BITS: u32 = 48;
 
-/// Response TRACKING.
+/// The response TRACKING, which gives a client what it needs to ask for the outcome of its later requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Tracking {
-    /// Id from which the requests of the connection are counted, or 0 if the connection cannot write.
+    /// The id from which the connection's requests are counted, or 0 if the connection cannot write.
     pub first_id: u64,
-    /// Index of a committed entry. The entries of later requests are after it.
+    /// Index of a committed log entry. The entries of all later requests come after it.
     pub index: u64,
 }
 
 impl Tracking {
-    /// Returns the ticket of the request with this number, which must not have been sent yet.
+    /// Returns the body of OUTCOME for the connection's request with this `number`. Must be called before
+    /// that request is sent, so that the index precedes the request's entries.
     pub fn ticket(self, number: u64) -> Ticket {
         Ticket { first_id: self.first_id, id: self.first_id.wrapping_add(number), index: self.index }
     }
 
-    /// Appends the response.
+    /// Appends the response TRACKING.
     pub fn encode(self, out: &mut BytesMut) {
         response::put(out, ResponseType::Tracking, 0, |out| {
             out.put_u64_le(self.first_id);
@@ -58,14 +85,14 @@ impl Tracking {
     }
 }
 
-/// Body of the request OUTCOME.
+/// The body of the request OUTCOME, which identifies a request whose response was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ticket {
     /// First id of the connection on which the request was sent.
     pub first_id: u64,
     /// Id of the request.
     pub id: u64,
-    /// Index that the client knew before it sent the request.
+    /// A committed log index that the client knew before it sent the request.
     pub index: u64,
 }
 
@@ -81,8 +108,8 @@ impl Ticket {
     }
 }
 
-/// Result of a request at the moment of a commit. The log entry carries it, so that every later leader can
-/// give the client the answer that was lost.
+/// The result of a request at the moment of a commit. The log entry carries the receipt, so that any later
+/// leader can give the client the response that was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Receipt {
     last_insert_id: i64,
@@ -92,31 +119,31 @@ pub struct Receipt {
 impl Receipt {
     /// Size of a receipt in bytes.
     pub const SIZE: usize = 16;
-    /// Code of a request that has succeeded with this commit.
+    /// Code for a request that has finished successfully with this commit.
     pub const DONE: u16 = 0;
-    /// Code of a request that has succeeded with this commit, and may have returned rows.
+    /// Code for a request that has finished successfully with this commit, and may have returned rows.
     pub const ROWS: u16 = 100;
-    /// Code of a request that goes on after this commit, with further statements or commits.
+    /// Code for a request that continues after this commit, with further statements or commits.
     pub const PART: u16 = 101;
-    /// Receipt of a commit about which nothing more is known.
+    /// Receipt for a commit about which nothing more is known.
     pub const NONE: Receipt =
         Receipt { last_insert_id: 0, rows_and_code: (Receipt::PART as u64) << ROWS_BITS };
 
-    /// Returns a receipt. Other codes than the three above are the error of a statement that has kept some
-    /// changes, as with `OR FAIL`.
+    /// Builds a receipt. `code` is [`Receipt::DONE`], [`Receipt::ROWS`], [`Receipt::PART`], or the error code
+    /// of a statement that has failed but kept some changes, as with `OR FAIL`.
     pub fn new(counters: ExecResult, code: u16) -> Receipt {
         let rows = counters.rows_affected.min((1 << ROWS_BITS) - 1);
         let rows_and_code = rows | u64::from(code) << ROWS_BITS;
         Receipt { last_insert_id: counters.last_insert_id, rows_and_code }
     }
 
-    /// Returns the counters of the connection.
+    /// Returns the connection's last insert id and number of changed rows.
     pub fn counters(self) -> ExecResult {
         let rows_affected = self.rows_and_code & ((1 << ROWS_BITS) - 1);
         ExecResult { last_insert_id: self.last_insert_id, rows_affected }
     }
 
-    /// Returns the code: see [`Receipt::new`].
+    /// Returns the code; see [`Receipt::new`].
     pub fn code(self) -> u16 {
         (self.rows_and_code >> ROWS_BITS) as u16
     }
@@ -133,19 +160,20 @@ impl Receipt {
     }
 }
 
-/// Response OUTCOME.
+/// The response to OUTCOME.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// Nothing of the request is committed, and nothing will be.
+    /// Nothing of the request is committed, and nothing will be. The client can safely retry.
     NotCommitted,
-    /// The request has committed something. The receipt is that of its last commit.
+    /// The request has committed something. The receipt belongs to its last commit.
     Committed(Receipt),
-    /// The ids that the leader knows do not reach back to the index of the ticket.
+    /// The outcome is unknown, because the ids that the leader remembers do not reach back to the index in
+    /// the request.
     Forgotten,
 }
 
 impl Outcome {
-    /// Appends the response.
+    /// Appends the response OUTCOME.
     pub fn encode(self, out: &mut BytesMut) {
         response::put(out, ResponseType::Outcome, 0, |out| match self {
             Outcome::NotCommitted => out.put_u64_le(NOT_COMMITTED),
@@ -163,7 +191,7 @@ impl Outcome {
             COMMITTED => {
                 Outcome::Committed(Receipt { last_insert_id: body.u64()? as i64, rows_and_code: body.u64()? })
             }
-            // An answer that only a later release knows decides nothing.
+            // A value that only a later release defines leaves the outcome unknown.
             _ => Outcome::Forgotten,
         })
     }

@@ -1,5 +1,41 @@
-//! Requests of page clients, which run their own SQLite on the pages of a database. All are formats of
-//! CLUSTER. C dqlite and early 0.1.0 answer them with a failure or with the list of servers.
+//! Encodes and decodes the requests of page clients, which run their own SQLite and exchange database pages,
+//! not SQL, with the cluster.
+//!
+//! A page client caches pages, and names the state of a database by a *version*: a Raft log index and a
+//! checksum of the content (the digest). A transaction reads the pages of one version. Its commit succeeds
+//! only if the database has not changed since that version, so a commit can be sent again after a lost
+//! response without being applied twice.
+//!
+//! | request | purpose | response |
+//! |---|---|---|
+//! | VERSION | get the newest version, and the pages that differ from the version held | VERSION |
+//! | WATCH | like VERSION, and also get a read lease | VERSION |
+//! | READ | get consecutive pages of a version | PAGES |
+//! | LOCK | take the database's write lock | VERSION |
+//! | UNLOCK | release the write lock | EMPTY |
+//! | COMMIT | store the changed pages, and release the write lock | COMMITTED |
+//!
+//! A *read lease* is the leader's promise that the database will not change for a short time, during which
+//! the client reads its cache without any request. A lease can include an *idle lock*: the write lock, which
+//! the client then keeps between its transactions.
+//!
+//! # Example
+//!
+//! A client has cached pages of the version at index 40, and runs an `UPDATE`.
+//!
+//! 1. It sends VERSION with the version that it holds. The response names the version at index 44, and says
+//!    that page 3 has changed. The client drops page 3 from its cache.
+//! 2. It fetches page 3 of version 44 with READ, and takes the write lock with LOCK.
+//! 3. It sends COMMIT with the base version 44, a random id and the new page 3. COMMITTED names the version
+//!    at index 45.
+//!
+//! # Layouts
+//!
+//! Each request is sent as the request CLUSTER (type 16, which normally lists the servers) with a word in
+//! ASCII as its `format` field. C dqlite (Canonical's original implementation) and early builds of our
+//! release 0.1.0 reply with a failure or with the list of servers. Brackets mark optional fields: `wants`
+//! asks for extras that save round trips (see [`Wants`]), and `token` is a fencing token (see
+//! [`super::token`]).
 //!
 //! ```text
 //! request 16     u64 format, text name, and then
@@ -19,16 +55,28 @@
 //!                8 kept lock, 16 firm lock, 32 first pages, 64 renewal
 //! ```
 //!
-//! The flags of VERSION are 1 if any page may have changed, 2 if the client may write, 4 if the database
-//! exists, 8 for an idle lock, 16 if the pages follow, 32 if LOCK has waited in vain, and 64 if the idle lock
-//! is firm. Those of COMMITTED are 1 if the digest is known, 2 if a lease follows, and 8 and 64 as before.
-//! With the flag 1, the page numbers are those of the first pages, and else those of the changed ones.
-//! Receivers ignore unknown flags and further words, so [`Wants`] needs no other negotiation.
+//! | flag | in the response VERSION | in COMMITTED |
+//! |--:|---|---|
+//! | 1 | any page may have changed | the digest is known |
+//! | 2 | the client may write | a lease follows |
+//! | 4 | the database exists | |
+//! | 8 | the lease includes an idle lock | the same |
+//! | 16 | the contents of the listed pages follow | |
+//! | 32 | LOCK has timed out without getting the lock | |
+//! | 64 | the idle lock is *firm*: the leader keeps it for a while after the lease | the same |
+//! | 128 | an open transaction may have lost this lock with an earlier leader | |
 //!
-//! A page client shares its process with a program that may write into its socket by mistake. So a COMMIT
-//! ends with the XXH3 of the body before it, and has [`HAS_CHECKSUM`] in the unused field of its header. A
-//! node that does not know this ignores both. Bytes that are inserted can push the checksum out of the frame,
-//! so only the header can say that there is one.
+//! The response VERSION normally lists the changed pages. With the flag 1, it lists the pages that SQLite
+//! reads first instead. Receivers ignore unknown flags and additional words, so new flags need no
+//! negotiation.
+//!
+//! # The checksum of a commit
+//!
+//! A page client shares its process with an application that may write into the client's socket by mistake,
+//! which could corrupt the pages of a commit. So a COMMIT ends with the XXH3 hash of the preceding body, and
+//! has [`HAS_CHECKSUM`] in the `extra` field of its frame header. A node that does not know this ignores
+//! both. The marker must be in the header, because inserted bytes can push the end of the body out of the
+//! frame.
 
 use std::hash::Hasher;
 use std::ops::Range;
@@ -44,7 +92,8 @@ use super::token::Token;
 use crate::codec::{Reader, Truncated, Writer, pad8};
 use crate::config::PAGE_SIZE;
 
-// C 1.11 looks at the low 32 bits of a format. If they are zero, its list of servers has another layout.
+// C dqlite 1.11 looks only at the low 32 bits of a format. If they are zero, its list of servers has another
+// layout.
 const VERSION_FORMAT: u64 = u64::from_be_bytes(*b"version\0");
 const WATCH_FORMAT: u64 = u64::from_be_bytes(*b"watch\0\0\0");
 const READ_FORMAT: u64 = u64::from_be_bytes(*b"readpage");
@@ -52,7 +101,7 @@ const LOCK_FORMAT: u64 = u64::from_be_bytes(*b"lockpage");
 const UNLOCK_FORMAT: u64 = u64::from_be_bytes(*b"unlock\0\0");
 const COMMIT_FORMAT: u64 = u64::from_be_bytes(*b"commit\0\0");
 
-/// Value of [`Header::extra`] in a COMMIT with a checksum.
+/// Value of [`Header::extra`] in a COMMIT or PART that ends with a checksum.
 const HAS_CHECKSUM: u16 = u16::from_le_bytes(*b"ck");
 
 const ALL_CHANGED: u64 = 1;
@@ -74,22 +123,23 @@ const WANTS_FIRM_LOCK: u32 = 16;
 const WANTS_FIRST_PAGES: u32 = 32;
 const WANTS_RENEWAL: u32 = 64;
 
-/// Largest number of pages in the response to one READ: 1 MiB.
+/// Maximum number of pages in the response to one READ: 1 MiB.
 pub const READ_PAGES_MAX: u32 = 256;
-/// Number of the page with the bytes that SQLite uses for file locks, at 1 GiB. It is never written.
+/// Number of the page at offset 1 GiB, whose bytes SQLite uses for file locks. SQLite never writes this page.
 pub const LOCK_BYTE_PAGE: u32 = (1 << 30) / PAGE_SIZE as u32 + 1;
 
-/// State of a database.
+/// Identifies one state of a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Version {
     /// Index of a log entry after which the database had this state.
     pub index: u64,
-    /// Digest of the content. Equal digests mean equal pages, but not that nothing was committed in between.
+    /// Checksum of the content. Equal digests mean equal pages, but do not prove that nothing was committed
+    /// in between.
     pub digest: u64,
 }
 
 impl Version {
-    /// Version of a client that has no pages.
+    /// The version that a client without any pages holds.
     pub const NONE: Version = Version { index: 0, digest: 0 };
 
     fn encode(self, out: &mut BytesMut) {
@@ -102,37 +152,39 @@ impl Version {
     }
 }
 
-/// Request of a page client.
+/// A request of a page client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageRequest {
     /// Name of the database.
     pub name: Bytes,
     /// Kind and fields of the request.
     pub operation: Operation,
-    /// Additions to VERSION, WATCH and LOCK. Other requests have none.
+    /// Extras that the client asks for. Only VERSION, WATCH and LOCK can carry them.
     pub wants: Wants,
-    /// Holder of a lock for which LOCK, COMMIT or PART is sent. Other requests have none.
+    /// Fencing token of the `dqlite run --lock` holder on whose behalf the client writes. Only LOCK, COMMIT
+    /// and PART can carry one.
     pub token: Option<Token>,
 }
 
-/// Additions that save a client round trips. A node may ignore each of them.
+/// Optional extras of a request, which save the client round trips. A node may ignore any of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Wants {
-    /// Largest number of changed pages whose images the response should bring.
+    /// Maximum number of changed pages whose contents the response should include.
     pub images_max: u32,
-    /// Whether this VERSION, or the COMMIT after this LOCK, should bring a read lease if that needs no wait.
+    /// Whether the response to this VERSION, or to the COMMIT after this LOCK, should include a read lease if
+    /// the leader can grant one without waiting.
     pub lease: bool,
-    /// Whether that lease, or the one of this WATCH, should include the write lock.
+    /// Whether that lease, or the lease of this WATCH, should include the write lock as an idle lock.
     pub idle_lock: bool,
-    /// Whether a LOCK that has waited in vain should return the current version instead of a failure.
+    /// Whether a LOCK that times out should return the current version instead of a failure.
     pub version_if_busy: bool,
-    /// Whether the lock should stay if the COMMIT after this LOCK succeeds.
+    /// Whether the client should keep the write lock if the COMMIT after this LOCK succeeds.
     pub kept_lock: bool,
-    /// Whether the idle lock should be firm.
+    /// Whether the idle lock should be firm; see [`Current::has_firm_lock`].
     pub firm_lock: bool,
-    /// Whether a response with [`Changed::All`] should bring the pages that SQLite reads first.
+    /// Whether a response with [`Changed::All`] should include the pages that SQLite reads first.
     pub first_pages: bool,
-    /// Whether this LOCK is for a transaction that has had the lock before.
+    /// Whether this LOCK is for an open transaction that has held the write lock before, and wants it back.
     pub is_renewal: bool,
 }
 
@@ -172,50 +224,51 @@ impl Wants {
 /// Kind and fields of a [`PageRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
-    /// VERSION, which returns the [`Current`] version.
+    /// VERSION, which returns the newest version as a [`Current`].
     Version {
-        /// Version of the pages that the client has.
+        /// Version of the pages that the client has cached.
         held: Version,
-        /// Maximum staleness of the answer that the client accepts, in milliseconds.
+        /// Maximum staleness of the response that the client accepts, in milliseconds.
         max_age_ms: u64,
     },
-    /// WATCH, which is VERSION with a read lease.
+    /// WATCH, which is like VERSION but also asks for a read lease.
     Watch {
-        /// Version of the pages that the client has.
+        /// Version of the pages that the client has cached.
         held: Version,
     },
-    /// READ, which returns consecutive pages: fewer at the end of the database, and at most
-    /// [`READ_PAGES_MAX`].
+    /// READ, which returns consecutive pages. It returns at most [`READ_PAGES_MAX`] pages, and none beyond
+    /// the end of the database.
     Read {
-        /// Version of the pages.
+        /// Version from which to read.
         version: Version,
         /// Number of the first page.
         first: u32,
         /// Number of pages.
         count: u32,
     },
-    /// LOCK, which takes the write lane and returns the [`Current`] version.
+    /// LOCK, which takes the database's write lock and returns the newest version as a [`Current`].
     Lock {
-        /// Version of the pages that the client has.
+        /// Version of the pages that the client has cached.
         held: Version,
-        /// Longest wait for the lane in microseconds. With 0 the request also fails if `held` is old.
+        /// Maximum wait for the lock in microseconds. With 0, the request also fails if the database has
+        /// changed since `held`.
         wait_us: u64,
     },
-    /// UNLOCK, which releases the write lane and returns EMPTY.
+    /// UNLOCK, which releases the write lock and returns EMPTY.
     Unlock,
-    /// COMMIT, which returns [`Committed`] and releases the write lane.
+    /// COMMIT, which stores a transaction, releases the write lock and returns [`Committed`].
     Commit(Commit),
-    /// PART of a large COMMIT.
+    /// PART, which carries one part of a large commit.
     Part(CommitPart),
 }
 
 impl Operation {
-    /// Returns the READ of these pages.
+    /// Returns the READ for the pages `numbers` of `version`.
     pub fn read(version: Version, numbers: &Range<u32>) -> Operation {
         Operation::Read { version, first: numbers.start, count: numbers.len() as u32 }
     }
 
-    /// Whether the request takes the write lock or commits, and so may have a token.
+    /// Returns whether the request takes the write lock or commits, and so may carry a fencing token.
     pub fn writes(&self) -> bool {
         matches!(self, Operation::Lock { .. } | Operation::Commit(_) | Operation::Part(_))
     }
@@ -225,10 +278,10 @@ impl Operation {
     }
 }
 
-/// Transaction of a page client.
+/// A transaction of a page client, as COMMIT carries it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Commit {
-    /// Version that the transaction has read.
+    /// The version that the transaction has read. The commit fails if the database has changed since.
     pub base: Version,
     /// Random number other than 0, by which the leader recognises a retry.
     pub id: u64,
@@ -236,19 +289,21 @@ pub struct Commit {
     pub size: u32,
     /// Numbers of the written pages, in ascending order.
     pub numbers: Vec<u32>,
-    /// Images of these pages, one after the other.
+    /// Contents of the written pages, concatenated in the order of `numbers`.
     pub images: Bytes,
 }
 
 impl Commit {
-    /// Returns the numbers and images of the pages.
+    /// Returns the number and the content of each written page.
     pub fn pages(&self) -> impl Iterator<Item = (u32, &[u8])> {
         self.numbers.iter().copied().zip(self.images.chunks_exact(PAGE_SIZE))
     }
 
-    /// Appends the frame of this request up to its images, and ignores [`Commit::images`]. The caller sends
-    /// one image for each number after it, and so need not copy them. It adds them to the checksum, which it
-    /// sends last.
+    /// Appends the frame of this request up to the page contents, and ignores [`Commit::images`]. This lets
+    /// the caller send the pages from where they are, without copying them.
+    ///
+    /// The caller must then send one page for each page number, pass each page to [`Checksum::add`], and
+    /// finally send the result of [`Checksum::finish`].
     pub fn encode_head(
         &self,
         name: &[u8],
@@ -258,7 +313,8 @@ impl Commit {
         self.encode_head_as(COMMIT_FORMAT, name, &[], token, out)
     }
 
-    /// Does the same for a request that has further `words` after its name.
+    /// Like [`Commit::encode_head`], for a request with another `format` and with additional `words` after
+    /// the database name.
     pub(super) fn encode_head_as(
         &self,
         format: u64,
@@ -301,20 +357,20 @@ impl Commit {
     }
 }
 
-/// Checksum of a COMMIT that is being sent.
+/// The running checksum of a COMMIT that is being sent.
 pub struct Checksum {
     hasher: XxHash3_64,
-    /// Words between the images and the checksum.
+    /// The bytes between the pages and the checksum: the fencing token, if there is one.
     tail: BytesMut,
 }
 
 impl Checksum {
-    /// Adds the next image.
+    /// Adds the next page to the checksum.
     pub fn add(&mut self, image: &[u8; PAGE_SIZE]) {
         self.hasher.write(image);
     }
 
-    /// Returns the rest of the request after the images. Must be called once.
+    /// Returns the bytes that the caller must send after the last page. Must be called exactly once.
     pub fn finish(&mut self) -> BytesMut {
         self.hasher.write(&self.tail);
         self.tail.put_u64_le(self.hasher.finish());
@@ -322,7 +378,8 @@ impl Checksum {
     }
 }
 
-/// Whether a frame is a COMMIT that does not have the checksum which its header announces.
+/// Returns whether a frame is a COMMIT or PART whose header announces a checksum that does not match the
+/// body.
 pub(super) fn is_damaged_commit(header: Header, body: &[u8]) -> bool {
     let has_checksum = header.extra == HAS_CHECKSUM
         && header.kind == RequestType::Cluster as u8
@@ -332,7 +389,7 @@ pub(super) fn is_damaged_commit(header: Header, body: &[u8]) -> bool {
 }
 
 impl PageRequest {
-    /// Returns a request without additions.
+    /// Returns a request without extras and without a fencing token.
     pub fn new(name: Bytes, operation: Operation) -> PageRequest {
         PageRequest { name, operation, wants: Wants::default(), token: None }
     }
@@ -378,7 +435,8 @@ impl PageRequest {
         Token::encode(token, out);
     }
 
-    /// Decodes the body after the format of CLUSTER. Returns `None` if the format is none of a page client.
+    /// Decodes the body of a CLUSTER request after its `format`. Returns `None` if the format is not a
+    /// request of page clients.
     pub(super) fn decode(format: u64, body: &mut Reader) -> Result<Option<PageRequest>, Truncated> {
         let operation: fn(&mut Reader) -> Result<Operation, Truncated> = match format {
             VERSION_FORMAT => |b| Ok(Operation::Version { held: Version::decode(b)?, max_age_ms: b.u64()? }),
@@ -403,17 +461,18 @@ impl PageRequest {
     }
 }
 
-/// Pages that differ between two versions.
+/// The pages that differ between the version that a client holds and a newer version.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Changed {
     /// Any page may differ, and the two versions may belong to different histories.
     #[default]
     All,
-    /// At most these pages differ, in ascending order, and those beyond the end of the newer version.
+    /// Only these pages, in ascending order, may differ, apart from pages beyond the end of the newer
+    /// version.
     Pages(Vec<u32>),
 }
 
-/// Response to VERSION, WATCH and LOCK.
+/// The response VERSION, which answers the requests VERSION, WATCH and LOCK.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Current {
     /// Newest version of the database.
@@ -422,28 +481,30 @@ pub struct Current {
     pub size: u32,
     /// Pages that have changed since the version that the client holds.
     pub changed: Changed,
-    /// Pages that come with [`Changed::All`], in ascending order.
+    /// With [`Changed::All`], the numbers of the pages that the response includes, in ascending order.
     pub first_pages: Vec<u32>,
-    /// Images of these or of all changed pages, one after the other, or nothing.
+    /// Concatenated contents of `first_pages` or of all changed pages. Empty if the response includes no
+    /// pages.
     pub images: Bytes,
-    /// Duration of the read lease in microseconds, or 0.
+    /// Duration of the read lease in microseconds, or 0 if there is no lease.
     pub lease_us: u64,
-    /// Whether the lease includes the write lock.
+    /// Whether the lease includes the write lock, as an idle lock.
     pub has_idle_lock: bool,
-    /// Whether that lock is firm: it outlasts the lease for a LOCK that is late.
+    /// Whether the idle lock is firm. The leader keeps a firm lock for a while after the lease has ended, so
+    /// the client need not wait for the response to its next LOCK, even if that request arrives late.
     pub has_firm_lock: bool,
-    /// Whether this answers a LOCK that has not got the lock.
+    /// Whether this is the response to a LOCK that did not get the lock.
     pub is_lock_refused: bool,
-    /// Whether this grants a lock that an open transaction may have lost with an earlier leader.
+    /// Whether this response grants a lock that an open transaction may have lost with an earlier leader.
     pub is_after_failover: bool,
     /// Whether the client has the right to write pages.
     pub may_write: bool,
-    /// Whether something was committed to the database, and it was not deleted since.
+    /// Whether something was committed to the database, and the database was not deleted since.
     pub exists: bool,
 }
 
 impl Current {
-    /// Returns the numbers and images of the pages that the response has brought.
+    /// Returns the number and the content of each page that the response includes.
     pub fn pages(&self) -> impl Iterator<Item = (u32, &[u8; PAGE_SIZE])> {
         let numbers = match &self.changed {
             Changed::All => &self.first_pages,
@@ -505,19 +566,19 @@ impl Current {
     }
 }
 
-/// Response to COMMIT.
+/// The response COMMITTED, which answers a successful COMMIT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Committed {
     /// Index of the log entry with the transaction.
     pub index: u64,
-    /// Digest of the database after that entry. The leader may have forgotten it if the request is a
-    /// retry.
+    /// Digest of the database after that entry. If the request was a retry, the leader may not know the
+    /// digest any more.
     pub digest: Option<u64>,
-    /// Duration of the read lease on that version in microseconds, or 0.
+    /// Duration of the read lease on the new version in microseconds, or 0 if there is no lease.
     pub lease_us: u64,
-    /// Whether the lease includes the write lock.
+    /// Whether the lease includes the write lock, as an idle lock.
     pub has_idle_lock: bool,
-    /// Whether that lock is firm: it outlasts the lease for a LOCK that is late.
+    /// Whether the idle lock is firm; see [`Current::has_firm_lock`].
     pub has_firm_lock: bool,
 }
 
@@ -556,14 +617,14 @@ impl Committed {
     }
 }
 
-/// Appends the response PAGES up to its images. The caller appends `count` of them.
+/// Appends the response PAGES up to the page contents. The caller then appends `count` pages.
 pub fn pages_head(count: usize, out: &mut BytesMut) {
     let header = frame::header(ResponseType::Pages as u8, 0, (8 + count * PAGE_SIZE) as u64);
     out.put_slice(&header.expect("a response has few pages").encode());
     out.put_u64_le(count as u64);
 }
 
-/// Decodes the response PAGES, and returns its images one after the other.
+/// Decodes the response PAGES, and returns the concatenated page contents.
 pub(super) fn decode_pages(body: &mut Reader) -> Result<Bytes, Truncated> {
     let count = response::decode_count(PAGE_SIZE, body)?;
     body.take(count * PAGE_SIZE)
@@ -575,7 +636,8 @@ fn encode_numbers(numbers: &[u32], out: &mut BytesMut) {
     out.put_bytes(0, numbers.len() % 2 * 4);
 }
 
-/// Decodes page numbers, for each of which the rest of the body must have `size` bytes.
+/// Decodes a list of page numbers. Fails unless the rest of the body has at least `size` bytes for each
+/// number, so that a wrong count cannot cause a huge allocation.
 fn decode_numbers(size: usize, body: &mut Reader) -> Result<Vec<u32>, Truncated> {
     let offset = body.offset();
     let count = body.u32()? as usize;

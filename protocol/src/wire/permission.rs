@@ -1,5 +1,13 @@
-//! Decision about what a client may ask and see. Whatever is not named here needs the greatest rights, so a
-//! new request, table or column is never open by mistake.
+//! Decides which access right each client request needs, and which parts of the status tables (the SQL tables
+//! that describe a node) a client may see.
+//!
+//! With TLS, a client's certificate determines its rights, which may be limited to some databases. The node
+//! calls [`refusal`] for every request before it dispatches the request, so the rules are all in one place. A
+//! connection's rights never change while it is open.
+//!
+//! The rules deny by default. A request that is not listed here needs the right `admin`. A status table or
+//! column that is not listed is hidden from clients that are limited to some databases. So a newly added
+//! request, table or column is never exposed by mistake.
 
 use super::failure::NOT_PERMITTED;
 use super::pages::{Operation, PageRequest};
@@ -7,26 +15,30 @@ use super::reads::ReadRequest;
 use super::request::{Request, STATUS_TABLES, status_table};
 use super::rights::{Right, Rights};
 
-/// Rights that a request needs.
+/// The right that a request needs, and the databases for which the client must have that right.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need<'a> {
-    /// This right to any database. The request is about none, or about the one that OPEN has checked.
+    /// The right for at least one database. The request concerns no database, or the database that OPEN has
+    /// already checked.
     Somewhere(Right),
-    /// This right to the database with this name.
+    /// The right for the database with this name.
     On(Right, &'a [u8]),
-    /// This right without a limit to databases.
+    /// The right for all databases, without a limit to some names.
     Everywhere(Right),
 }
 
-/// Returns what a request needs. Whether its SQL writes is a question for the database connection.
+/// Returns the right that a request needs. Whether a request's SQL may write is checked later, by the
+/// database connection.
 fn need(request: &Request) -> Need<'_> {
     match request {
         Request::Cluster { format } => match status_table(*format).map(|n| part_of(STATUS_TABLES[n])) {
             Some(TablePart::Nothing) => Need::Everywhere(Right::Dump),
-            // Clients learn from the failure for an unknown format that the node lacks an extension.
+            // An unknown format must not be refused here: clients learn from its failure that the node lacks
+            // an extension.
             _ => Need::Somewhere(Right::Dump),
         },
-        // PATIENCE and AGE have no response, so they must never be refused.
+        // PATIENCE and AGE have no response, so they must never be refused. Every connected client has this
+        // lowest right.
         Request::Leader
         | Request::Client { .. }
         | Request::Members
@@ -50,7 +62,8 @@ fn need(request: &Request) -> Need<'_> {
         | Request::ExecSql(_)
         | Request::Batch(_)
         | Request::QuerySql(_) => Need::Somewhere(Right::ReadOnly),
-        // A ticket names no database. The search for it checks the one that it finds.
+        // OUTCOME names no database. The search for its id checks the rights to the database in which the id
+        // is found.
         Request::Outcome(_) => Need::Somewhere(Right::ReadWrite),
         Request::Pages(PageRequest { name, operation, .. }) => match operation {
             Operation::Version { .. }
@@ -85,13 +98,15 @@ impl Need<'_> {
     }
 }
 
-/// Returns the text of the refusal if a client with these rights may not send this request.
+/// Checks a request against a client's rights. Returns the error text if the request is refused, and `None`
+/// if it is allowed.
 pub fn refusal(rights: &Rights, request: &Request) -> Option<String> {
     let need = need(request);
     if need.is_met(rights) {
         return None;
     }
-    // Clients of 0.1.0 compare the whole text of these refusals, and go another way or name the right.
+    // Clients of 0.1.0 compare the whole text of these refusals, in order to fall back on another request or
+    // to name the missing right themselves.
     let is_compared = match request {
         Request::Open { name, .. } | Request::Pages(PageRequest { name, .. }) => rights.on(name).is_some(),
         Request::Outcome(_) => true,
@@ -100,21 +115,21 @@ pub fn refusal(rights: &Rights, request: &Request) -> Option<String> {
     Some(if is_compared { NOT_PERMITTED.text.into() } else { need.refusal() })
 }
 
-/// Part of a table about the node that a client sees if all its rights are limited to databases.
+/// The part of a status table that a client may see if all its rights are limited to some databases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TablePart {
     /// The whole table.
     All,
-    /// These columns. The others are NULL.
+    /// Only these columns. The other columns are NULL.
     Columns(&'static [&'static str]),
-    /// The rows in which this column has one of its databases.
+    /// Only the rows in which this column names one of the client's databases.
     RowsBy(&'static str),
-    /// Nothing: the table is refused.
+    /// Nothing: a query of the table is refused.
     Nothing,
 }
 
-/// Columns of `dqlite_status` by which clients find the leader, and backups their place in the log. The texts
-/// of other columns can name databases.
+/// The columns of `dqlite_status` with which clients find the leader, and backups find their position in the
+/// log. Other columns are hidden, because their texts can name databases.
 const POSITION_COLUMNS: &[&str] = &[
     "id",
     "id_text",
@@ -137,7 +152,7 @@ const POSITION_COLUMNS: &[&str] = &[
     "cluster_id_state",
 ];
 
-/// Returns the part of the table with this name.
+/// Returns the part of the status table `table` that a client with limited rights may see.
 pub fn part_of(table: &str) -> TablePart {
     match table {
         "dqlite_servers" => TablePart::All,

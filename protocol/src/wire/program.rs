@@ -1,13 +1,18 @@
-//! Name and process id of the program behind a connection, which operators see.
+//! Attaches the name and process id of a client application to a request, so that operators can see who is
+//! behind a connection.
+//!
+//! For example, when a transaction blocks other writers, the node's status tables can name the application
+//! that holds the lock. The information is appended to a request that the client sends anyway, and is
+//! announced in the `extra` field of the frame header:
 //!
 //! ```text
-//! header     "pg" in the unused field
-//! body       the body of the request, u64 process id, 32 bytes: the name, filled up with zeros
+//! header     "pg" in the field `extra`
+//! body       the body of the request, u64 process id, 32 bytes: the name, padded with zeros
 //! ```
 //!
-//! They travel at the end of a request that the client sends anyway. Servers that do not know them ignore
-//! both that field and further words, so they cost no round trip. They hold until the connection names
-//! another program. The client can claim anything, so nothing but reports may depend on them.
+//! Servers that do not know this extension ignore both that field and the additional words, so no negotiation
+//! is needed. The name stays valid until the connection sends another name. A client can claim any name, so
+//! only reports may depend on it.
 
 use std::os::unix::ffi::OsStrExt;
 
@@ -15,23 +20,23 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::frame::{HEADER_SIZE, Header};
 
-/// Value of [`Header::extra`] in a request that ends with a program.
+/// Value of [`Header::extra`] in a request that ends with a [`Program`].
 const HAS_PROGRAM: u16 = u16::from_le_bytes(*b"pg");
-/// Longest name in bytes.
+/// Maximum length of the name in bytes.
 const NAME_SIZE: usize = 32;
-/// Size of process id and name in bytes.
+/// Encoded size of process id and name in bytes.
 const SIZE: usize = 8 + NAME_SIZE;
 
-/// Program that uses a connection.
+/// The application process that uses a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Program {
-    /// Id of its process, on its own machine.
+    /// Process id on the client's machine.
     pub pid: u32,
     name: [u8; NAME_SIZE],
 }
 
 impl Program {
-    /// Returns the program with this process id and name. A long name is cut off.
+    /// Returns the value for this process id and name. A name longer than 32 bytes is cut off.
     pub fn new(pid: u32, name: &[u8]) -> Program {
         let mut program = Program { pid, name: [0; NAME_SIZE] };
         let size = name.len().min(NAME_SIZE);
@@ -39,7 +44,8 @@ impl Program {
         program
     }
 
-    /// Returns this process, with the name of its executable file. Opens no descriptor of the host.
+    /// Returns the current process, with the name of its executable file. Opens no file descriptor in the
+    /// host application.
     pub fn current() -> Program {
         let path = std::env::current_exe().unwrap_or_default();
         Program::new(std::process::id(), path.file_name().unwrap_or_default().as_bytes())
@@ -50,8 +56,8 @@ impl Program {
         self.name.split(|byte| *byte == 0).next().unwrap_or_default()
     }
 
-    /// Adds the program to the request that begins at `start` and ends with the buffer. The request must be
-    /// one that ignores further words.
+    /// Appends process id and name to the request that occupies `out` from `start` to the end, and updates
+    /// that request's header. The request must be of a type whose receivers ignore additional words.
     pub fn append(&self, out: &mut BytesMut, start: usize) {
         let place = out[start..].first_chunk_mut::<HEADER_SIZE>().expect("a request begins with a header");
         let header = Header::decode(*place);
@@ -60,7 +66,8 @@ impl Program {
         out.put_slice(&self.name);
     }
 
-    /// Removes the program from the body of a request, if it has one.
+    /// Removes process id and name from the end of a request's body and returns them, if `header` announces
+    /// them.
     pub fn take(header: Header, body: &mut Bytes) -> Option<Program> {
         if header.extra != HAS_PROGRAM || body.len() <= SIZE {
             return None;

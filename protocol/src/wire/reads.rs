@@ -1,19 +1,33 @@
-//! Requests for follower reads, with which a client reads the copy of any node, and with which that node asks
-//! its leader. All are formats of CLUSTER.
+//! Encodes and decodes the messages for follower reads, with which a client reads from any node that
+//! replicates the data, not only from the leader.
+//!
+//! A follower's data may be out of date, so the client sets two bounds. The *maximum staleness* says how old
+//! the data may be; 0 demands a linearizable read. The *seen index* is the highest Raft log index that the
+//! client has observed on any node, so that its reads never go back in time.
+//!
+//! * LOCAL switches a connection to follower reads, and precedes the request that opens or copies the
+//!   database (OPEN, DUMP or CHANGES). It succeeds if the node can read the database within the bounds.
+//! * AGE replaces the two bounds for later requests.
+//! * INDEX is sent by the follower to its leader, to learn which log position the follower must apply before
+//!   its data is fresh enough.
+//! * SEEN is an extra response frame that tells the client its new seen index. With
+//!   [`Options::reports_seen`](super::options::Options::reports_seen), SEEN precedes any frame that shows a
+//!   newer state of the database than the connection has shown before.
+//!
+//! Each request is sent as the request CLUSTER (which normally lists the servers), with a word in ASCII as
+//! its `format` field:
 //!
 //! ```text
 //! LOCAL        u64 "local", u64 max staleness ms, u64 seen index, text name    response EMPTY
 //! AGE          u64 "maxage", u64 max staleness ms, u64 seen index              no response
-//! INDEX        u64 "index", u64 id of the asker, u64 id of its leader
+//! INDEX        u64 "index", u64 id of the asking server, u64 id of its leader  response INDEX
 //! 150 SEEN     u64 index, u64 flags: 1 the seen index of the client is beyond the end of the log
 //! 151 INDEX    u64 index, u64 term, u64 flags: 1 the leader has a lease
 //! ```
 //!
-//! LOCAL precedes OPEN, DUMP or CHANGES. It succeeds if the node can read the database as the client asks.
-//! AGE replaces the two values for later requests.
-//!
-//! With [`Options::reports_seen`](super::options::Options::reports_seen), SEEN precedes a frame of a response
-//! that shows a newer state of the database than the connection has shown before.
+//! For example, a client writes on the leader S1, and gets SEEN with index 50. It then sends LOCAL with the
+//! seen index 50 to the follower S2, which has applied only 48. S2 serves the read once it has applied entry
+//! 50, so the client sees its own write.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -21,42 +35,45 @@ use super::changes::Position;
 use super::response::{self, ResponseType};
 use crate::codec::{Reader, Truncated, Writer};
 
-/// Format of CLUSTER that makes it the request LOCAL: "local" in ASCII.
+/// The `format` of CLUSTER that makes it the request LOCAL: "local" in ASCII.
 pub const LOCAL_FORMAT: u64 = 0x6c6f_6361_6c00_0000;
-/// Format of CLUSTER that makes it the request AGE: "maxage" in ASCII.
+/// The `format` of CLUSTER that makes it the request AGE: "maxage" in ASCII.
 pub const AGE_FORMAT: u64 = 0x6d61_7861_6765_0000;
-/// Format of CLUSTER that makes it the request INDEX: "index" in ASCII.
+/// The `format` of CLUSTER that makes it the request INDEX: "index" in ASCII.
 pub const INDEX_FORMAT: u64 = 0x696e_6465_7800_0000;
 
-/// Maximum staleness of a reader that accepts every committed state.
+/// The maximum staleness with which a reader accepts any committed state, however old.
 pub const ANY_AGE: u64 = u64::MAX;
 
-/// Oldest state that a reader accepts.
+/// The two bounds on how old the state of a follower read may be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Freshness {
-    /// The state has every commit that was acknowledged this long before the request. 0 is linearizable.
+    /// The state must include every commit that was acknowledged at least this many milliseconds before the
+    /// request. With 0, the read is linearizable.
     pub max_age_ms: u64,
-    /// The state includes this entry of the log, unless the leader says that there is no such entry.
+    /// The state must include the log entry with this index, unless the leader says that no such entry
+    /// exists.
     pub seen: u64,
 }
 
-/// Request about the copy of a node.
+/// A request that belongs to follower reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadRequest {
-    /// LOCAL.
+    /// LOCAL, which switches the connection to reading this node's own data.
     Local {
-        /// Oldest state that the client accepts.
+        /// Bounds on the age of the state that the client reads.
         freshness: Freshness,
         /// Name of the database.
         name: Bytes,
     },
-    /// AGE.
+    /// AGE, which replaces the bounds for later requests.
     Age(Freshness),
-    /// INDEX.
+    /// INDEX, with which a follower asks its leader for the position that a fresh read must include.
     Index {
         /// Id of the server that asks.
         asker: u64,
-        /// Id of the server that it takes for its leader.
+        /// Id of the server that the follower believes to be its leader. Any other server refuses the
+        /// request.
         leader: u64,
     },
 }
@@ -76,7 +93,7 @@ impl ReadRequest {
         }
     }
 
-    /// Decodes the body after one of the three formats.
+    /// Decodes the body of a CLUSTER request whose `format` is that of LOCAL, AGE or INDEX.
     pub(super) fn decode(format: u64, body: &mut Reader) -> Result<ReadRequest, Truncated> {
         let first = body.u64()?;
         let second = body.u64()?;
@@ -89,17 +106,19 @@ impl ReadRequest {
     }
 }
 
-/// Response SEEN.
+/// The response SEEN, which tells a client how new the state is that it has been shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Seen {
-    /// Committed entry after which the database has not changed, as far as the connection has shown it.
+    /// Index of a committed entry. The database states that the connection has shown contain no change after
+    /// this entry.
     pub index: u64,
-    /// Whether a leader has said, since the last LOCAL or AGE, that its seen index does not exist.
+    /// Whether a leader has said, since the last LOCAL or AGE, that the client's seen index is beyond the end
+    /// of the log.
     pub is_lowered: bool,
 }
 
 impl Seen {
-    /// Appends the response.
+    /// Appends the response SEEN.
     pub fn encode(self, out: &mut BytesMut) {
         response::put(out, ResponseType::Seen, 0, |out| {
             out.put_u64_le(self.index);
@@ -112,17 +131,18 @@ impl Seen {
     }
 }
 
-/// Response INDEX.
+/// The leader's response to INDEX.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadIndex {
-    /// Committed entry that includes every commit that was acknowledged before the request.
+    /// A committed position that includes every commit that was acknowledged before the request.
     pub position: Position,
-    /// Whether the leader has a lease, so that it answers further requests at once.
+    /// Whether the leader holds a lease, and so can answer further INDEX requests without a round of
+    /// heartbeats.
     pub has_lease: bool,
 }
 
 impl ReadIndex {
-    /// Appends the response.
+    /// Appends the response INDEX.
     pub fn encode(self, out: &mut BytesMut) {
         response::put(out, ResponseType::Index, 0, |out| {
             self.position.encode(out);

@@ -1,4 +1,8 @@
-//! Requests of clients.
+//! Encodes and decodes the requests that clients send to a node.
+//!
+//! The request types and their layouts are those of C dqlite, Canonical's original implementation. The number
+//! is the type in the frame header, and [`RequestType`] says what each request does. Brackets mark optional
+//! fields, and a `tuple` is a list of SQL parameters (see [`super::tuple`]).
 //!
 //! ```text
 //!  0 LEADER     u64 unused                       10 INTERRUPT  u64 db
@@ -13,19 +17,31 @@
 //!  9 QUERY_SQL  u64 db, text sql [, tuple]       19 WEIGHT     u64 weight
 //! ```
 //!
-//! CLUSTER also returns tables about the node: see [`STATUS_TABLES`]. With [`CHANGES_FORMAT`] it is another
-//! request, see [`super::changes`], and so it is with [`OPTIONS_FORMAT`], see [`super::options`], and with
-//! the formats of [`super::pages`], [`super::moves`] and [`super::outcome`]. With a second word it is
-//! [`super::members`].
+//! Words after these fields are ignored. HEARTBEAT was removed before C dqlite 1.18, and counts as an unknown
+//! type.
 //!
-//! CONNECT may go on with the word [`CLUSTER_ID_WORD`] and a text: the record of the id of the cluster.
+//! The frame header also has a *schema*, the version of the body's layout. Requests 4, 5, 6, 8 and 9 exist in
+//! schemas 0 and 1, and all others only in schema 0. The exceptions are CONNECT, which is accepted with any
+//! schema, and the lists of statements in [`super::batch`].
 //!
-//! Words after these fields are ignored. Requests 4, 5, 6, 8 and 9 exist in schemas 0 and 1, the others in
-//! schema 0 only, but see [`super::batch`]. CONNECT is accepted with any schema. HEARTBEAT was removed before
-//! 1.18 and is an unknown type since then.
+//! # Extensions
 //!
-//! The checks have the same order as in C: type, schema, body, header of the parameters. Checks that need
-//! state (leadership, database, statement, formats) are made in `node/session/gateway/mod.rs`.
+//! CLUSTER with format 0 or 1 lists the servers. Our own requests are CLUSTER with other formats. A new
+//! request type would get no reply from C dqlite 1.11, and could clash with its later releases.
+//!
+//! * Formats from [`STATUS_FORMAT`] on return the node's [`STATUS_TABLES`].
+//! * [`super::changes`], [`super::options`], [`super::outcome`], [`super::reads`], [`super::pages`],
+//!   [`super::keep`] and [`super::moves`] describe most other formats.
+//! * Format 1 with a second word also asks for the cluster's id; see [`super::members`].
+//!
+//! CONNECT may continue with the word [`CLUSTER_ID_WORD`] and a text that describes the sender's cluster id;
+//! see [`IdRecord`].
+//!
+//! # Order of checks
+//!
+//! A bad request gets the same error as from C dqlite, because the checks have the same order: type, schema,
+//! body, and header of the parameters. Checks that need the node's state (leadership, database, statement,
+//! formats) are made in `src/node/session/gateway/mod.rs`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -44,8 +60,9 @@ use super::tuple::{self, Params, Schema, TooManyParams, Value};
 use crate::cluster_id::record::IdRecord;
 use crate::codec::{Reader, Truncated, Writer};
 
-/// Tables about a node, which CLUSTER returns in the formats from [`STATUS_FORMAT`] on. These formats are an
-/// extension of this library. C answers them with a failure, and up to 1.11 with the list of servers.
+/// The tables that describe a node. CLUSTER returns table `n` for the format [`STATUS_FORMAT`] plus `n`.
+/// These formats are our extension. C dqlite replies to them with a failure, or up to 1.11 with the list of
+/// servers.
 pub const STATUS_TABLES: [&str; 10] = [
     "dqlite_status",
     "dqlite_servers",
@@ -59,28 +76,29 @@ pub const STATUS_TABLES: [&str; 10] = [
     "dqlite_totals",
 ];
 
-/// Format of CLUSTER for the first of [`STATUS_TABLES`]: "status" in ASCII, and the number of the table in
-/// the low 16 bits. The response is ROWS.
+/// The `format` of CLUSTER for the first of the [`STATUS_TABLES`]. It is "status" in ASCII, with the number
+/// of the table in the low 16 bits. The response is ROWS.
 pub const STATUS_FORMAT: u64 = 0x7374_6174_7573_0000;
 
-/// Format of CLUSTER that makes it the request CHANGES: "changes" in ASCII. A type of its own would have no
-/// answer from C 1.11, and could get another meaning in later releases.
+/// The `format` of CLUSTER that makes it the request CHANGES: "changes" in ASCII. See [`super::changes`].
 pub const CHANGES_FORMAT: u64 = 0x6368_616e_6765_7300;
 
-/// Format of CLUSTER that makes it the request DIGEST: "digest" in ASCII. See [`super::changes`].
+/// The `format` of CLUSTER that makes it the request DIGEST: "digest" in ASCII. See [`super::changes`].
 pub const DIGEST_FORMAT: u64 = 0x6469_6765_7374_0000;
 
-/// Format of CLUSTER that makes it the request END_TRANSACTION. A u64 id follows, and the response is EMPTY.
+/// The `format` of CLUSTER that makes it the request END_TRANSACTION. A u64 transaction id follows, and the
+/// response is EMPTY.
 const END_TRANSACTION_FORMAT: u64 = u64::from_be_bytes(*b"rollback");
 
-/// Format of CLUSTER that makes it the request BACKUP_STORED. A u64 age in milliseconds and the name of a
-/// database follow, and the response is EMPTY.
+/// The `format` of CLUSTER that makes it the request BACKUP_STORED. A u64 age in milliseconds and the name of
+/// a database follow, and the response is EMPTY.
 const BACKUP_STORED_FORMAT: u64 = u64::from_be_bytes(*b"backedup");
 
-/// Word after the fields of CONNECT that announces the id of the cluster: "cluster" in ASCII.
+/// The word after the fields of CONNECT which announces that a cluster id follows: "cluster" in ASCII.
 const CLUSTER_ID_WORD: u64 = u64::from_be_bytes(*b"cluster\0");
 
-/// Returns which of [`STATUS_TABLES`] a format of CLUSTER means.
+/// Returns the position in [`STATUS_TABLES`] of the table that a `format` of CLUSTER asks for, or `None` for
+/// any other format.
 pub fn status_table(format: u64) -> Option<usize> {
     let number = usize::try_from(format.checked_sub(STATUS_FORMAT)?).ok()?;
     (number < STATUS_TABLES.len()).then_some(number)
@@ -90,7 +108,7 @@ pub fn status_table(format: u64) -> Option<usize> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum RequestType {
-    /// Returns the leader.
+    /// Returns the id and address of the leader.
     Leader = 0,
     /// Registers a client.
     Client = 1,
@@ -110,9 +128,9 @@ pub enum RequestType {
     QuerySql = 9,
     /// Interrupts the running query.
     Interrupt = 10,
-    /// Turns this connection into a connection between servers.
+    /// Turns this connection into a connection for Raft messages between servers.
     Connect = 11,
-    /// Adds a server to the configuration, as a spare.
+    /// Adds a server to the Raft configuration as a spare, which neither votes nor replicates.
     Add = 12,
     /// Assigns a role to a server.
     Assign = 13,
@@ -120,11 +138,11 @@ pub enum RequestType {
     Remove = 14,
     /// Returns the files of a database.
     Dump = 15,
-    /// Returns the configuration.
+    /// Returns the list of servers. Our extensions use this type too.
     Cluster = 16,
     /// Transfers the leadership.
     Transfer = 17,
-    /// Returns the failure domain and the weight of this node.
+    /// Returns the failure domain and the weight of this node, which guide the assignment of roles.
     Describe = 18,
     /// Sets the weight of this node.
     Weight = 19,
@@ -158,24 +176,25 @@ impl RequestType {
         })
     }
 
-    /// Whether this request exists in schemas 0 and 1.
+    /// Returns whether this request exists in schema 1 as well as in schema 0.
     fn has_schemas(self) -> bool {
         use RequestType::*;
         matches!(self, Prepare | Exec | Query | ExecSql | QuerySql)
     }
 }
 
-/// Decoded request. The numbers are those of the client and have not been checked against any state.
+/// A decoded request. Ids and other values are as the client has sent them, and have not been checked against
+/// any state.
 #[derive(Debug, Clone)]
 pub enum Request {
-    /// LEADER.
+    /// LEADER, which asks who the leader is.
     Leader,
-    /// CLIENT.
+    /// CLIENT, which registers the client.
     Client {
-        /// Number that C stores and never uses.
+        /// A number that C dqlite stores and never uses.
         id: u64,
     },
-    /// OPEN.
+    /// OPEN, which opens a database for this connection.
     Open {
         /// Name of the database. Any bytes are valid.
         name: Bytes,
@@ -184,105 +203,108 @@ pub enum Request {
         /// Ignored.
         vfs: Bytes,
     },
-    /// PREPARE.
+    /// PREPARE, which compiles a statement.
     Prepare {
         /// Database id.
         db: u64,
         /// SQL text.
         sql: Bytes,
-        /// Schema of the request and of the response. Schema 0 refuses a text with several statements, schema
-        /// 1 returns the offset of the second.
+        /// Schema of the request and of the response. Schema 0 refuses a text with several statements. Schema
+        /// 1 returns the offset of the second statement.
         schema: Schema,
     },
-    /// EXEC.
+    /// EXEC, which executes a prepared statement that returns no rows.
     Exec(Statement),
-    /// QUERY.
+    /// QUERY, which executes a prepared statement and returns its rows.
     Query(Statement),
-    /// FINALIZE.
+    /// FINALIZE, which frees a prepared statement.
     Finalize {
         /// Database id.
         db: u32,
         /// Statement id.
         statement: u32,
     },
-    /// EXEC_SQL.
+    /// EXEC_SQL, which executes SQL text that returns no rows.
     ExecSql(Sql),
-    /// EXEC_SQL with [`BATCH_SCHEMA`].
+    /// EXEC_SQL with [`BATCH_SCHEMA`], which executes a list of statements.
     Batch(Batch),
-    /// QUERY_SQL.
+    /// QUERY_SQL, which executes SQL text and returns its rows.
     QuerySql(Sql),
-    /// INTERRUPT.
+    /// INTERRUPT, which cancels the running query.
     Interrupt {
         /// Database id, ignored.
         db: u64,
     },
-    /// CONNECT. All bytes after this request belong to the Raft protocol.
+    /// CONNECT, with which another server opens a Raft connection. All bytes after this request belong to the
+    /// Raft protocol.
     Connect(Server),
-    /// CONNECT of a server whose cluster has an id.
+    /// CONNECT from a server that also sends its record of the cluster id.
     ConnectWithId(Server, Box<IdRecord>),
-    /// ADD.
+    /// ADD, which adds a server to the cluster.
     Add(Server),
-    /// PROMOTE or ASSIGN.
+    /// ASSIGN, which changes the role of a server. Its older form without a role is called PROMOTE.
     Assign {
         /// Server id.
         id: u64,
-        /// 0 voter, 1 stand-by, 2 spare; others are unknown. `None` (PROMOTE) means voter.
+        /// The new role: 0 voter, 1 stand-by, 2 spare. Other values are invalid. `None` (PROMOTE) means
+        /// voter.
         role: Option<u64>,
     },
-    /// REMOVE.
+    /// REMOVE, which removes a server from the cluster.
     Remove {
         /// Server id.
         id: u64,
     },
-    /// DUMP.
+    /// DUMP, which returns the files of a database.
     Dump {
         /// Name of the database.
         name: Bytes,
     },
-    /// CLUSTER.
+    /// CLUSTER, which lists the servers or returns a status table.
     Cluster {
-        /// 0 without roles, 1 with roles; others are unknown.
+        /// 0 for the servers without roles, 1 for the servers with roles, or a format of [`status_table`].
+        /// Other values are invalid.
         format: u64,
     },
-    /// CLUSTER with roles that also asks for the id of the cluster. The response is MEMBERS or SERVERS.
+    /// CLUSTER with roles that also asks for the cluster id. The response is MEMBERS or SERVERS.
     Members,
-    /// TRANSFER.
+    /// TRANSFER, which moves the leadership to another server.
     Transfer {
         /// Server id, or 0 for any voter that is up to date.
         id: u64,
     },
-    /// DESCRIBE.
+    /// DESCRIBE, which returns the node's failure domain and weight.
     Describe {
-        /// 0; others are unknown.
+        /// Must be 0.
         format: u64,
     },
-    /// WEIGHT.
+    /// WEIGHT, which sets the node's weight for the assignment of roles.
     Weight {
         /// New weight, which DESCRIBE returns.
         weight: u64,
     },
-    /// CLUSTER with [`DIGEST_FORMAT`].
+    /// DIGEST, which returns the checksum that a database had at a log index; see [`super::changes`].
     Digest {
-        /// Entry of the log after which the database had the digest.
+        /// Index of the log entry after which the database had the wanted digest.
         index: u64,
         /// Name of the database.
         name: Bytes,
     },
-    /// END_TRANSACTION, a format of CLUSTER.
+    /// END_TRANSACTION, with which an operator rolls back a transaction that blocks other writers.
     EndTransaction {
         /// Id of the transaction in the table `dqlite_blockers`.
         id: u64,
     },
-    /// KEEP, a format of CLUSTER.
+    /// KEEP, which asks the server to retain old versions of a database; see [`super::keep`].
     Keep(Keep),
-    /// BACKUP_STORED, a format of CLUSTER.
+    /// BACKUP_STORED, with which a backup reports its progress for the node's metrics.
     BackupStored {
         /// Age of the newest state that a backup has stored, in milliseconds.
         age_ms: u64,
         /// Name of the database.
         name: Bytes,
     },
-    /// CLUSTER with [`CHANGES_FORMAT`].
+    /// CHANGES, which returns the transactions after a position; see [`super::changes`].
     Changes {
         /// Position up to which the client has everything.
         after: Position,
@@ -291,7 +313,7 @@ pub enum Request {
         /// Name of the database.
         name: Bytes,
     },
-    /// CLUSTER with [`CHANGES_FORMAT`] and a further word.
+    /// CHANGES with an additional word of flags.
     ChangesWith {
         /// Position up to which the client has everything.
         after: Position,
@@ -299,28 +321,28 @@ pub enum Request {
         wait_ms: u64,
         /// Name of the database.
         name: Bytes,
-        /// Further wishes.
+        /// The flags.
         extras: Extras,
     },
-    /// CLUSTER with [`OPTIONS_FORMAT`].
+    /// OPTIONS, which enables optional features; see [`super::options`].
     Options {
-        /// Extensions that the client wants.
+        /// The features that the client wants.
         options: Options,
         /// Row id of the client's last INSERT on an earlier connection, or 0.
         last_insert_id: i64,
     },
-    /// CLUSTER with [`PATIENCE_FORMAT`].
+    /// PATIENCE, which sets the lock timeout for later requests; see [`super::options`].
     Patience {
-        /// Longest time for which a request may wait for other writers.
+        /// Maximum time for which a request may wait for other writers, in milliseconds.
         wait_ms: u32,
     },
-    /// CLUSTER with [`OUTCOME_FORMAT`].
+    /// OUTCOME, which asks whether an unanswered request was committed; see [`super::outcome`].
     Outcome(Ticket),
-    /// CLUSTER with a format of a page client.
+    /// A request of a page client, which runs its own SQLite; see [`super::pages`].
     Pages(PageRequest),
-    /// CLUSTER with a format of [`super::reads`].
+    /// A request for follower reads; see [`super::reads`].
     Reads(ReadRequest),
-    /// CLUSTER with a format of [`super::moves`].
+    /// A request about the address change of a server; see [`super::moves`].
     Moves(MoveAction, Server),
 }
 
@@ -342,7 +364,8 @@ pub struct Statement {
 pub struct Sql {
     /// Database id.
     pub db: u64,
-    /// SQL text. That of a decoded EXEC_SQL ends with a NUL, because SQLite would copy it otherwise.
+    /// SQL text. In a decoded EXEC_SQL, the text includes its final NUL, because SQLite would otherwise copy
+    /// the text.
     pub sql: Bytes,
     /// Schema in which the parameters are encoded.
     pub schema: Schema,
@@ -350,7 +373,7 @@ pub struct Sql {
     pub params: Params,
 }
 
-/// Body of CONNECT, ADD and the requests about moves.
+/// Body of CONNECT, ADD, and the requests about address changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Server {
     /// Server id.
@@ -362,7 +385,7 @@ pub struct Server {
 /// Reason why a request cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// Header of a request without a body.
+    /// The request has a header but no body.
     #[error("request body is empty")]
     EmptyBody,
     /// Unknown request type.
@@ -371,7 +394,7 @@ pub enum DecodeError {
         /// Number of the type.
         kind: u8,
     },
-    /// Schema that this request type does not have.
+    /// The request type does not exist in this schema.
     #[error("unrecognized schema version {schema} of request type {kind:?}")]
     UnknownSchema {
         /// Request type.
@@ -379,16 +402,17 @@ pub enum DecodeError {
         /// Schema in the header.
         schema: u8,
     },
-    /// Body that ends before its last field, or text without an end.
+    /// The body ends before its last field, or a text has no terminating NUL.
     #[error("malformed request body: {0}")]
     Malformed(#[from] Truncated),
-    /// COMMIT of a page client with a wrong checksum. The bytes after it may be no request.
+    /// A page client's COMMIT or PART has a wrong checksum. The bytes that follow it may not be the start of
+    /// a request.
     #[error("the checksum of a commit is wrong")]
     DamagedCommit,
 }
 
 impl DecodeError {
-    /// Returns the failure for the client. `None` means that the connection must be closed without a
+    /// Returns the failure to send to the client, or `None` if the connection must be closed without a
     /// response.
     pub fn failure(&self) -> Option<Failure> {
         match self {
@@ -407,10 +431,10 @@ impl DecodeError {
 /// Reason why a request cannot be encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
-    /// Request that is too large.
+    /// The request is too large for a frame.
     #[error(transparent)]
     TooLarge(#[from] TooLarge),
-    /// More parameters than the schema allows.
+    /// The request has more parameters than its schema allows.
     #[error(transparent)]
     TooManyParams(#[from] TooManyParams),
 }
@@ -425,7 +449,7 @@ fn schema_of(kind: RequestType, schema: u8) -> Result<Schema, DecodeError> {
 }
 
 impl Request {
-    /// Decodes the request in a frame.
+    /// Decodes the request in a frame, given the frame's header and body.
     pub fn decode(header: Header, body: Bytes) -> Result<Request, DecodeError> {
         if body.is_empty() {
             return Err(DecodeError::EmptyBody);
@@ -442,7 +466,7 @@ impl Request {
         Ok(decode_body(kind, schema, &mut body)?)
     }
 
-    /// Returns the type of the request.
+    /// Returns the type that the request has in its frame header.
     pub fn kind(&self) -> RequestType {
         match self {
             Request::Leader => RequestType::Leader,
@@ -499,7 +523,7 @@ impl Request {
         }
     }
 
-    /// Appends the frame to `out`. Leaves `out` unchanged if it returns an error.
+    /// Appends the request's frame to `out`. Leaves `out` unchanged after an error.
     pub fn encode(&self, out: &mut BytesMut) -> Result<(), EncodeError> {
         encode(self.kind(), self.schema(), out, |out| self.encode_body(out))
     }
@@ -588,7 +612,7 @@ impl Request {
     }
 }
 
-/// Appends the frame of a request. Leaves `out` unchanged if it returns an error.
+/// Appends a request frame whose body the function `body` writes. Leaves `out` unchanged after an error.
 pub(super) fn encode(
     kind: RequestType,
     schema: u8,
@@ -604,8 +628,8 @@ pub(super) fn encode(
     encoded
 }
 
-/// Appends EXEC or QUERY for a statement of the first database of a connection. Leaves `out` unchanged if it
-/// returns an error.
+/// Appends EXEC or QUERY for a prepared statement of the database with id 0. Uses schema 1 only if there are
+/// too many parameters for schema 0. Leaves `out` unchanged after an error.
 pub fn encode_execution<B: AsRef<[u8]>>(
     kind: RequestType,
     statement: u32,

@@ -1,22 +1,30 @@
-//! Responses to clients. Each function that encodes one appends a complete frame to a buffer.
+//! Encodes and decodes the responses that a node sends to clients.
+//!
+//! Types 0 to 10 are those of C dqlite, Canonical's original implementation. Types from 128 on belong to our
+//! extensions, and are sent only to clients that ask for them. The number is the type in the frame header,
+//! and [`ResponseType`] says which request each response answers. Brackets mark fields that only some
+//! variants of a response have.
 //!
 //! ```text
 //! 0 FAILURE   u64 code, text message            6 RESULT    u64 last insert id, u64 rows affected
-//! 1 SERVER    u64 id, text address              7 ROWS      see [`super::rows`]
+//! 1 SERVER    u64 id, text address              7 ROWS      see module rows
 //!             (legacy: text address)            8 EMPTY     u64 zero
 //! 2 WELCOME   u64 heartbeat timeout ms          9 FILES     u64 n, n x { text name, u64 size, bytes }
 //! 3 SERVERS   u64 n, n x { u64 id, text         10 METADATA u64 failure domain, u64 weight
 //!             address [, u64 role] }
 //! 4 DB        u32 id, u32 zero
-//! 5 STMT      u32 db, u32 id, u64 parameters [, u64 offset of the tail: schema 1]
-//! 128 CHANGES see [`super::changes`]
-//! 129 OPTIONS, 130 STATE see [`super::options`]
-//! 131 VERSION, 132 PAGES, 133 COMMITTED see [`super::pages`]
-//! 140 TRACKING, 141 OUTCOME see [`super::outcome`]
-//! 150 SEEN, 151 INDEX see [`super::reads`]
-//! 160 MEMBERS see [`super::members`]
-//! 170 RESULTS, 171 FAILED_AT see [`super::batch`]
+//! 5 STMT      u32 db, u32 id, u64 parameters [, u64 offset of the remaining SQL text: schema 1]
+//! 128 CHANGES                                   see module changes
+//! 129 OPTIONS, 130 STATE                        see module options
+//! 131 VERSION, 132 PAGES, 133 COMMITTED         see module pages
+//! 140 TRACKING, 141 OUTCOME                     see module outcome
+//! 150 SEEN, 151 INDEX                           see module reads
+//! 160 MEMBERS                                   see module members
+//! 170 RESULTS, 171 FAILED_AT                    see module batch
 //! ```
+//!
+//! A node encodes with the free functions of this module. Each appends a complete frame to a buffer, except
+//! those for FILES, whose content the caller appends. A client decodes with [`Response::decode`].
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -59,11 +67,11 @@ pub enum ResponseType {
     Files = 9,
     /// Response to DESCRIBE.
     Metadata = 10,
-    /// Response to CHANGES, unless that is FILES.
+    /// Response to CHANGES, except to a request for a first copy, which gets FILES.
     Changes = 128,
     /// Response to OPTIONS.
     Options = 129,
-    /// State of the connection, before a response.
+    /// State of the SQLite connection. This extra frame precedes another response.
     State = 130,
     /// Response to VERSION, WATCH and LOCK.
     Version = 131,
@@ -71,19 +79,21 @@ pub enum ResponseType {
     Pages = 132,
     /// Response to COMMIT.
     Committed = 133,
-    /// Ids of the connection's requests and an index, before a response.
+    /// Request ids and a log index, with which the client can later ask for an outcome. This extra frame
+    /// precedes another response.
     Tracking = 140,
     /// Response to OUTCOME.
     Outcome = 141,
-    /// Index of what a connection has shown, before a response.
+    /// Log index of the newest state that the connection has shown. This extra frame precedes another
+    /// response.
     Seen = 150,
     /// Response to INDEX.
     Index = 151,
-    /// Response to MEMBERS, unless that is SERVERS.
+    /// Response to MEMBERS. A server without a cluster id sends SERVERS instead.
     Members = 160,
     /// Results of the statements of a batch.
     Results = 170,
-    /// Position of the statement of a batch that has failed.
+    /// Position of the failed statement in a batch. This extra frame precedes the FAILURE.
     FailedAt = 171,
 }
 
@@ -99,7 +109,7 @@ impl ResponseType {
     }
 }
 
-/// Format of the servers in the response to CLUSTER.
+/// Says which fields each server has in the response to CLUSTER.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClusterFormat {
     /// Id and address.
@@ -119,14 +129,14 @@ impl ClusterFormat {
     }
 }
 
-/// Server in the response to CLUSTER.
+/// One server in the response to CLUSTER.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ServerEntry<B> {
     /// Server id.
     pub id: u64,
     /// Address of the server.
     pub address: B,
-    /// 0 voter, 1 stand-by, 2 spare.
+    /// The server's role: 0 voter, 1 stand-by, 2 spare.
     pub role: u64,
 }
 
@@ -139,14 +149,15 @@ pub struct Stmt {
     pub id: u32,
     /// Number of parameters.
     pub params: u64,
-    /// Offset of the text after the statement, in bytes of the SQL text. Schema 0 does not send it.
+    /// Byte offset in the SQL text at which the text after this statement begins. Schema 0 does not send this
+    /// field.
     pub tail_offset: u64,
 }
 
 /// Response to EXEC and EXEC_SQL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ExecResult {
-    /// Last insert id of the connection.
+    /// Row id of the connection's last INSERT.
     pub last_insert_id: i64,
     /// Number of rows that the last statement of the connection changed.
     pub rows_affected: u64,
@@ -167,7 +178,7 @@ pub(super) fn put(out: &mut BytesMut, kind: ResponseType, schema: u8, body: impl
     frame::end(out, start, kind as u8, schema).expect("only ROWS and FILES can outgrow a header");
 }
 
-/// Appends FAILURE. `code` is a code of SQLite or of [`super::failure`].
+/// Appends FAILURE. `code` is a result code of SQLite, or one of the codes in [`super::failure`].
 pub fn failure(out: &mut BytesMut, code: u64, text: &[u8]) {
     put(out, ResponseType::Failure, 0, |out| {
         out.put_u64_le(code);
@@ -182,7 +193,7 @@ impl super::failure::Failure {
     }
 }
 
-/// Appends SERVER with the leader, or with 0 and "" if none is known.
+/// Appends SERVER with the leader's id and address, or with 0 and "" if no leader is known.
 pub fn server(out: &mut BytesMut, id: u64, address: &[u8]) {
     put(out, ResponseType::Server, 0, |out| {
         out.put_u64_le(id);
@@ -190,17 +201,17 @@ pub fn server(out: &mut BytesMut, id: u64, address: &[u8]) {
     });
 }
 
-/// Appends SERVER for a connection with the legacy protocol.
+/// Appends SERVER for a connection with the legacy protocol, in which the response has no id.
 pub fn legacy_server(out: &mut BytesMut, address: &[u8]) {
     put(out, ResponseType::Server, 0, |out| out.put_text(address));
 }
 
-/// Appends WELCOME.
+/// Appends WELCOME, the response to CLIENT.
 pub fn welcome(out: &mut BytesMut, heartbeat_timeout_ms: u64) {
     put(out, ResponseType::Welcome, 0, |out| out.put_u64_le(heartbeat_timeout_ms));
 }
 
-/// Appends SERVERS.
+/// Appends SERVERS, the list of servers in the response to CLUSTER.
 pub fn servers<I, B>(out: &mut BytesMut, format: ClusterFormat, servers: I)
 where
     I: IntoIterator<Item = ServerEntry<B>, IntoIter: ExactSizeIterator>,
@@ -224,7 +235,7 @@ pub(super) fn put_servers<B: AsRef<[u8]>>(
     }
 }
 
-/// Appends DB.
+/// Appends DB, the response to OPEN, with the id of the opened database.
 pub fn db(out: &mut BytesMut, id: u32) {
     put(out, ResponseType::Db, 0, |out| {
         out.put_u32_le(id);
@@ -232,7 +243,7 @@ pub fn db(out: &mut BytesMut, id: u32) {
     });
 }
 
-/// Appends STMT, in the schema of its PREPARE.
+/// Appends STMT, the response to PREPARE. `schema` must be the schema of that request.
 pub fn stmt(out: &mut BytesMut, schema: Schema, stmt: Stmt) {
     put(out, ResponseType::Stmt, schema as u8, |out| {
         out.put_u32_le(stmt.db);
@@ -244,7 +255,7 @@ pub fn stmt(out: &mut BytesMut, schema: Schema, stmt: Stmt) {
     });
 }
 
-/// Appends RESULT.
+/// Appends RESULT, the response to EXEC and EXEC_SQL.
 pub fn result(out: &mut BytesMut, result: ExecResult) {
     put(out, ResponseType::Result, 0, |out| {
         out.put_i64_le(result.last_insert_id);
@@ -252,12 +263,12 @@ pub fn result(out: &mut BytesMut, result: ExecResult) {
     });
 }
 
-/// Appends EMPTY.
+/// Appends EMPTY, the response to a request that succeeds without a value.
 pub fn empty(out: &mut BytesMut) {
     put(out, ResponseType::Empty, 0, |out| out.put_u64_le(0));
 }
 
-/// Appends METADATA.
+/// Appends METADATA, the response to DESCRIBE.
 pub fn metadata(out: &mut BytesMut, failure_domain: u64, weight: u64) {
     put(out, ResponseType::Metadata, 0, |out| {
         out.put_u64_le(failure_domain);
@@ -265,7 +276,7 @@ pub fn metadata(out: &mut BytesMut, failure_domain: u64, weight: u64) {
     });
 }
 
-/// Appends the beginning of FILES: the header, whose size includes all files, and the number of files. For
+/// Appends the start of FILES: the frame header, whose size includes all files, and the number of files. For
 /// each file, the caller then appends [`file_head`] and the content.
 pub fn files_head(out: &mut BytesMut, files: &[FileEntry<'_>]) -> Result<(), TooLarge> {
     let mut body = 8u64;
@@ -281,83 +292,84 @@ pub fn files_head(out: &mut BytesMut, files: &[FileEntry<'_>]) -> Result<(), Too
     Ok(())
 }
 
-/// Appends name and size of one file of FILES. The content follows without padding.
+/// Appends the name and size of one file of FILES. The content follows without padding.
 pub fn file_head(out: &mut BytesMut, file: FileEntry<'_>) {
     out.put_text(file.name);
     out.put_u64_le(file.size);
 }
 
-/// Decoded response, for clients and tests.
+/// A decoded response, as clients and tests use it.
 #[derive(Debug, Clone)]
 pub enum Response {
-    /// FAILURE.
+    /// FAILURE: the request has failed.
     Failure {
-        /// Code of SQLite or of [`super::failure`].
+        /// A result code of SQLite, or one of the codes in [`super::failure`].
         code: u64,
         /// Text of the failure.
         message: Bytes,
     },
-    /// SERVER.
+    /// SERVER: the current leader.
     Server {
-        /// Id of the leader, 0 if it is unknown.
+        /// Id of the leader, or 0 if no leader is known.
         id: u64,
-        /// Address of the leader, "" if it is unknown.
+        /// Address of the leader, or "" if no leader is known.
         address: Bytes,
     },
-    /// WELCOME.
+    /// WELCOME: the client is registered.
     Welcome {
         /// Heartbeat timeout, in milliseconds.
         heartbeat_timeout_ms: u64,
     },
-    /// SERVERS. The roles are 0 if the format has none.
+    /// SERVERS: the list of servers. The roles are 0 if the requested format has no roles.
     Servers(Vec<ServerEntry<Bytes>>),
-    /// MEMBERS: the servers with their roles, and the ids of the cluster. A new cluster has none yet.
+    /// MEMBERS: the servers with their roles, and the cluster's current and former ids. A new cluster has no
+    /// id yet.
     Members(Vec<ServerEntry<Bytes>>, Option<Lineage>),
-    /// DB.
+    /// DB: the database is open.
     Db {
         /// Database id.
         id: u32,
     },
-    /// STMT. The tail offset is 0 in schema 0.
+    /// STMT: the statement is prepared. `tail_offset` is 0 in schema 0.
     Stmt(Stmt),
-    /// RESULT.
+    /// RESULT: the statement was executed.
     Result(ExecResult),
-    /// One frame of ROWS.
+    /// ROWS: one frame of a query's result.
     Rows(Rows),
-    /// EMPTY.
+    /// EMPTY: the request has succeeded.
     Empty,
     /// FILES: name and content of each file.
     Files(Vec<(Bytes, Bytes)>),
-    /// METADATA.
+    /// METADATA: the values that guide the assignment of roles.
     Metadata {
-        /// Failure domain.
+        /// Failure domain of the node.
         failure_domain: u64,
-        /// Weight.
+        /// Weight of the node.
         weight: u64,
     },
-    /// CHANGES.
+    /// CHANGES: committed transactions with their pages.
     Changes(Changes),
-    /// OPTIONS.
+    /// OPTIONS: the optional features that are in force.
     Options(Options),
-    /// STATE.
+    /// STATE: the state of the SQLite connection.
     State(ConnectionState),
-    /// VERSION.
+    /// VERSION: the newest version of a database, for a page client.
     Version(Current),
-    /// PAGES: the images, one after the other.
+    /// PAGES: the concatenated contents of the requested pages.
     Pages(Bytes),
-    /// SEEN.
+    /// SEEN: the log index of the newest state that the connection has shown.
     Seen(Seen),
-    /// INDEX.
+    /// INDEX: the leader's position, for a follower read.
     Index(ReadIndex),
-    /// COMMITTED.
+    /// COMMITTED: a page client's transaction is committed.
     Committed(Committed),
-    /// TRACKING.
+    /// TRACKING: the values with which the client can ask for the outcome of later requests.
     Tracking(Tracking),
-    /// OUTCOME.
+    /// OUTCOME: whether an unanswered request was committed.
     Outcome(Outcome),
-    /// RESULTS.
+    /// RESULTS: the result of each statement of a batch.
     Results(Vec<StatementResult>),
-    /// FAILED_AT.
+    /// FAILED_AT: the position of the failed statement in a batch, counted from 0.
     FailedAt(u64),
 }
 
@@ -370,14 +382,14 @@ pub enum ResponseError {
         /// Number of the type.
         kind: u8,
     },
-    /// Body that ends before its last field, or text without an end.
+    /// The body ends before its last field, or a text has no terminating NUL.
     #[error("malformed response body: {0}")]
     Malformed(#[from] Truncated),
 }
 
 impl Response {
-    /// Decodes the response in a frame. `format` is the format of the request if this is the response to
-    /// CLUSTER; other responses ignore it.
+    /// Decodes the response in a frame. For SERVERS, `format` must be the format that the request has asked
+    /// for. Other responses ignore `format`.
     pub fn decode(header: Header, body: Bytes, format: ClusterFormat) -> Result<Response, ResponseError> {
         let kind =
             ResponseType::from_u8(header.kind).ok_or(ResponseError::UnknownType { kind: header.kind })?;
@@ -429,8 +441,8 @@ impl Response {
     }
 }
 
-/// Decodes the number of items in a list. Each item takes at least `size` bytes, so a number that does not
-/// fit into the body is an error.
+/// Decodes the number of items in a list. Each item takes at least `size` bytes, so a number that cannot fit
+/// into the rest of the body is an error.
 pub(super) fn decode_count(size: usize, body: &mut Reader) -> Result<usize, Truncated> {
     let offset = body.offset();
     usize::try_from(body.u64()?)
@@ -446,8 +458,8 @@ fn decode_failure(body: &mut Reader) -> Result<(u64, Bytes), Truncated> {
     Ok(if is_clean { failure } else { decode_failure_after_rows(whole).unwrap_or(failure) })
 }
 
-/// Decodes a FAILURE in the middle of a result of C dqlite. Its body begins with the column names and rows of
-/// the frame that was not completed.
+/// Decodes a FAILURE that C dqlite sends in the middle of a query's result. The body of such a frame begins
+/// with the column names and rows of the unfinished ROWS frame, and the code and message follow.
 fn decode_failure_after_rows(mut body: Reader) -> Option<(u64, Bytes)> {
     let columns = decode_count(8, &mut body).ok()?;
     for _ in 0..columns {

@@ -1,6 +1,8 @@
-//! Result codes of SQLite, for code that does not link SQLite. They have SQLite's names without `SQLITE_`,
-//! and <https://sqlite.org/rescode.html> explains them. Here they have the type that a FAILURE carries, and
-//! in [`int`] that of SQLite's API.
+//! Defines SQLite's result codes for code that does not link SQLite, such as the client.
+//!
+//! The constants have SQLite's names without the prefix `SQLITE_`, and <https://sqlite.org/rescode.html>
+//! explains them. At the top level they are `u64`, the type of the code in an error response of the client
+//! protocol. The submodule [`int`] has the same constants as `i32`, the type in SQLite's API.
 
 #![allow(missing_docs)]
 
@@ -8,11 +10,12 @@ macro_rules! result_codes {
     ($($name:ident = $value:expr;)*) => {
         $(pub const $name: u64 = $value;)*
 
-        /// Result codes with the type that they have in SQLite's API and in the errors of the client.
+        /// The result codes as `i32`, the type that they have in SQLite's API and in the client's errors.
         pub mod int {
             $(pub const $name: i32 = super::$name as i32;)*
 
-            /// Code of a commit that may or may not be stored. It is defined by dqlite.
+            /// Code for a commit that may or may not have been stored. dqlite defines this code as
+            /// `SQLITE_IOERR_LEADERSHIP_LOST`.
             pub const UNKNOWN: i32 = crate::wire::failure::CODE_LEADERSHIP_LOST as i32;
         }
     };

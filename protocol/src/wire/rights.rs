@@ -1,12 +1,19 @@
-//! Rights of a client, for all databases or for some, and their text.
+//! Represents the access rights of a TLS client, and parses and prints their text form.
+//!
+//! An operator gives rights to a DNS name in a client's certificate, so that several applications can share a
+//! cluster without reaching each other's data. There are five levels, and each includes those before it:
+//! `dump`, `read-only`, `read-write`, `write-pages` and `admin`. Every level but `admin` can be limited to
+//! databases whose names match a pattern.
 //!
 //! ```text
-//! rights   "none", or grants with spaces between them    write-pages:shop,shop-* read-only:catalog
+//! rights   "none", or grants with spaces between them
 //! grant    RIGHT for all databases, or RIGHT:PATTERN,... for those that match
 //! pattern  name of a database, in which * stands for any bytes and %XX for one byte
 //! ```
 //!
-//! [`super::permission`] says which request needs which right.
+//! For example, `write-pages:shop,shop-* read-only:catalog` lets a client write to `shop` and `shop-eu`, and
+//! read `catalog`. If several grants match a database, the highest level applies. [`super::permission`] says
+//! which request needs which right.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,35 +22,35 @@ use super::access::Access;
 use crate::config::LIMITS_DATABASE;
 use crate::lock_database::locked_database;
 
-/// Text of the rights of a client that is refused.
+/// Text form of the rights of a client that may do nothing, and is refused.
 const NONE: &str = "none";
 
-/// Right to a database. Each one includes those before it.
+/// A level of access to a database. Each level includes the levels before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Right {
-    /// Copy it.
+    /// The client may copy the database, as a backup does.
     Dump,
-    /// Read it with SQL, and read its pages.
+    /// The client may read the database, with SQL or page by page.
     ReadOnly,
-    /// Write to it with SQL.
+    /// The client may write to the database with SQL.
     ReadWrite,
-    /// Write its pages.
+    /// The client may write raw pages, as a client with its own SQLite does.
     WritePages,
-    /// Everything. This right is never limited to databases.
+    /// The client may do everything. This right is never limited to some databases.
     Admin,
 }
 
 impl Right {
-    /// All rights, from the least to the greatest.
+    /// All rights, from the lowest to the highest.
     pub const ALL: [Right; 5] =
         [Right::Dump, Right::ReadOnly, Right::ReadWrite, Right::WritePages, Right::Admin];
 
-    /// Returns the name for users.
+    /// Returns the name that users write, such as `read-only`.
     pub fn name(self) -> &'static str {
         if self == Right::WritePages { "write-pages" } else { self.in_sql().name() }
     }
 
-    /// Returns what SQL may do with this right.
+    /// Returns the level of access that this right gives to SQL statements.
     pub fn in_sql(self) -> Access {
         match self {
             Right::Dump => Access::Dump,
@@ -63,21 +70,22 @@ impl FromStr for Right {
     }
 }
 
-/// Names of databases, in which `*` stands for any bytes and `%XX` for one byte.
+/// A pattern for database names, in which `*` stands for any bytes and `%XX` for one byte.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Pattern {
     text: String,
-    /// Bytes before, between and after the stars. There is at least one part.
+    /// The literal bytes before, between and after the stars. The list has at least one element.
     parts: Vec<Vec<u8>>,
 }
 
 impl Pattern {
-    /// Parses one pattern.
+    /// Parses one pattern. The error is a message for the user.
     pub fn parse(text: &str) -> Result<Pattern, String> {
         if text.is_empty() {
             return Err("the name of a database is missing, as in read-only:shop,blog".into());
         }
-        // These would be a second client, or a pattern of the shell that never matches here.
+        // A `=` is probably the start of a second client's rights. `?` and `[` are shell wildcards, which
+        // would never match here.
         if let Some(sign) = text.chars().find(|sign| "=?[".contains(*sign) || sign.is_ascii_control()) {
             let code = u32::from(sign);
             return Err(format!("{text:?} has {sign:?}: only * is a wildcard. In a name, write %{code:02X}"));
@@ -87,7 +95,7 @@ impl Pattern {
         Ok(Pattern { text: text.into(), parts })
     }
 
-    /// Whether the whole name matches.
+    /// Returns whether the pattern matches the whole name.
     pub fn matches(&self, name: &[u8]) -> bool {
         let [first, between @ .., last] = &self.parts[..] else { return self.parts[0] == name };
         let rest = name.strip_prefix(&first[..]).and_then(|rest| rest.strip_suffix(&last[..]));
@@ -110,25 +118,28 @@ fn unescape(text: &str) -> Option<Vec<u8>> {
     Some(plain)
 }
 
-/// Rights of a client, which may be limited to databases.
+/// The access rights of a client, which may be limited to some databases.
 ///
-/// They are parsed from a right, which is `dump`, `read-only`, `read-write`, `write-pages` or `admin`. A
-/// colon and names limit it to those databases. In a name, `*` stands for any text, and `%20` for a space.
-/// Spaces separate several rights, as in `write-pages:shop,shop-* read-only:catalog`. The default is `none`.
+/// Rights are parsed from a text that names a right: `dump`, `read-only`, `read-write`, `write-pages` or
+/// `admin`. A colon and a list of names after the right limit it to those databases. In a name, `*` stands
+/// for any text, and `%20` for a space. Spaces separate several rights, as in
+/// `write-pages:shop,shop-* read-only:catalog`. The default is `none`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rights {
-    /// Right to all databases, and to the facts about the node.
+    /// The right for all databases, which also covers the information about the node.
     everywhere: Option<Right>,
-    /// Greater rights to some databases, sorted, so that the same grants are equal in any order.
+    /// Higher rights for some databases. The list is sorted, so that equal grants compare equal in whichever
+    /// order they were written.
     limited: Vec<(Right, Pattern)>,
 }
 
 impl Rights {
-    /// All rights, which every client has without certificates.
+    /// All rights. Without TLS, every client has these.
     #[doc(hidden)]
     pub const ADMIN: Rights = Rights { everywhere: Some(Right::Admin), limited: Vec::new() };
 
-    /// Returns the right to a database. One that holds a lock has the rights of the one that it locks.
+    /// Returns the client's right for a database. A database that holds a lock of `dqlite run --lock` has the
+    /// rights of the database that it locks. Only `admin` may write to the database with the size limits.
     #[doc(hidden)]
     pub fn on(&self, database: &[u8]) -> Option<Right> {
         let database = locked_database(database).unwrap_or(database);
@@ -138,30 +149,32 @@ impl Rights {
         Some(if is_protected { right.min(Right::ReadOnly) } else { right })
     }
 
-    /// Returns the right to all databases.
+    /// Returns the right that the client has for all databases, if any.
     #[doc(hidden)]
     pub fn everywhere(&self) -> Option<Right> {
         self.everywhere
     }
 
-    /// Returns the greatest right to any database; `None` if the client has no rights.
+    /// Returns the highest right that the client has for any database, or `None` if the client has no rights.
     #[doc(hidden)]
     pub fn greatest(&self) -> Option<Right> {
         self.limited.last().map(|(right, _)| *right).max(self.everywhere)
     }
 
-    /// Whether these are the rights `none`.
+    /// Returns whether the client has no rights at all.
     pub(crate) fn is_none(&self) -> bool {
         self.greatest().is_none()
     }
 
-    /// Whether these rights allow all that the others do. It is for hints, and takes `%2A` for a star.
+    /// Returns whether these rights allow everything that `other` allows. The test is approximate, and meant
+    /// only for hints: it treats an escaped star (`%2A`) like a wildcard.
     pub(crate) fn includes(&self, other: &Rights) -> bool {
         let has = |(right, pattern): &(Right, Pattern)| self.on(&pattern.parts.join(&b'*')) >= Some(*right);
         self.everywhere >= other.everywhere && other.limited.iter().all(has)
     }
 
-    /// Returns a name of a database that seems to include quotes, a separator or the next right.
+    /// Returns a pattern that is probably a typing mistake, because it contains quotes, a separator or the
+    /// name of a right.
     pub(crate) fn mistyped_database(&self) -> Option<&str> {
         let is_stray = |sign: char| sign.is_whitespace() || "\"';\u{200b}\u{201c}\u{201d}".contains(sign);
         let has_right =
@@ -170,7 +183,7 @@ impl Rights {
         texts.find(|text| text.contains(is_stray) || has_right(text))
     }
 
-    /// Adds other rights to these.
+    /// Adds the rights in `other` to these rights.
     #[doc(hidden)]
     pub fn add(&mut self, other: &Rights) {
         self.everywhere = self.everywhere.max(other.everywhere);
@@ -229,13 +242,14 @@ impl fmt::Display for Rights {
     }
 }
 
-/// Parses the name in a certificate and its rights, as in `reports = read-only`.
+/// Parses `NAME=RIGHTS`, as in `reports = read-only`. Returns the certificate's name in lower case, and its
+/// rights.
 pub fn parse_named(text: &str) -> Result<(String, Rights), String> {
     let (name, rights) = text.split_once('=').ok_or("expected NAME=RIGHTS")?;
     Ok((name.trim_ascii().to_ascii_lowercase(), rights.parse()?))
 }
 
-/// Fails for a name that no certificate can have.
+/// Fails if `name` is empty, or has characters that no DNS name in a certificate can have.
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_in_dns_names = |byte: u8| byte.is_ascii_alphanumeric() || b"-._*".contains(&byte);
     if name.is_empty() || !name.bytes().all(is_in_dns_names) {

@@ -1,14 +1,18 @@
-//! Role of a server, with its number in the client protocol and in the C API. The numbers in the log are
-//! different, see `raft::configuration`.
+//! Defines the three roles that a server can have in a dqlite cluster, with their numbers in the client
+//! protocol and the C API.
+//!
+//! A voter replicates the data and votes in Raft elections. A stand-by replicates without voting, and a spare
+//! does neither. The Raft log uses different numbers for the same roles; see `raft::configuration` in the
+//! crate `dqlite`.
 
-/// Role of a server in its cluster.
+/// The role of a server in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Stores the data and votes.
+    /// The server replicates the data, and votes in elections.
     Voter = 0,
-    /// Stores the data and does not vote.
+    /// The server replicates the data, but does not vote.
     Standby = 1,
-    /// Does neither.
+    /// The server neither replicates the data nor votes. It can be promoted when another server fails.
     Spare = 2,
 }
 
@@ -21,7 +25,7 @@ impl Role {
         Role::ALL.into_iter().find(|role| *role as u64 == number)
     }
 
-    /// Returns the name of the role in the files of `dqlite_server`.
+    /// Returns the name of the role, as the files of `dqlite_server` spell it.
     pub fn name(self) -> &'static str {
         match self {
             Role::Voter => "voter",

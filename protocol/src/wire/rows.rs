@@ -1,15 +1,21 @@
-//! Frames with the rows of a query (ROWS).
+//! Encodes and decodes the ROWS frames in which a node sends the result of a query.
+//!
+//! A result is split into frames of about 4096 bytes, so that neither side must hold all of it in memory.
+//! Each frame repeats the column names, and ends with a marker:
 //!
 //! ```text
 //! u64 columns, columns x text name
-//! any number of rows, see [`super::tuple`]
+//! any number of rows, see module tuple
 //! u64 ff..ff: the result is complete ("done")   or   u64 ee..ee: another frame follows ("part")
 //! ```
 //!
-//! A row is never divided. A frame is full when it has at least one row and [`ROWS_FRAME_SIZE`] bytes
-//! including its header. This is checked before each step of the statement. So if the last row fills a frame,
-//! another frame without rows follows. Clients compare these bytes. C checks only the size, and sends empty
-//! frames without end if the column names alone fill a frame.
+//! A row is never split. A frame is full when it has at least one row and at least [`ROWS_FRAME_SIZE`] bytes
+//! including its header. The node checks this before it asks SQLite for the next row. So if the last row
+//! fills a frame, another frame without rows follows. The frames are divided like those of C dqlite,
+//! Canonical's original implementation, and existing clients depend on the exact bytes.
+//!
+//! The one difference is the requirement of at least one row. C dqlite checks only the size, and sends empty
+//! frames endlessly if the column names alone fill a frame.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -22,22 +28,23 @@ use super::tuple::{self, RowEncoder, Unfit, Value, ValueError};
 use crate::codec::{Reader, Truncated, Writer, pad8};
 use crate::config::LARGE_ALLOCATION;
 
-/// Size at which a ROWS frame is complete, in bytes with its header. The row that reaches it is the last.
-/// Clients rely on it, so it must not change.
+/// Size at which a ROWS frame is complete, in bytes including its header. The row that reaches this size is
+/// the frame's last row. Clients rely on the value, so it must not change.
 const ROWS_FRAME_SIZE: usize = 4096;
 
 const DONE: u64 = 0xffff_ffff_ffff_ffff;
 const PART: u64 = 0xeeee_eeee_eeee_eeee;
 
-/// Capacity of a frame under construction. A frame exceeds its limit by a part of the last row.
+/// Initial capacity of a frame's buffer. A frame exceeds [`ROWS_FRAME_SIZE`] by a part of its last row.
 const FRAME_CAPACITY: usize = 2 * ROWS_FRAME_SIZE;
 
 thread_local! {
-    /// Buffer of the last frame. The next one finds it in the processor's cache, which a new one is not in.
+    /// The buffer of this thread's previous frame. Reusing it is faster than a new buffer, because it is
+    /// still in the processor's cache.
     static SPARE_FRAME: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// End of a ROWS frame.
+/// The marker at the end of a ROWS frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RowsEnd {
     /// The result is complete.
@@ -46,11 +53,12 @@ pub enum RowsEnd {
     Part,
 }
 
-/// ROWS frame under construction. It owns the output buffer meanwhile, so that a statement can continue in
-/// another thread with a partly filled frame. The previous content of the buffer is kept.
+/// A ROWS frame under construction. The value owns the connection's output buffer meanwhile, so that a
+/// statement can continue on another thread with a partly filled frame. The previous content of the output
+/// buffer is kept.
 ///
-/// The frame has its own `Vec`, because appending many small values to a `BytesMut` takes three times as
-/// long.
+/// The frame is built in a separate `Vec`, because appending many small values to a `BytesMut` takes three
+/// times as long.
 #[derive(Debug)]
 pub struct RowsFrame {
     out: BytesMut,
@@ -91,7 +99,8 @@ impl RowsFrame {
         self.rows += 1;
     }
 
-    /// Whether the frame takes no further row. Must be checked before each step of the statement.
+    /// Returns whether the frame must take no further row. The caller must check this before each step of the
+    /// statement.
     pub fn is_full(&self) -> bool {
         self.rows > 0 && (self.frame.len() >= ROWS_FRAME_SIZE || self.unfit.is_some())
     }
@@ -102,8 +111,8 @@ impl RowsFrame {
         self.rows
     }
 
-    /// Ends the frame and returns the buffer with it. If a row or the names did not fit, returns the buffer
-    /// without the frame.
+    /// Completes the frame, and returns the output buffer with the frame appended. If a row or the column
+    /// names did not fit, the error has the output buffer without the frame.
     pub fn finish(mut self, end: RowsEnd) -> Result<BytesMut, (BytesMut, Unfit)> {
         if let Some(unfit) = self.unfit {
             return Err((self.out, unfit));
@@ -121,14 +130,15 @@ impl RowsFrame {
         }
     }
 
-    /// Discards the frame and returns the buffer with its previous content, so that a FAILURE can follow.
+    /// Discards the frame, and returns the output buffer with its previous content, so that a FAILURE can
+    /// follow.
     pub fn abandon(self) -> BytesMut {
         self.out
     }
 }
 
-/// Appends a frame to the buffer. A large frame is not copied into the buffer: the content of the buffer is
-/// copied in front of it.
+/// Appends a frame to the output buffer. To avoid a second large allocation, a large frame becomes the new
+/// buffer, and the content of the old buffer is copied in front of it.
 fn append(mut out: BytesMut, mut frame: Vec<u8>) -> Result<BytesMut, (BytesMut, Unfit)> {
     if frame.len() < LARGE_ALLOCATION {
         out.extend_from_slice(&frame);
@@ -156,7 +166,8 @@ fn marker(word: [u8; 8]) -> Option<RowsEnd> {
     }
 }
 
-/// Returns the size of the column names at the beginning of a frame, or `None` if they are not `names`.
+/// Returns the encoded size of the column names at the start of a frame's body, or `None` if they differ from
+/// `names`.
 fn size_of_equal_names(body: &[u8], names: &[Bytes]) -> Option<usize> {
     let mut rest = body.strip_prefix(&(names.len() as u64).to_le_bytes())?;
     for name in names {
@@ -169,7 +180,7 @@ fn size_of_equal_names(body: &[u8], names: &[Bytes]) -> Option<usize> {
     Some(body.len() - rest.len())
 }
 
-/// Rows of a received frame, decoded one at a time.
+/// The rows of a received frame, which are decoded one at a time.
 #[derive(Debug, Clone)]
 pub struct Rows {
     /// Names of the columns.
@@ -177,7 +188,7 @@ pub struct Rows {
     body: Reader,
 }
 
-/// Next item in a received frame.
+/// The next item in a received frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RowsStep {
     /// A row.
@@ -187,7 +198,7 @@ pub enum RowsStep {
 }
 
 impl Rows {
-    /// Decodes the column names.
+    /// Decodes the column names at the start of a frame's body. [`Rows::step`] decodes the rows.
     pub fn decode(mut body: Reader) -> Result<Rows, Truncated> {
         let count = body.u64()?;
         // Each name takes at least one word, so a count that does not fit into the body is an error.
@@ -198,8 +209,8 @@ impl Rows {
         Ok(Rows { columns: columns.into(), body })
     }
 
-    /// Decodes a frame whose columns are probably called like those of an earlier one. It then shares the
-    /// names.
+    /// Decodes a frame whose column names probably equal `earlier`, those of a previous frame. If they do,
+    /// the names are shared instead of being allocated again.
     pub fn decode_after(mut body: Reader, earlier: &Arc<[Bytes]>) -> Result<Rows, Truncated> {
         match size_of_equal_names(body.rest(), earlier) {
             Some(size) => {
@@ -210,18 +221,18 @@ impl Rows {
         }
     }
 
-    /// Returns the size of the remaining rows in bytes, with the marker at the end.
+    /// Returns the size in bytes of the remaining rows, including the marker at the end.
     pub fn size(&self) -> usize {
         self.body.remaining()
     }
 
-    /// Returns the marker at the end of the frame, or `None` if the frame is invalid.
+    /// Returns the marker at the end of the frame, or `None` if the frame has no valid marker.
     pub fn end(&self) -> Option<RowsEnd> {
         marker(*self.body.rest().last_chunk()?)
     }
 
-    /// Decodes the next row into `row`, or the marker at the end of the frame. The marker is not consumed:
-    /// further calls return it again.
+    /// Decodes the next row into `row`, or returns the marker at the end of the frame. The marker is not
+    /// consumed, so further calls return it again.
     pub fn step(&mut self, row: &mut Vec<Value<Bytes>>) -> Result<RowsStep, ValueError> {
         let truncated = Truncated { offset: self.body.offset() };
         let next = self.body.rest().first_chunk().ok_or(truncated)?;

@@ -1,12 +1,22 @@
-//! Fencing token, by which a page client says that it writes for a holder of `dqlite run --lock`.
-//! `src/db/fencing.rs` has the argument for safety.
+//! Defines the fencing token with which a client says that it writes on behalf of a holder of
+//! `dqlite run --lock`.
+//!
+//! `dqlite run --lock DATABASE` runs an application on one machine at a time. A holder that was frozen may
+//! lose the lock without noticing, and keep writing. So the application's writes carry the holder's token,
+//! and the leader refuses them once that holder has lost the lock. `src/db/fencing.rs` has the argument for
+//! safety.
+//!
+//! The token consists of the holder's random number and the name of the locked database. `dqlite run` passes
+//! it to the application in an environment variable, as a text such as `77:shop`. Only page clients, which
+//! run their own SQLite and exchange database pages with the cluster, send the token:
 //!
 //! ```text
 //! token   u64 "fencetok", i64 number of the holder, text name of the locked database
 //! ```
 //!
-//! It follows the wants of LOCK, the flags of KEEP, and the pages of COMMIT and PART, before their checksum.
-//! Servers that do not know it ignore further words.
+//! The token is appended to the requests that take or reserve the write lock (after the `wants` field of
+//! LOCK, and after the flags of KEEP), and to those that commit (after the pages of COMMIT and PART, before
+//! their checksum). Servers that do not know tokens ignore the additional words.
 
 use std::{fmt, fs, io};
 
@@ -15,18 +25,21 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::codec::{Reader, Truncated, Writer};
 use crate::config::DATABASE_NAME_MAX;
 
-/// Variable that has the token in the environment of the guard and its program, as `NUMBER:DATABASE`.
+/// Environment variable that holds the token as `NUMBER:DATABASE`. It is set for the application, and for its
+/// ancestor `lock-guard`, the helper process of `dqlite run` that kills the application when the lock
+/// expires.
 pub const TOKEN_VARIABLE: &str = "DQLITE_LOCK_TOKEN";
 const TOKEN_MARK: [u8; 8] = u64::from_be_bytes(*b"fencetok").to_le_bytes();
-/// Most parents that are searched for the guard.
+/// Maximum number of ancestors that are searched for the process `lock-guard`.
 const ANCESTORS_MAX: usize = 64;
 
-/// Holder of a lock. It is no secret: a client can only restrict itself with it.
+/// A fencing token, which identifies one holder of a lock. The token is not a secret, because a client can
+/// only restrict itself by sending it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token {
-    /// Random number of its process of `dqlite run`.
+    /// The random number that identifies the holder's `dqlite run` process.
     pub holder: i64,
-    /// Name of the locked database. The token counts for writes to all databases.
+    /// Name of the locked database. The token fences writes to all databases, not only to this one.
     pub database: Bytes,
 }
 
@@ -37,15 +50,18 @@ impl fmt::Display for Token {
 }
 
 impl Token {
-    /// Reads the text form.
+    /// Parses the text form `NUMBER:DATABASE`.
     pub fn parse(text: impl AsRef<[u8]>) -> Option<Token> {
         let (holder, name) = std::str::from_utf8(text.as_ref()).ok()?.split_once(':')?;
         let is_name = name.len() <= DATABASE_NAME_MAX && !name.contains('\0');
         is_name.then_some(Token { holder: holder.parse().ok()?, database: name.to_owned().into() })
     }
 
-    /// Returns the token of a process. Fails if `/proc` hides it. Many programs clear their environment, or
-    /// overwrite it with a title, so that of the guard above them counts too.
+    /// Returns the token under which the process `pid` runs, if there is one. Fails if `/proc` does not show
+    /// the environment of the process.
+    ///
+    /// Many applications clear their environment, or overwrite it with a process title. So if the process has
+    /// no token, the token of its ancestor `lock-guard` counts.
     pub fn of_process(mut pid: u32) -> io::Result<Option<Token>> {
         let own = Token::in_environment(pid);
         if matches!(own, Ok(Some(_))) {
@@ -84,7 +100,7 @@ impl Token {
         }
         body.skip(TOKEN_MARK.len())?;
         let holder = body.u64()? as i64;
-        // A slice would keep the pages of a commit in memory.
+        // Copy the name, because a slice would keep the whole request with its pages in memory.
         Ok(Some(Token { holder, database: Bytes::copy_from_slice(&body.text()?) }))
     }
 }

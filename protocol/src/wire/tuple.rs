@@ -1,4 +1,9 @@
-//! Values, and the tuples of values in which parameters and rows are encoded.
+//! Encodes and decodes SQL values, and the two kinds of tuple that contain them: the parameters of a
+//! statement, and a row of a result.
+//!
+//! A tuple starts with the type codes of its values, and the values follow. A word has 8 bytes. `schema` is
+//! the layout version in the request's frame header, and `text` and `blob` are the padded encodings of
+//! [`crate::codec`].
 //!
 //! ```text
 //! parameters   schema 0: u8 count  |  schema 1: u32 count
@@ -16,7 +21,10 @@
 //!              NULL_BOOLEAN 13          one word
 //! ```
 //!
-//! The last two exist only on connections with exact values, see [`super::options`].
+//! The types up to 11 are those of C dqlite, Canonical's original implementation. They alter two kinds of
+//! value: a text is cut off at its first NUL, and NULL in a BOOLEAN column becomes 0. The types 12 and 13
+//! preserve these values. They are used only on connections whose client has asked for *exact values*; see
+//! [`super::options`].
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -34,8 +42,8 @@ const BOOLEAN: u8 = 11;
 const SIZED_TEXT: u8 = 12;
 const NULL_BOOLEAN: u8 = 13;
 
-/// Value of a parameter or of a column. `B` contains the bytes: a slice that SQLite owns when encoding,
-/// [`Bytes`] of the frame when decoding.
+/// The value of a parameter or of a column. `B` holds the bytes of a text or blob: a slice that SQLite owns
+/// when encoding, and a [`Bytes`] slice of the frame when decoding.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Value<B> {
     /// Integer.
@@ -44,25 +52,28 @@ pub enum Value<B> {
     Float(f64),
     /// Text in the encoding of the database, which need not be valid UTF-8. Encoded up to its first NUL.
     Text(B),
-    /// Blob. An empty one is a blob of length 0, not NULL.
+    /// Blob. An empty blob is not NULL.
     Blob(B),
     /// NULL.
     Null,
-    /// Seconds since 1970, from an integer in a DATETIME, DATE or TIMESTAMP column. Never a parameter.
+    /// Seconds since 1970, from an integer in a DATETIME, DATE or TIMESTAMP column. Not allowed as a
+    /// parameter.
     UnixTime(i64),
-    /// Date as text, from a DATETIME, DATE or TIMESTAMP column. "" represents NULL. As a parameter, it is
-    /// bound as text.
+    /// A date as text, from a DATETIME, DATE or TIMESTAMP column. "" represents NULL. As a parameter, the
+    /// value is bound as text.
     Iso8601(B),
-    /// Integer from a BOOLEAN column, not converted. As a parameter, it is 0 or 1.
+    /// An integer from a BOOLEAN column, which is sent unchanged. As a parameter, the value is converted to 0
+    /// or 1.
     Boolean(i64),
-    /// Text that may contain NULs. It is decoded as [`Value::Text`].
+    /// Text that may contain NULs. The receiver decodes it as [`Value::Text`].
     SizedText(B),
-    /// NULL from a BOOLEAN column. Never a parameter.
+    /// NULL from a BOOLEAN column. Not allowed as a parameter.
     NullBoolean,
 }
 
 impl<B: AsRef<[u8]>> Value<B> {
-    /// Returns the form of a text that keeps all its bytes.
+    /// Returns the value that preserves all bytes of `text`: [`Value::SizedText`] if it contains a NUL, and
+    /// otherwise [`Value::Text`].
     pub fn exact_text(text: B) -> Value<B> {
         if text.as_ref().contains(&0) { Value::SizedText(text) } else { Value::Text(text) }
     }
@@ -82,7 +93,7 @@ impl<B: AsRef<[u8]>> Value<B> {
         }
     }
 
-    /// Returns the length of a text or a blob in bytes, otherwise 0.
+    /// Returns the length of a text or a blob in bytes, and 0 for other values.
     fn size(&self) -> usize {
         match self {
             Value::Text(bytes) | Value::SizedText(bytes) | Value::Iso8601(bytes) | Value::Blob(bytes) => {
@@ -106,13 +117,13 @@ impl<B: AsRef<[u8]>> Value<B> {
 /// Reason why a value cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ValueError {
-    /// Unknown type, or type that this kind of tuple cannot contain.
+    /// The type code is unknown, or is not allowed in this kind of tuple.
     #[error("unknown value type {code}")]
     UnknownType {
         /// Type code.
         code: u8,
     },
-    /// Body that ends before the value does.
+    /// The body ends inside the value.
     #[error(transparent)]
     Truncated(#[from] Truncated),
 }
@@ -133,12 +144,13 @@ fn decode(code: u8, values: &mut Reader) -> Result<Value<Bytes>, ValueError> {
     })
 }
 
-/// Layout of a request that contains SQL or parameters.
+/// Version of the layout of a request that contains SQL or parameters. The frame header carries this number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Schema {
-    /// 8-bit parameter count. PREPARE refuses a text with several statements.
+    /// The parameter count has 8 bits. PREPARE refuses a text with several statements.
     V0 = 0,
-    /// 32-bit parameter count. The response to PREPARE contains the offset of the text after the statement.
+    /// The parameter count has 32 bits. The response to PREPARE contains the offset of the text after the
+    /// first statement.
     V1 = 1,
 }
 
@@ -159,15 +171,18 @@ impl Schema {
     }
 }
 
-/// Parameters of a request. They are decoded one at a time, because several statements can each take some of
-/// them, and because an invalid value after the last one used must not cause an error, as in C.
+/// The parameters of a request, as an iterator that decodes them one at a time.
+///
+/// Decoding is lazy for two reasons. A request may have several statements, each of which takes some of the
+/// parameters. And an invalid value after the last parameter that is used must not cause an error, because it
+/// causes none in C dqlite.
 ///
 /// After an error, the iterator returns `None`.
 #[derive(Debug, Clone)]
 pub struct Params {
     types: Reader,
     values: Reader,
-    /// Whether the client has asked for exact values.
+    /// Whether the client has asked for exact values, and so may send `SIZED_TEXT`.
     pub is_exact: bool,
 }
 
@@ -177,7 +192,8 @@ impl Params {
         Params { types: Reader::new(Bytes::new()), values: Reader::new(Bytes::new()), is_exact: false }
     }
 
-    /// Decodes the header of the tuple that fills the rest of `body`. An empty rest means no parameters.
+    /// Decodes the count and the type codes of the tuple that fills the rest of `body`. If nothing is left of
+    /// `body`, there are no parameters.
     pub fn decode(schema: Schema, body: &mut Reader) -> Result<Params, Truncated> {
         if body.remaining() == 0 {
             return Ok(Params::none());
@@ -193,7 +209,7 @@ impl Params {
         Ok(Params { types: Reader::new(types), values: Reader::new(body.take_all()), is_exact: false })
     }
 
-    /// Returns a tuple with the given values, for [`Params::encode`].
+    /// Builds a tuple from `values`, to be sent with [`Params::encode`].
     pub fn from_values<B: AsRef<[u8]>>(values: impl Iterator<Item = Value<B>> + Clone) -> Params {
         let mut types: Vec<u8> = values.clone().map(|value| value.code()).collect();
         let count = types.len();
@@ -202,8 +218,8 @@ impl Params {
         Params { types: Reader::new(types.into()), values: Reader::new(values.into()), is_exact: false }
     }
 
-    /// Appends the tuple to `out`, without the values that were already taken. Appends nothing if no value is
-    /// left.
+    /// Appends the tuple to `out`, without the values that the iterator has already returned. Appends nothing
+    /// if no value is left.
     pub fn encode(&self, schema: Schema, out: &mut BytesMut) -> Result<(), TooManyParams> {
         let types = self.types.rest();
         if types.is_empty() {
@@ -242,13 +258,13 @@ pub(super) fn encode_params<B: AsRef<[u8]>>(
     Ok(())
 }
 
-/// More parameters than the schema allows.
+/// Error for a request with more parameters than its schema allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{count} parameters, at most {limit} can be sent")]
 pub struct TooManyParams {
     /// Number of parameters.
     pub count: usize,
-    /// Highest number allowed.
+    /// Maximum number that the schema allows.
     pub limit: usize,
 }
 
@@ -258,7 +274,7 @@ impl Iterator for Params {
     fn next(&mut self) -> Option<Self::Item> {
         let code = self.types.u8().ok()?;
         let value = match code {
-            // C accepts UNIXTIME in rows only.
+            // C dqlite accepts UNIXTIME only in rows, not in parameters.
             UNIX_TIME | NULL_BOOLEAN => Err(ValueError::UnknownType { code }),
             SIZED_TEXT if !self.is_exact => Err(ValueError::UnknownType { code }),
             _ => decode(code, &mut self.values),
@@ -294,19 +310,19 @@ pub struct RowEncoder<'a> {
     unfit: Option<Unfit>,
 }
 
-/// Reason why a row or the column names did not fit into a frame.
+/// Reason why a row or the column names could not be added to a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
-    /// More than [`ROW_SIZE_MAX`] bytes.
+    /// The frame would have more than [`ROW_SIZE_MAX`] bytes.
     #[error("the row is too large")]
     TooLarge,
-    /// Not enough memory.
+    /// The memory for the frame could not be allocated.
     #[error("out of memory")]
     NoMemory,
 }
 
-/// Reserves `more` bytes for a value, and in addition the space for its length, its padding and the end of
-/// the frame.
+/// Reserves `more` bytes for a value, plus space for the value's length and padding and for the end of the
+/// frame.
 #[inline]
 pub(super) fn reserve(out: &mut Vec<u8>, more: usize) -> Result<(), Unfit> {
     const REST: usize = 64;
@@ -318,8 +334,8 @@ fn grow(out: &mut Vec<u8>, more: usize) -> Result<(), Unfit> {
     if out.len() + more > ROW_SIZE_MAX {
         return Err(Unfit::TooLarge);
     }
-    // `try_reserve` doubles the capacity, so that it is seldom needed. If this is too much, only the required
-    // size is reserved.
+    // `try_reserve` doubles the capacity, so that growing is seldom needed. If that much memory is not
+    // available, reserve only the required size.
     out.try_reserve(more).or_else(|_| out.try_reserve_exact(more)).map_err(|_| Unfit::NoMemory)
 }
 
@@ -330,8 +346,8 @@ impl<'a> RowEncoder<'a> {
         RowEncoder { out, header, columns, filled: 0, unfit: None }
     }
 
-    /// Appends the value of the next column. If it does not fit, the frame of the row returns an error when
-    /// it is finished.
+    /// Appends the value of the next column. If the value does not fit, the error is reported when the frame
+    /// is finished.
     pub fn push(&mut self, value: Value<&[u8]>) {
         assert!(self.filled < self.columns, "a row of {} columns got one more value", self.columns);
         let shift = self.filled % 2 * 4;
