@@ -1,4 +1,5 @@
-//! Addresses on which a node listens. Hosts are numeric and are never looked up in the DNS.
+//! Parses the numeric addresses on which a node listens and to which it connects. Host names are not accepted
+//! here, so parsing never causes a DNS lookup.
 //!
 //! | text | meaning |
 //! |---|---|
@@ -7,19 +8,23 @@
 //! | `127.1:9001` | short form: the last number fills the remaining bytes, so 127.0.0.1 |
 //! | `@name`, `@` | abstract Unix socket; without a name the kernel chooses one |
 //!
-//! All of these have the same meaning in C. C also accepts some texts that can only be mistakes, which are
-//! errors here: ports above 65535 (C wraps them), a missing port after the colon (C takes 0), blanks, octal
-//! and hexadecimal numbers, and a number without a dot (an IPv4 address in C).
+//! All of these mean the same in C dqlite, Canonical's original implementation, so existing configurations
+//! keep working. C dqlite also accepts some texts that can only be mistakes. These are errors here:
+//!
+//! * a port above 65535 (C dqlite wraps it around);
+//! * a missing port after the colon (C dqlite uses 0);
+//! * spaces, and octal or hexadecimal numbers;
+//! * a number without a dot (C dqlite reads it as an IPv4 address).
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-/// Port of an address without a port.
+/// Port that is used if an address has none.
 pub const DEFAULT_PORT: u16 = 8080;
 
-/// Longest name of an abstract Unix socket in bytes: the 108 bytes of a Unix address without the NUL at the
-/// beginning.
+/// Maximum length of an abstract Unix socket's name in bytes: the 108 bytes of a Unix address, minus the
+/// leading NUL.
 pub const ABSTRACT_NAME_MAX: usize = 107;
 
 /// Address on which a node listens.
@@ -33,7 +38,7 @@ pub enum BindAddress {
     Autobind,
 }
 
-/// Invalid address.
+/// Error for a text that is not a valid [`BindAddress`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid address \"{text}\": {problem}; expected IPV4:PORT, [IPV6]:PORT, a numeric IPV4 or IPV6 \
@@ -97,7 +102,8 @@ fn parse_ipv4(host: &str) -> Result<Ipv4Addr, &'static str> {
     u32::try_from(high | last).map(Ipv4Addr::from_bits).map_err(|_| PROBLEM)
 }
 
-/// Parses a decimal number. Refuses signs, and leading zeros, with which C reads the number as octal.
+/// Parses a decimal number. Refuses a sign, and refuses leading zeros, which would make C dqlite read the
+/// number as octal.
 fn parse_decimal(text: &str) -> Option<u64> {
     let plain = text.bytes().all(|b| b.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
     if plain { text.parse().ok() } else { None }

@@ -1,8 +1,11 @@
-//! Client side of a connection: connects, sends the protocol version, then sends requests and waits for
-//! their responses.
+//! Implements a minimal client of the dqlite protocol, with which a node sends requests to another server.
 //!
-//! All operations fail after the deadline. After an error other than [`CallError::Refused`], the connection
-//! cannot be used any more.
+//! Nodes use the client protocol among themselves, for example to ask who is the leader or which server runs
+//! at an address. A [`Caller`] connects to one address, sends the protocol version, and then sends requests
+//! and waits for their responses. It does not search for the leader, and never retries.
+//!
+//! Every operation fails once a deadline has passed. After any error other than [`CallError::Refused`], which
+//! is an orderly failure response from the server, the connection must not be used again.
 
 use std::io;
 
@@ -18,18 +21,18 @@ use crate::wire::handshake::{self, Protocol};
 use crate::wire::request::{EncodeError, Request};
 use crate::wire::response::{ClusterFormat, Response, ResponseError};
 
-/// Largest answer to such a request in bytes: a configuration of `CONFIGURATION_SIZE_MAX` in the longer
-/// encoding of the client protocol.
+/// Maximum size of a response in bytes. This is enough for a Raft configuration of `CONFIGURATION_SIZE_MAX`
+/// bytes in the client protocol's longer encoding.
 const ANSWER_SIZE_MAX: u64 = 4 << 20;
 
-/// Connection on which this process sends requests.
+/// A connection on which this process sends requests to one server.
 pub struct Caller {
     stream: Stream,
     received: ReadBuffer,
     deadline: Instant,
 }
 
-/// Reason why a request has no response.
+/// Reason why a request has not returned a successful response.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The connection could not be opened.
@@ -38,13 +41,13 @@ pub enum CallError {
     /// The connection failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The other side closed the connection.
+    /// The server closed the connection.
     #[error("the connection was closed")]
     Closed,
-    /// The other side accepts only encrypted connections.
+    /// The server accepts only TLS connections.
     #[error("{}", handshake::NEEDS_TLS)]
     NeedsTls,
-    /// No response before the deadline.
+    /// No response arrived before the deadline.
     #[error("no answer")]
     Timeout,
     /// The request cannot be encoded.
@@ -59,7 +62,7 @@ pub enum CallError {
     /// The response has the wrong type for the request.
     #[error("the answer does not belong to the request")]
     Unexpected,
-    /// The other side returned a failure.
+    /// The server returned a FAILURE response.
     #[error("{message} (code {code})")]
     Refused {
         /// Code of the failure.
@@ -70,8 +73,8 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// Whether this process lacks resources, for instance file descriptors. Such an error says nothing about
-    /// the other side.
+    /// Returns whether the error is due to a lack of resources in this process, such as file descriptors.
+    /// Such an error says nothing about the server.
     pub fn is_own_shortage(&self) -> bool {
         let (CallError::Io(error) | CallError::Connect(ConnectError::Io(error))) = self else { return false };
         matches!(
@@ -82,13 +85,14 @@ impl CallError {
 }
 
 impl Caller {
-    /// Connects to a server. All later requests have the same deadline.
+    /// Connects to a server, and sends the protocol version. `deadline` also applies to all later requests.
     pub async fn connect(connect: &Connect, address: &str, deadline: Instant) -> Result<Caller, CallError> {
         let connected = timeout_at(deadline, connect.connect(address)).await;
         Caller::over(connected.map_err(|_| CallError::Timeout)??, deadline).await
     }
 
-    /// Does the same with a connection that is open.
+    /// Sends the protocol version on a connection that is already open. `deadline` also applies to all later
+    /// requests.
     pub async fn over(stream: Stream, deadline: Instant) -> Result<Caller, CallError> {
         let caller = Caller { stream, received: ReadBuffer::new(), deadline };
         let version = Protocol::Current.encode();
@@ -96,7 +100,8 @@ impl Caller {
         Ok(caller)
     }
 
-    /// Sends a request and waits for a response of one frame. A response to CLUSTER must contain roles.
+    /// Sends a request, and waits for a response that consists of one frame. A CLUSTER request must ask for
+    /// the format with roles.
     pub async fn call(&mut self, request: &Request) -> Result<Response, CallError> {
         self.send(request).await?;
         self.receive().await
@@ -107,14 +112,14 @@ impl Caller {
         self.deadline = deadline;
     }
 
-    /// Sends a request. Further ones may follow before its response.
+    /// Sends a request without waiting for its response. Further requests may be pipelined behind it.
     pub async fn send(&mut self, request: &Request) -> Result<(), CallError> {
         let mut out = BytesMut::new();
         request.encode(&mut out)?;
         Ok(timeout_at(self.deadline, self.stream.write_all(&out)).await.map_err(|_| CallError::Timeout)??)
     }
 
-    /// Waits for the next response. May be cancelled.
+    /// Waits for the next response. The future is cancel-safe.
     pub async fn receive(&mut self) -> Result<Response, CallError> {
         let answered = timeout_at(self.deadline, self.next_frame());
         let Frame { header, body } = answered.await.map_err(|_| CallError::Timeout)??;

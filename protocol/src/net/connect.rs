@@ -1,8 +1,13 @@
-//! Connections to other servers, with the built-in function or with a function of the application. Used by
-//! the tasks of [`super::peer`] and by [`super::caller`].
+//! Opens outgoing connections to servers, either directly over TCP or through a function that the host
+//! application supplies.
 //!
-//! The built-in function accepts the numeric addresses of [`super::addr`], including IPv6. It looks up names,
-//! with [`super::resolver`], except for the nodes of `dqlite_node_create`.
+//! The host application, the program that embeds this library, may need its own way to reach other nodes, for
+//! example through a proxy that encrypts. [`Connect`] names the method to use, so that the code that sends
+//! Raft messages or requests need not know about it. A function of the host application may block, and so
+//! runs on a separate thread. Any method that yields a TCP socket can be wrapped in TLS.
+//!
+//! The built-in method accepts the numeric IPv4 and IPv6 addresses of [`super::addr`]. It also looks up host
+//! names with [`super::resolver`], except for nodes that were created with `dqlite_node_create` of the C API.
 
 use std::collections::HashSet;
 use std::io;
@@ -22,14 +27,15 @@ use super::tls::Tls;
 use crate::config::PEER_CONNECT_TIMEOUT_MS;
 use crate::host::occupy_standard_descriptors;
 
-/// Time for which one attempt to connect waits for the first lookup of a name. It is shorter than the limits
-/// for the answer of a server, so that the error names the lookup. A later attempt gets the result.
+/// Time for which one connection attempt waits for the first DNS lookup of a name. This is shorter than the
+/// timeouts for a server's response, so that the error names the lookup as the cause. The lookup continues,
+/// and a later attempt gets its result.
 pub const LOOKUP_WAIT: Duration = Duration::from_secs(1);
 
-/// Connect function of the application, for example through a proxy that encrypts.
+/// A connect function of the host application, for example one that connects through an encrypting proxy.
 pub trait Connector: Send + Sync {
-    /// Returns a connected stream socket, TCP or Unix. May block, because it is called in its own thread. The
-    /// call cannot be interrupted. A panic counts as a failure.
+    /// Returns a connected stream socket, TCP or Unix. The function may block, because it is called on a
+    /// thread of its own. The call cannot be interrupted. A panic counts as a failure.
     fn connect(&self, address: &str) -> io::Result<OwnedFd>;
 }
 
@@ -42,19 +48,19 @@ impl<F: Fn(&str) -> io::Result<OwnedFd> + Send + Sync> Connector for F {
 /// Method of connecting to servers.
 #[derive(Clone)]
 pub enum Connect {
-    /// Built-in function for numeric TCP addresses.
+    /// Built-in method for numeric TCP addresses.
     Tcp,
-    /// Built-in function that also accepts the name of a host, and looks it up for each connection. For the
-    /// Rust API: a container may get another address at every start.
+    /// Built-in method that also accepts host names. A name is looked up again for each connection, because a
+    /// container may get another address at every start. The Rust API and `dqlite_server` use this method.
     TcpWithNames,
-    /// Function of the application.
+    /// A function of the host application.
     Custom(Arc<dyn Connector>),
-    /// Another method that returns a TCP connection, which is then encrypted.
+    /// TLS on top of another method, which must return a TCP connection.
     Tls(Box<Connect>, Arc<Tls>),
 }
 
-/// Returns a connector that permits only one call at a time for each address. For callers that connect
-/// periodically: if a call does not return, further calls would block more and more threads.
+/// Wraps a connector so that only one call at a time runs for each address. This is for callers that connect
+/// periodically: if a call never returns, further calls would block more and more threads.
 fn with_single_calls(connector: Arc<dyn Connector>) -> impl Connector {
     let calls = Mutex::new(HashSet::new());
     move |address: &str| {
@@ -67,7 +73,7 @@ fn with_single_calls(connector: Arc<dyn Connector>) -> impl Connector {
     }
 }
 
-/// Current call of the connector. Ends when dropped, also after a panic.
+/// Marks a call of the connector as running. Dropping the value removes the mark, also after a panic.
 struct Call<'a> {
     calls: &'a Mutex<HashSet<String>>,
     address: &'a str,
@@ -85,25 +91,25 @@ pub enum ConnectError {
     /// The address is not numeric.
     #[error(transparent)]
     Address(#[from] AddressError),
-    /// The address is that of a Unix socket, to which only a function of the application can connect.
+    /// The address names a Unix socket, to which only a function of the host application can connect.
     #[error("cannot connect to {0:?}: not a TCP address")]
     NotTcp(String),
-    /// No answer within [`PEER_CONNECT_TIMEOUT_MS`].
+    /// The connection was not established within [`PEER_CONNECT_TIMEOUT_MS`].
     #[error("no answer")]
     Timeout,
-    /// The function of the application returned an unusable file descriptor.
+    /// The host application's function returned an unusable file descriptor.
     #[error("the connect function returned {0}")]
     NotUsable(&'static str),
-    /// The function of the application panicked, or the node is stopping.
+    /// The host application's function panicked, or the node is stopping.
     #[error("the connect function did not return")]
     NoReturn,
-    /// The system or the function of the application returned an error.
+    /// The system or the host application's function returned an error.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
 impl Connect {
-    /// Whether no function of the application is involved.
+    /// Returns whether this method calls no function of the host application.
     pub fn is_built_in(&self) -> bool {
         match self {
             Connect::Tcp | Connect::TcpWithNames => true,
@@ -112,7 +118,7 @@ impl Connect {
         }
     }
 
-    /// Whether this method looks `address` up as the name of a host.
+    /// Returns whether this method would look `address` up as a host name.
     pub fn looks_up(&self, address: &str) -> bool {
         match self {
             Connect::TcpWithNames => address.parse::<BindAddress>().is_err(),
@@ -121,17 +127,18 @@ impl Connect {
         }
     }
 
-    /// Waits until the name in `address`, if there is one, was looked up once. For callers that draw
-    /// conclusions from one attempt: a slow name server must not make a server count as silent.
+    /// Waits until the host name in `address`, if there is one, has been looked up once. This is for callers
+    /// that draw conclusions from a single attempt: a slow name server must not make a server appear to be
+    /// down.
     pub async fn await_name(&self, address: &str) {
         if self.looks_up(address) {
-            // The attempt reports a failure.
+            // If the lookup fails, the connection attempt reports that.
             let _ = resolver::look_up(address, resolver::LOOKUP_TIMEOUT).await;
         }
     }
 
-    /// Returns the same method, but permits only one call at a time of a function of the application for each
-    /// address.
+    /// Returns the same method, changed so that the host application's function runs at most once at a time
+    /// for each address.
     pub fn one_at_a_time(self) -> Connect {
         match self {
             Connect::Tcp | Connect::TcpWithNames => self,
@@ -140,8 +147,8 @@ impl Connect {
         }
     }
 
-    /// Connects to an address. Must be called in a tokio runtime. If the future is dropped, a running call of
-    /// the application's function continues, and its connection is closed.
+    /// Connects to an address. Must be called in a tokio runtime. If the future is dropped while the host
+    /// application's function is running, the call continues, and its connection is then closed.
     pub async fn connect(&self, address: &str) -> Result<Stream, ConnectError> {
         match self {
             Connect::Tcp => connect_tcp(address).await,
@@ -181,7 +188,7 @@ async fn connect_in_time(targets: &[SocketAddr]) -> Result<Stream, ConnectError>
     Ok(Stream::Tcp(stream.map_err(|_| ConnectError::Timeout)??))
 }
 
-/// Connects a client to `HOST:PORT` or a numeric address. Only the lookup has a time limit.
+/// Opens a client's TCP connection to `HOST:PORT` or to a numeric address. Only the DNS lookup has a timeout.
 pub async fn open_tcp(address: &str) -> io::Result<TcpStream> {
     match address.parse() {
         Ok(BindAddress::Tcp(target)) => connect_to_first(&[target]).await,
@@ -189,14 +196,14 @@ pub async fn open_tcp(address: &str) -> io::Result<TcpStream> {
     }
 }
 
-/// Connects to the first of the addresses that accepts.
+/// Tries the addresses in order, and returns the first connection that succeeds.
 async fn connect_to_first(targets: &[SocketAddr]) -> io::Result<TcpStream> {
     let mut last_error = io::Error::other("the name has no address");
     for target in targets {
         occupy_standard_descriptors();
         match TcpStream::connect(target).await {
-            // No process listens. The kernel has chosen the port of the target as the local port, so the
-            // socket is connected to itself.
+            // The socket is connected to itself. This happens if no process listens and the kernel chooses
+            // the target's port as the local port.
             Ok(stream) if stream.local_addr()? == stream.peer_addr()? => {
                 last_error = io::ErrorKind::ConnectionRefused.into();
             }
@@ -207,8 +214,8 @@ async fn connect_to_first(targets: &[SocketAddr]) -> io::Result<TcpStream> {
     Err(last_error)
 }
 
-/// Converts a socket that the application has connected. Returns an error if it is not a connected stream
-/// socket.
+/// Turns a socket that the host application has connected into a [`Stream`]. Fails if it is not a connected
+/// stream socket.
 fn adopt(socket: OwnedFd) -> Result<Stream, ConnectError> {
     let kind =
         sockopt::socket_type(&socket).map_err(|_| ConnectError::NotUsable("something else than a socket"))?;

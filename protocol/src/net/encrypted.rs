@@ -1,8 +1,13 @@
-//! TCP connection with TLS, after the handshake: see [`super::tls`]. The thread that reads or writes also
-//! encrypts, so there are no further threads and copies.
+//! Reads and writes a TCP connection with TLS, after [`super::tls`] has completed the handshake.
 //!
-//! Encrypted bytes that do not fit into the socket wait in this object. They are sent with the next write, or
-//! by a write of nothing: see [`Encrypted::has_unsent`].
+//! The node reads and writes a connection through shared references, and moves connections between tokio
+//! runtimes. So this module drives rustls directly: the TLS state is behind a mutex, and the socket can be
+//! duplicated or detached from its runtime. The thread that reads or writes also decrypts or encrypts, so
+//! there are no extra threads or copies.
+//!
+//! A write may encrypt more bytes than the socket accepts. The rest stays buffered, and no background task
+//! sends it. The caller must check [`Encrypted::has_unsent`], and write again (an empty write is enough), or
+//! the peer would wait for these bytes forever.
 
 use std::io::{self, BufRead, IoSlice, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -19,12 +24,12 @@ use super::framed::TryRead;
 use super::stream::{ShownCertificate, receive, send, send_pieces};
 use super::tls::{explained, facts};
 
-/// Encrypted connection over the socket `S`, which is registered with an async runtime or not.
+/// A TLS connection over the socket `S`, which is either a tokio socket or a socket of the standard library.
 #[derive(Debug)]
 pub struct Encrypted<S: AsFd> {
-    /// Socket. `None` only while this is dropped after the socket was moved.
+    /// The socket. This is `None` only while the value is being dropped after the socket was moved out.
     socket: Option<S>,
-    /// State of the encryption, which duplicates of the socket share.
+    /// The TLS state, which all duplicates of the socket share.
     connection: Arc<Mutex<Connection>>,
 }
 
@@ -32,7 +37,8 @@ impl<S: AsFd> Drop for Encrypted<S> {
     fn drop(&mut self) {
         let Some(socket) = &self.socket else { return };
         if Arc::strong_count(&self.connection) == 1 {
-            // Otherwise programs in Go report an unexpected end instead of a closed connection.
+            // Without a `close_notify` alert, Go programs report an unexpected EOF instead of a closed
+            // connection.
             let mut connection = self.connection.lock();
             connection.send_close_notify();
             let _ = send_all(&mut connection, socket);
@@ -41,22 +47,22 @@ impl<S: AsFd> Drop for Encrypted<S> {
 }
 
 impl<S: AsFd> Encrypted<S> {
-    /// Returns the socket.
+    /// Returns the underlying socket.
     pub fn socket(&self) -> &S {
         self.socket.as_ref().expect("only dropping the connection takes it")
     }
 
-    /// Returns the certificate of the other side.
+    /// Returns the names and the expiry of the peer's certificate.
     pub fn shown_certificate(&self) -> Option<ShownCertificate> {
         facts::shown(self.connection.lock().peer_certificates()?)
     }
 
-    /// Whether encrypted bytes wait until the socket takes them.
+    /// Returns whether encrypted bytes are buffered because the socket has not accepted them yet.
     pub fn has_unsent(&self) -> bool {
         self.connection.lock().wants_write()
     }
 
-    /// Returns the same connection over another kind of socket.
+    /// Converts the socket to another type, and keeps the TLS state.
     fn over<T: AsFd>(mut self, convert: impl FnOnce(S) -> io::Result<T>) -> io::Result<Encrypted<T>> {
         let socket = self.socket.take().expect("only dropping the connection takes it");
         Ok(Encrypted { socket: Some(convert(socket)?), connection: self.connection.clone() })
@@ -64,12 +70,13 @@ impl<S: AsFd> Encrypted<S> {
 }
 
 impl Encrypted<std::net::TcpStream> {
-    /// Adds the connection to the runtime of the caller.
+    /// Registers the connection with the current tokio runtime.
     pub fn attach(self) -> io::Result<Encrypted<TcpStream>> {
         self.over(TcpStream::from_std)
     }
 
-    /// Returns socket and encryption for a caller that moves the bytes itself, unless there is a duplicate.
+    /// Returns the socket and the TLS state, for a caller that does its own I/O. Returns `None` if the
+    /// connection has a duplicate.
     pub fn into_parts(mut self) -> Option<(std::net::TcpStream, Connection)> {
         let socket = self.socket.take()?;
         let connection = self.connection.clone();
@@ -77,7 +84,8 @@ impl Encrypted<std::net::TcpStream> {
         Some((socket, Arc::into_inner(connection)?.into_inner()))
     }
 
-    /// Encrypts bytes, and sends what the socket takes without waiting. Returns how many were encrypted.
+    /// Encrypts bytes, and sends as much as the socket accepts without blocking. Returns the number of bytes
+    /// that were encrypted.
     pub fn write_now(&self, bytes: &[u8]) -> io::Result<usize> {
         write(&mut self.connection.lock(), self.socket(), &[IoSlice::new(bytes)])
     }
@@ -96,30 +104,31 @@ impl TryRead for Encrypted<std::net::TcpStream> {
 }
 
 impl Encrypted<TcpStream> {
-    /// Creates the connection after its handshake.
+    /// Combines a socket with the TLS state of its completed handshake.
     pub fn new(socket: TcpStream, connection: Connection) -> Encrypted<TcpStream> {
         Encrypted { socket: Some(socket), connection: Arc::new(Mutex::new(connection)) }
     }
 
-    /// Duplicates the connection for another runtime. The duplicate stays open when this object is dropped.
+    /// Duplicates the connection for another runtime. The duplicate stays open when this value is dropped.
     pub fn detach(&self) -> io::Result<Encrypted<std::net::TcpStream>> {
         let socket = self.socket().as_fd().try_clone_to_owned()?.into();
         Ok(Encrypted { socket: Some(socket), connection: self.connection.clone() })
     }
 
-    /// Removes the connection from its runtime.
+    /// Deregisters the connection from its tokio runtime.
     pub fn into_detached(self) -> io::Result<Encrypted<std::net::TcpStream>> {
         self.over(TcpStream::into_std)
     }
 
-    /// Waits until there may be something to read.
+    /// Waits until decrypted bytes are buffered or the socket is readable.
     pub async fn readable(&self) -> io::Result<()> {
         let is_empty = self.connection.lock().reader().fill_buf().is_err_and(|error| is_wait(&error));
         if is_empty { self.socket().readable().await } else { Ok(()) }
     }
 
-    /// Encrypts a part of `pieces` when all earlier bytes were sent. Returns 0 if the socket is too full for
-    /// them. If the future is dropped before it is complete, nothing was written.
+    /// Sends the buffered bytes, and then encrypts and sends a prefix of `pieces`. Returns the length of that
+    /// prefix, or 0 if the socket did not accept all buffered bytes. If the future is dropped before it
+    /// completes, nothing of `pieces` was written.
     pub async fn write_some(&self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
         self.socket().writable().await?;
         match self.socket().try_io(Interest::WRITABLE, || self.send_rest()) {
@@ -129,7 +138,8 @@ impl Encrypted<TcpStream> {
         }
     }
 
-    /// Writes everything. If this is cancelled, some of it may have been written.
+    /// Writes all of `bytes`, and waits until the socket has accepted them. If the future is dropped, a part
+    /// may have been written.
     pub async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
         loop {
             self.socket().async_io(Interest::WRITABLE, || self.send_rest()).await?;
@@ -141,7 +151,7 @@ impl Encrypted<TcpStream> {
         }
     }
 
-    /// Reads available bytes, or waits for an event.
+    /// Reads decrypted bytes into `buffer`, or registers the task to be woken when the socket is readable.
     pub fn poll_read(&self, context: &mut Context<'_>, buffer: &mut impl BufMut) -> Poll<io::Result<usize>> {
         loop {
             match self.try_read(buffer) {
@@ -151,13 +161,13 @@ impl Encrypted<TcpStream> {
         }
     }
 
-    /// Encrypts some bytes when all earlier ones were sent.
+    /// Sends the buffered bytes, and then encrypts a prefix of `bytes`. Returns the length of that prefix.
     pub fn poll_write(&self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_flush(context))?;
         Poll::Ready(write(&mut self.connection.lock(), self.socket(), &[IoSlice::new(bytes)]))
     }
 
-    /// Waits until everything was sent.
+    /// Sends the buffered bytes, and is ready once the socket has accepted them all.
     pub fn poll_flush(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             match self.socket().try_io(Interest::WRITABLE, || self.send_rest()) {
@@ -167,7 +177,7 @@ impl Encrypted<TcpStream> {
         }
     }
 
-    /// Tells the other side that nothing more follows, and closes the sending side.
+    /// Sends TLS's `close_notify` alert, and shuts down the sending side of the socket.
     pub fn poll_shutdown(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.connection.lock().send_close_notify();
         ready!(self.poll_flush(context))?;
@@ -192,7 +202,8 @@ impl TryRead for Encrypted<TcpStream> {
     }
 }
 
-/// Takes decrypted bytes. Returns `None` if there are none yet, and 0 at the end of the stream.
+/// Moves decrypted bytes into `buffer`, and returns their number, or 0 at the end of the stream. Returns
+/// `None` if no bytes are available yet.
 fn take(connection: &mut Connection, buffer: &mut impl BufMut) -> Option<io::Result<usize>> {
     let mut reader = connection.reader();
     let size = match reader.fill_buf() {
@@ -202,7 +213,8 @@ fn take(connection: &mut Connection, buffer: &mut impl BufMut) -> Option<io::Res
             size
         }
         Err(error) if is_wait(&error) => return None,
-        // A process that dies says no farewell. Frames show whether something is missing.
+        // A process that dies sends no `close_notify`. Treating this as a normal end is safe, because the
+        // protocol's framing reveals a truncated message.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
         Err(error) => return Some(Err(error)),
     };
@@ -210,16 +222,17 @@ fn take(connection: &mut Connection, buffer: &mut impl BufMut) -> Option<io::Res
     Some(Ok(size))
 }
 
-/// Reads from the socket and decrypts.
+/// Reads once from the socket, and decrypts what has arrived.
 fn decrypt(connection: &mut Connection, socket: impl AsFd) -> io::Result<()> {
     connection.read_tls(&mut Socket(socket.as_fd()))?;
     let processed = connection.process_new_packets();
-    // This may have produced an answer, for instance to a change of keys, which must not wait.
+    // Processing may have produced a TLS reply, for example to a key update, which must be sent at once.
     let _ = send_all(connection, socket);
     processed.map(drop).map_err(|error| explained(io::Error::other(error)))
 }
 
-/// Encrypts bytes, and sends what the socket takes without waiting. Returns how many were encrypted.
+/// Encrypts bytes, and sends as much as the socket accepts without blocking. Returns the number of bytes that
+/// were encrypted.
 fn write(connection: &mut Connection, socket: impl AsFd, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
     let size = connection.writer().write_vectored(pieces)?;
     match send_all(connection, socket) {
@@ -228,7 +241,7 @@ fn write(connection: &mut Connection, socket: impl AsFd, pieces: &[IoSlice<'_>])
     }
 }
 
-/// Sends all encrypted bytes. Returns `WouldBlock` if the socket does not take all of them.
+/// Sends all buffered encrypted bytes. Fails with `WouldBlock` if the socket does not accept them all.
 fn send_all(connection: &mut Connection, socket: impl AsFd) -> io::Result<()> {
     while connection.wants_write() {
         connection.write_tls(&mut Socket(socket.as_fd()))?;
@@ -240,7 +253,7 @@ fn is_wait(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::WouldBlock
 }
 
-/// Socket as the TLS library reads and writes it.
+/// Adapter that gives rustls `Read` and `Write` on a socket, without raising SIGPIPE.
 struct Socket<'a>(BorrowedFd<'a>);
 
 impl Read for Socket<'_> {

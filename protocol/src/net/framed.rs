@@ -1,8 +1,13 @@
-//! Input of a client connection, divided into the protocol version and request frames.
+//! Buffers the bytes that arrive on a connection, and splits them into the initial protocol version and the
+//! frames that follow.
 //!
-//! Memory grows with the bytes received, not with the size in a header: the buffer at most doubles, and a
-//! large body gets pages from the system as it is written. While a request runs, the session reads up to
-//! [`READ_AHEAD_MAX`] bytes in advance, to notice an INTERRUPT or the end of the stream.
+//! A frame is an 8-byte header, which states the size of the body, and the body. A client could announce a
+//! huge body and never send it. So memory grows with the bytes that have actually arrived, not with the
+//! announced size. The buffer at most doubles with each read. A large body gets an anonymous memory mapping,
+//! whose pages the kernel allocates only as they are written.
+//!
+//! While a node executes a request, it keeps reading up to [`READ_AHEAD_MAX`] bytes. That lets it notice when
+//! the client disconnects, or sends INTERRUPT to cancel a running query.
 
 use std::io;
 
@@ -13,18 +18,19 @@ use crate::config::{LARGE_ALLOCATION, READ_SIZE};
 use crate::wire::frame::{HEADER_SIZE, Header, TooLarge};
 use crate::wire::handshake;
 
-/// Number of bytes that a client may send ahead while its current request runs.
+/// Maximum number of bytes that are read ahead while the client's current request runs.
 const READ_AHEAD_MAX: usize = 64 << 10;
-/// Largest size of a read into a large request, in bytes. Valgrind checks the whole buffer before each read
-/// and stops all threads meanwhile, for more than a second if a client announces the largest request.
+/// Maximum size of one read into the body of a large request, in bytes. Valgrind checks the whole buffer
+/// before each read, and stops all threads meanwhile. For the largest request, that would take more than a
+/// second.
 const READ_SIZE_MAX: usize = 1 << 20;
 
-/// Request frame.
+/// A complete frame that was received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
     /// Header of the frame.
     pub header: Header,
-    /// Body of the frame, with the length that the header contains. Empty after [`ReadBuffer::discard_body`].
+    /// Body of the frame, with the length that the header states. Empty after [`ReadBuffer::discard_body`].
     pub body: Bytes,
 }
 
@@ -41,23 +47,24 @@ pub enum ReadOutcome {
     Full,
 }
 
-/// Socket that can be read without waiting.
+/// A socket that can be read without blocking.
 pub trait TryRead {
-    /// Reads available bytes into `buffer`, as many as it has room for, without waiting. Returns 0 at the end
-    /// of the stream, and `WouldBlock` if nothing has arrived.
+    /// Reads as many available bytes as `buffer` has room for, without blocking. Returns 0 at the end of the
+    /// stream, and fails with `WouldBlock` if nothing has arrived.
     fn try_read<B: BufMut>(&self, buffer: &mut B) -> io::Result<usize>;
 }
 
-/// Received bytes of a connection that have not been processed.
+/// The bytes that were received on a connection and are not processed yet.
 #[derive(Debug, Default)]
 pub struct ReadBuffer {
     bytes: BytesMut,
-    /// Next frame, if it is large and its body arrives. `bytes` is empty meanwhile.
+    /// The next frame, if it is large and its body is still arriving. `bytes` is empty meanwhile.
     large: Option<LargeFrame>,
 }
 
-/// Frame with a body above [`LARGE_ALLOCATION`]. The body has a mapping of its own: the system gets that
-/// memory back as soon as the request is done, while the allocator would keep much of it for later.
+/// A frame whose body is larger than [`LARGE_ALLOCATION`]. The body has a memory mapping of its own, so the
+/// system gets the memory back as soon as the request is done. The allocator would keep much of that memory
+/// for later.
 #[derive(Debug)]
 struct LargeFrame {
     header: Header,
@@ -73,14 +80,15 @@ impl ReadBuffer {
         ReadBuffer::default()
     }
 
-    /// Removes and returns the protocol version, which is the beginning of a connection.
+    /// Removes and returns the protocol version, the first 8 bytes of a connection. Returns `None` if they
+    /// have not all arrived.
     pub fn next_version(&mut self) -> Option<[u8; handshake::SIZE]> {
         let word = *self.bytes.first_chunk()?;
         self.bytes.advance(word.len());
         Some(word)
     }
 
-    /// Returns the header of the next frame, which may be incomplete or too large.
+    /// Returns the header of the next frame without removing it. The body may be incomplete or too large.
     pub fn peek_header(&self) -> Option<Header> {
         let large = self.large.as_ref().map(|frame| frame.header);
         large.or_else(|| self.bytes.first_chunk().map(|header| Header::decode(*header)))
@@ -105,19 +113,21 @@ impl ReadBuffer {
         self.bytes.advance(HEADER_SIZE);
         let body = self.bytes.split_to(size).freeze();
         if size > READ_AHEAD_MAX {
-            // Frees the memory of a large body, which the buffer would keep until the connection is closed.
+            // Copying the rest to a new buffer lets the memory of a large body be freed. The old buffer would
+            // keep that memory until the connection is closed.
             self.bytes = BytesMut::from(&self.bytes[..]);
         }
         Ok(Some(Frame { header, body }))
     }
 
-    /// Removes and returns all bytes. After CONNECT they are the beginning of the messages between servers.
+    /// Removes and returns all buffered bytes. After a CONNECT request, these are the first bytes of the Raft
+    /// messages.
     pub fn take_rest(&mut self) -> BytesMut {
         std::mem::take(&mut self.bytes)
     }
 
-    /// Reads bytes of the next frame without waiting. Must be called when [`ReadBuffer::next_frame`] has
-    /// returned `None` and the stream is readable. Returns `WouldBlock` if nothing has arrived.
+    /// Reads more bytes of the next frame without blocking. Call this when [`ReadBuffer::next_frame`] has
+    /// returned `None` and the stream is readable. Fails with `WouldBlock` if nothing has arrived.
     pub fn try_fill(&mut self, stream: &impl TryRead) -> io::Result<ReadOutcome> {
         if self.large.is_none() {
             self.large = self.begin_large_frame()?;
@@ -136,7 +146,8 @@ impl ReadBuffer {
         }
     }
 
-    /// Makes the buffer read the body of the next frame without keeping it. The frame must be large.
+    /// Makes the buffer read and drop the body of the next frame. The body must be larger than
+    /// [`LARGE_ALLOCATION`].
     pub fn discard_body(&mut self) {
         let Some(header) = self.peek_header() else { return };
         let received = self.size() - HEADER_SIZE;
@@ -144,8 +155,8 @@ impl ReadBuffer {
         self.large = Some(LargeFrame { header, body: None, received });
     }
 
-    /// Maps memory for the body of the next frame if it is large, and moves the part there that has arrived.
-    /// Returns an error if there is not enough memory, which ends only this connection.
+    /// If the next frame is large, maps memory for its body, and moves the bytes that have arrived there.
+    /// Fails if there is not enough memory, which closes only this connection.
     fn begin_large_frame(&mut self) -> io::Result<Option<LargeFrame>> {
         let Some(header) = self.peek_header() else { return Ok(None) };
         let size = header.request_size().unwrap_or(0);
@@ -159,8 +170,8 @@ impl ReadBuffer {
         Ok(Some(LargeFrame { header, body: Some(body), received: received.len() }))
     }
 
-    /// Reads bytes in advance while a request runs, without waiting. After [`ReadOutcome::Full`], further
-    /// calls are useless until the next frame was removed.
+    /// Reads ahead while a request runs, without blocking. After [`ReadOutcome::Full`], further calls read
+    /// nothing until a frame has been removed.
     pub fn try_fill_ahead(&mut self, stream: &impl TryRead) -> io::Result<ReadOutcome> {
         match READ_AHEAD_MAX.saturating_sub(self.bytes.len()) {
             0 => Ok(ReadOutcome::Full),
@@ -178,7 +189,7 @@ impl ReadBuffer {
         })
     }
 
-    /// Returns the number of missing bytes of the next frame, or of its header.
+    /// Returns how many bytes are missing from the next frame, or from its header if that is incomplete.
     fn missing(&self) -> usize {
         let Some(header) = self.peek_header() else { return HEADER_SIZE - self.bytes.len() };
         (HEADER_SIZE + header.request_size().unwrap_or(0)).saturating_sub(self.bytes.len())

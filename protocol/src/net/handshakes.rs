@@ -1,4 +1,12 @@
-//! The TLS handshakes of accepted connections, whose number is limited.
+//! Limits the number of accepted connections that are still in their TLS handshake.
+//!
+//! Until a peer has presented its certificate, it could be anybody who can reach the node's port. Such peers
+//! could exhaust the node's memory and descriptors by opening many connections and staying silent. So at most
+//! `TLS_HANDSHAKES_MAX` handshakes run at a time.
+//!
+//! At the limit, a new connection closes the oldest unfinished handshake. Refusing the new connection instead
+//! would let silent peers lock everybody out. A legitimate client finishes its handshake within milliseconds,
+//! so it is unlikely to be the oldest.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,24 +20,25 @@ use super::stream::Stream;
 use super::tls::Tls;
 use crate::config::TLS_HANDSHAKES_MAX;
 
-/// Name of this part in log lines. Those of all our crates begin with `dqlite::`.
+/// Target of this module's log lines. The targets of all our crates begin with `dqlite::`.
 const LOG_TARGET: &str = "dqlite::net::listen";
 
-/// Connections whose other side has not shown a certificate yet. Strangers can open any number of them, so
-/// there is a limit. Further ones end the oldest: a client with a certificate shows it within milliseconds.
+/// The unfinished TLS handshakes of accepted connections, oldest first. Dropping a sender cancels its
+/// handshake.
 #[derive(Default)]
 pub struct Handshakes(VecDeque<oneshot::Sender<()>>);
 
-/// Connection whose other side must show a certificate.
+/// An accepted connection whose peer has yet to present a certificate.
 pub struct Handshake {
     stream: Stream,
     tls: Arc<Tls>,
-    /// Completed when there are too many.
+    /// Completes when this handshake must yield to newer connections.
     ended: oneshot::Receiver<()>,
 }
 
 impl Handshakes {
-    /// Adds a connection, which the caller must then complete.
+    /// Registers an accepted connection, and cancels the oldest handshake if there are too many. The caller
+    /// must then run [`Handshake::complete`].
     pub fn add(&mut self, stream: Stream, tls: Arc<Tls>) -> Handshake {
         if self.0.len() >= TLS_HANDSHAKES_MAX {
             self.0.retain(|handshake| !handshake.is_closed());
@@ -44,7 +53,8 @@ impl Handshakes {
 }
 
 impl Handshake {
-    /// Returns the encrypted connection and the rights of the other side. Logs why there is none.
+    /// Performs the handshake. Returns the encrypted connection and the peer's rights, or logs the reason for
+    /// a failure and returns `None`.
     pub async fn complete(self) -> Option<(Stream, Grant)> {
         let address = self.stream.peer_address();
         let accepted = tokio::select! {

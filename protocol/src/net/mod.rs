@@ -1,4 +1,22 @@
-//! Connections: addresses, host names, dialing, TLS, and the division of byte streams into frames.
+//! Opens and manages the network connections of nodes and clients, with or without TLS.
+//!
+//! The protocol messages themselves are encoded in [`crate::wire`]. This module moves their bytes.
+//!
+//! | module | job |
+//! |---|---|
+//! | [`addr`] | parses numeric addresses |
+//! | [`resolver`] | looks up host names in the background, and caches the results |
+//! | [`connect`] | opens a connection, directly or through a function of the embedding application |
+//! | [`stream`] | reads and writes a TCP, Unix or TLS socket |
+//! | [`framed`] | splits the received bytes into protocol frames |
+//! | [`caller`] | a minimal client, with which a node sends requests to other servers |
+//! | [`tls`] | loads and checks certificates, and performs TLS handshakes |
+//! | `encrypted` | a TLS connection after its handshake |
+//! | [`handshakes`] | limits the number of unfinished TLS handshakes |
+//! | [`grants`] | maps the names in client certificates to access rights |
+//! | [`text`] | decodes configuration files that may be in UTF-16 |
+//!
+//! Without the Cargo feature `tls`, a stub that refuses to load certificates replaces [`tls`].
 
 pub mod addr;
 pub mod caller;

@@ -1,5 +1,8 @@
-//! Replacement for the module `tls` in a library without the feature of this name: no certificate can be
-//! loaded, so there are no encrypted connections.
+//! Replaces the module `tls` when the library is built without the Cargo feature `tls`.
+//!
+//! The stub has the same interface, so that callers need no conditional compilation. Loading a certificate
+//! always fails with an explanatory error. [`Tls`] is an enum without variants, so no value of it can exist,
+//! and the other methods can never be called.
 
 use std::io;
 use std::path::Path;
@@ -10,62 +13,62 @@ use tokio::net::TcpStream;
 use super::grants::{Findings, Grant, Grants};
 use super::stream::{ShownCertificate, Stream};
 
-/// Certificate of this side, which does not exist.
+/// Placeholder for the TLS configuration. No value of this type can exist.
 #[derive(Debug)]
 pub enum Tls {}
 
 impl Tls {
-    /// Returns an error.
+    /// Always fails, because this build has no TLS.
     pub fn load(_: &Path, _: &Path) -> Result<Tls, String> {
         Err("this library was built without TLS: see the feature `tls` in its documentation".into())
     }
 
-    /// Returns an error.
+    /// Always fails, because this build has no TLS.
     pub fn load_for_node(certificate: &Path, key: &Path) -> Result<Tls, String> {
         Tls::load(certificate, key)
     }
 
-    /// Returns the rights of the names in certificates.
+    /// Returns the rights that the node grants to the names in certificates.
     pub fn grants(&self) -> &Grants {
         match *self {}
     }
 
-    /// Returns the rights that have no effect.
+    /// Returns messages about rights that do not have the intended effect.
     pub fn rights_findings(&self) -> Findings {
         match *self {}
     }
 
-    /// Returns a checksum of the rights that the program has given.
+    /// Returns a checksum of the rights that were set with `--allow` or through the API.
     pub fn allow_digest(&self) -> String {
         match *self {}
     }
 
-    /// Returns when the certificate expires.
+    /// Returns when this side's certificate expires.
     pub fn expires_at(&self) -> Option<SystemTime> {
         match *self {}
     }
 
-    /// Removes the name of the cluster from a certificate.
+    /// Removes the cluster's DNS name from the description of a peer's certificate.
     pub fn omit_cluster_name(&self, _: &mut ShownCertificate) {
         match *self {}
     }
 
-    /// Returns a warning about the certificate.
+    /// Returns a warning if this side's certificate is not valid or expires soon.
     pub fn warning(&self, _: SystemTime) -> Option<String> {
         match *self {}
     }
 
-    /// Returns why a file is not in use.
+    /// Returns why the certificate, key or rights file on disk is not in use.
     pub fn unusable_file(&self) -> Option<String> {
         match *self {}
     }
 
-    /// Performs the handshake with a client or server that has connected.
+    /// Performs the server side of a handshake.
     pub async fn accept(&self, _: Stream) -> io::Result<(Stream, Grant)> {
         match *self {}
     }
 
-    /// Performs the handshake with a server to which this side has connected.
+    /// Performs the client side of a handshake.
     pub async fn connect(&self, _: TcpStream, _: &str) -> io::Result<Stream> {
         match *self {}
     }

@@ -1,17 +1,24 @@
-//! Lookup of host names, for the nodes and all clients of a process.
+//! Looks up host names on background threads and caches the results, for all nodes and clients of a process.
 //!
-//! The resolver of the system cannot be interrupted, and takes 5 s for each dead name server. So it runs on
-//! threads of its own, `dqlite/lookup`, and its results are kept, also if nobody waits for them any more.
-//! Each use of a name begins a lookup unless one is under way, so a changed address is followed.
+//! `getaddrinfo` cannot be interrupted, and takes 5 s for each dead name server. A connection attempt that
+//! called it directly would time out even though the server is healthy. So lookups run on threads of their
+//! own, named `dqlite/lookup`, and their results are cached even if the caller has stopped waiting.
 //!
-//! | the name | the caller waits | and otherwise gets |
+//! Each use of a name starts a new lookup unless one is running, so a change of address is noticed. How long
+//! the caller waits for that lookup depends on the cache:
+//!
+//! | cached result | the caller waits | if the lookup is not done by then, the caller gets |
 //! |---|---|---|
-//! | has no result yet | until its own limit | an error that names the lookup |
-//! | has a result that came quickly | [`REFRESH_WAIT`] | that result |
-//! | has a result that came slowly | not at all | that result |
+//! | none yet | until its own timeout | an error that names the lookup |
+//! | from a lookup that was quick | up to [`REFRESH_WAIT`] | the cached result |
+//! | from a lookup that was slow | not at all | the cached result |
 //!
-//! A failure keeps the last addresses, unless it says that the name does not exist: then another machine may
-//! have them by now.
+//! For example, the first name server dies, and lookups of `db1` start to take 5 s. The next connection
+//! attempt waits 200 ms, and then uses the cached address. Later attempts use the cached address at once,
+//! until a lookup is quick again.
+//!
+//! A failed lookup keeps the cached addresses, unless the failure says that the name does not exist. In that
+//! case the addresses are dropped, because another machine may have them by now.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -27,23 +34,26 @@ use tokio::sync::Notify;
 use crate::config::NAME_LOOKUP_TIMEOUT_MS;
 use crate::host;
 
-/// Time for which a lookup is awaited although an earlier result exists.
+/// Time for which a caller waits for a new lookup although a cached result exists.
 const REFRESH_WAIT: Duration = Duration::from_millis(200);
-/// Longest wait for the first result of a name, from the beginning of its lookup.
+/// Maximum wait for the first result of a name, counted from the start of its lookup.
 pub const LOOKUP_TIMEOUT: Duration = Duration::from_millis(NAME_LOOKUP_TIMEOUT_MS);
-/// Number of lookups at a time. Further names wait for their turn.
+/// Maximum number of concurrent lookups. Further names wait in a queue.
 const THREADS_MAX: usize = 16;
-/// Number of names that a process remembers. A server may name any number of others.
+/// Maximum number of names in the cache. The limit is needed because a server may list any number of other
+/// servers.
 const NAMES_MAX: usize = 1024;
-/// Longest name in bytes, as in the DNS.
+/// Maximum length of a name in bytes, as in the DNS.
 const NAME_SIZE_MAX: usize = 255;
-/// Number of addresses that are kept for a name.
+/// Maximum number of addresses that are cached for a name.
 const ADDRESSES_MAX: usize = 256;
-/// Stack of a thread in bytes, and what each generation of `fork` adds to it.
+/// Stack size of a lookup thread in bytes, and the amount that each generation of `fork` adds; see
+/// [`Names::stack_size`].
 const STACK_SIZE: usize = 2 << 20;
 const STACK_STEP_SIZE: usize = 64 << 10;
 
-/// Texts of glibc and musl for a name that does not exist. The standard library hides the code.
+/// Error texts of glibc and musl for a name that does not exist. The standard library does not expose the
+/// error code.
 const NO_SUCH_NAME: [&str; 4] = [
     "Name or service not known",
     "No address associated with hostname",
@@ -54,28 +64,28 @@ const NO_SUCH_NAME: [&str; 4] = [
 static RESOLVER: Resolver = Resolver::new(ask_system);
 
 thread_local! {
-    /// Lock of the thread that is in `fork`.
+    /// The lock of the cache, while this thread holds it across a `fork`.
     static HELD: Cell<Option<ManuallyDrop<MutexGuard<'static, Names>>>> = const { Cell::new(None) };
 }
 
-/// Returns the addresses of `HOST:PORT`. Waits for the first result of the name for at most `limit`.
+/// Returns the addresses of `HOST:PORT`. If the name has no cached result, waits for at most `limit`.
 pub async fn look_up(address: &str, limit: Duration) -> io::Result<Vec<SocketAddr>> {
     RESOLVER.look_up(address, limit).await
 }
 
-/// Does the same as [`look_up`] outside an async runtime.
+/// Blocking version of [`look_up`], for callers outside an async runtime.
 pub fn look_up_blocking(address: &str, limit: Duration) -> io::Result<Vec<SocketAddr>> {
     RESOLVER.look_up_blocking(address, limit)
 }
 
-/// Takes the lock of the names, so that a child gets them in a consistent state. Nobody waits for anything
-/// under this lock. May be called twice.
+/// Takes the lock of the cache before a `fork`, so that the child gets the cache in a consistent state. No
+/// thread blocks while it holds this lock, so the wait is short. Calling this twice is harmless.
 pub fn before_fork() {
     let held = HELD.take().unwrap_or_else(|| ManuallyDrop::new(RESOLVER.lock()));
     HELD.set(Some(held));
 }
 
-/// Releases the lock of [`before_fork`], in the parent and in the child.
+/// Releases the lock that [`before_fork`] has taken. Must be called in the parent and in the child.
 pub fn after_fork() {
     drop(HELD.take().map(ManuallyDrop::into_inner));
 }
@@ -84,7 +94,7 @@ pub fn after_fork() {
 #[derive(Debug, Clone)]
 struct Failure {
     text: String,
-    /// Whether the name does not exist. Otherwise nobody could tell.
+    /// Whether the name is known not to exist. Otherwise the lookup has failed without an answer.
     is_definite: bool,
 }
 
@@ -97,47 +107,49 @@ fn ask_system(host: &str) -> Outcome {
         Err(error) => {
             let text = error.to_string();
             let text = text.trim_start_matches("failed to lookup address information: ").to_owned();
-            // After `chroot` the system knows no names at all.
+            // After `chroot` into a directory without these files, every name seems not to exist.
             let is_set_up = || ["/etc/hosts", "/etc/resolv.conf"].iter().any(|file| Path::new(file).exists());
             Err(Failure { is_definite: NO_SUCH_NAME.contains(&&*text) && is_set_up(), text })
         }
     }
 }
 
-/// Names with their lookups. The lock is that of the standard library, which a child of `fork` can release.
+/// The cache of names, with their running lookups. The mutex is the standard library's, because the child of
+/// a `fork` can release that kind.
 struct Resolver {
     ask: fn(&str) -> Outcome,
     names: Mutex<Names>,
-    /// Notified at the end of each lookup.
+    /// Notified whenever a lookup finishes.
     ended: Condvar,
 }
 
 struct Names {
     by_host: BTreeMap<String, Name>,
     threads: usize,
-    /// Id of the process that has the threads.
+    /// Id of the process in which the lookup threads run.
     process: u32,
-    /// Number of `fork`s during a lookup that have led to this process. It wraps around.
+    /// Number of `fork`s in this process's ancestry that happened while a lookup was running. The count wraps
+    /// around.
     generation: u8,
 }
 
 struct Name {
-    /// Result for callers. `None` until the first lookup has ended.
+    /// The result that callers get. `None` until the first lookup has finished.
     outcome: Option<Outcome>,
-    /// Whether the last lookup has taken longer than [`REFRESH_WAIT`].
+    /// Whether the last lookup took longer than [`REFRESH_WAIT`].
     is_slow: bool,
     used_at: Instant,
     lookup: Option<Lookup>,
 }
 
-/// Lookup that is under way, or waits for a thread.
+/// A lookup that is running or is waiting for a thread.
 struct Lookup {
     begun_at: Instant,
     has_thread: bool,
     ended: Arc<Notify>,
 }
 
-/// Lookup as a caller waits for it.
+/// Tells a caller which lookup to wait for, and for how long.
 struct Wait {
     ended: Arc<Notify>,
     limit: Duration,
@@ -177,7 +189,7 @@ impl Resolver {
         waited.unwrap_or_else(PoisonError::into_inner).0.addresses(host, port)
     }
 
-    /// Begins a lookup unless one is under way.
+    /// Starts a lookup of `host` unless one is running, and returns how the caller should wait for it.
     fn begin(&'static self, host: &str, limit: Duration) -> io::Result<Wait> {
         let mut names = self.lock();
         names.forget_lookups_of_parent();
@@ -207,7 +219,7 @@ impl Resolver {
         Ok(wait)
     }
 
-    /// Looks names up until none waits.
+    /// Body of a lookup thread: looks up queued names until none is left.
     fn work(&self) {
         let mut names = self.lock();
         while let Some(host) = names.take_next() {
@@ -223,24 +235,28 @@ impl Resolver {
 }
 
 impl Names {
-    /// Keeps only the results in a child of `fork`, which has none of the threads.
+    /// In the child of a `fork`, drops the running lookups and keeps their cached results. The child has none
+    /// of the parent's threads.
     fn forget_lookups_of_parent(&mut self) {
         let process = std::process::id();
         if std::mem::replace(&mut self.process, process) != process {
             self.generation = self.generation.wrapping_add((self.threads > 0).into());
             self.threads = 0;
-            // Tasks of the parent may wait for them.
+            // Leak the lookups instead of dropping them, because tasks of the parent may be registered as
+            // their waiters.
             self.by_host.values_mut().for_each(|name| std::mem::forget(name.lookup.take()));
         }
     }
 
-    /// Returns a size for which the stacks of the parent's threads are too small. glibc would reuse one with
-    /// the socket of its lookup, and parent and child would then take each other's answers.
+    /// Returns a stack size that is larger than that of the parent process's lookup threads. Otherwise glibc
+    /// would reuse the stack of such a thread together with its resolver socket, and parent and child would
+    /// take each other's DNS replies.
     fn stack_size(&self) -> usize {
         STACK_SIZE + STACK_STEP_SIZE * usize::from(self.generation)
     }
 
-    /// Returns the entry of a name. A new one may replace that which was unused for the longest time.
+    /// Returns the cache entry of a name, and creates it if necessary. If the cache is full, evicts the least
+    /// recently used name that has no running lookup.
     fn entry(&mut self, host: &str) -> io::Result<&mut Name> {
         if self.by_host.len() >= NAMES_MAX && !self.by_host.contains_key(host) {
             let idle = self.by_host.iter().filter(|(_, name)| name.lookup.is_none());
@@ -255,7 +271,7 @@ impl Names {
         Ok(name)
     }
 
-    /// Returns the name that has waited longest for a thread.
+    /// Assigns the name that has waited longest to the calling thread, and returns that name.
     fn take_next(&mut self) -> Option<String> {
         let lookups = self.by_host.iter_mut().filter_map(|(host, name)| Some((host, name.lookup.as_mut()?)));
         let waiting = lookups.filter(|(_, lookup)| !lookup.has_thread);
@@ -264,7 +280,7 @@ impl Names {
         Some(host.clone())
     }
 
-    /// Stores the result of a lookup. Returns what its callers wait for.
+    /// Stores the result of a lookup. Returns the notifier on which its async callers wait.
     fn end(&mut self, host: &str, outcome: Outcome) -> Option<Arc<Notify>> {
         let name = self.by_host.get_mut(host)?;
         let lookup = name.lookup.take()?;
@@ -298,7 +314,7 @@ impl Names {
     }
 }
 
-/// Splits `HOST:PORT`.
+/// Splits `HOST:PORT` into host and port.
 fn split(address: &str) -> io::Result<(&str, u16)> {
     let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
     let invalid = || io::Error::new(io::ErrorKind::InvalidInput, "invalid address: expected HOST:PORT");

@@ -1,8 +1,12 @@
-//! Connected stream socket, TCP or Unix. All methods take `&self`, so that one task can write a response and
-//! wait for input at the same time.
+//! Provides one type, [`Stream`], for a connected TCP, Unix or TLS socket in a tokio runtime.
 //!
-//! Writes never raise SIGPIPE, because the application may not ignore this signal. The standard library
-//! raises it for Unix sockets and for several pieces, so this module uses MSG_NOSIGNAL.
+//! Its methods take `&self`, so that one task can write a response and wait for input at the same time. A
+//! connection can move to another runtime as a [`Detached`]. The module also sets the TCP keepalive options
+//! with which a connection fails soon after its peer's machine has disappeared.
+//!
+//! Writes never raise SIGPIPE, which would kill an application that embeds this library and does not ignore
+//! that signal. The standard library can raise SIGPIPE for Unix sockets and for vectored writes, so this
+//! module sends with `MSG_NOSIGNAL` itself.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
@@ -34,7 +38,7 @@ const PEER_KEEPALIVE_INTERVAL_MS: u64 = 1000;
 /// in milliseconds.
 const PEER_DEAD_AFTER_MS: u64 = 10_000;
 
-/// Connected stream socket.
+/// A connected stream socket that is registered with a tokio runtime.
 #[derive(Debug)]
 pub enum Stream {
     /// TCP socket.
@@ -46,7 +50,8 @@ pub enum Stream {
     Tls(Encrypted<TcpStream>),
 }
 
-/// Connection between two runtimes: removed from the old one and not yet added to the new one.
+/// A connection that is not registered with any tokio runtime, for example while it moves from one runtime to
+/// another.
 #[derive(Debug)]
 pub enum Detached {
     /// TCP socket.
@@ -58,17 +63,17 @@ pub enum Detached {
     Tls(Encrypted<std::net::TcpStream>),
 }
 
-/// Certificate that the other side of a connection has shown.
+/// Facts about the certificate that the peer of a connection has presented, for status reports.
 #[derive(Debug, Clone)]
 pub struct ShownCertificate {
-    /// Its first DNS names.
+    /// The first few DNS names in the certificate.
     pub names: Vec<String>,
-    /// Time at which it expires, or one that has signed it and came with it.
+    /// Earliest expiry of the certificate and of the issuer certificates that came with it.
     pub expires_at: std::time::SystemTime,
 }
 
 impl Detached {
-    /// Adds the connection to the runtime of the caller.
+    /// Registers the connection with the current tokio runtime.
     pub fn attach(self) -> io::Result<Stream> {
         match self {
             Detached::Tcp(stream) => TcpStream::from_std(stream).map(Stream::Tcp),
@@ -78,8 +83,8 @@ impl Detached {
         }
     }
 
-    /// Writes as many of the bytes as the socket takes, without waiting. With TLS, some of them may then
-    /// still be unsent, see [`Detached::has_unsent`].
+    /// Writes as many bytes as the socket accepts without blocking, and returns their number. With TLS, some
+    /// of these bytes may still be buffered afterwards; see [`Detached::has_unsent`].
     pub fn write_now(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             #[cfg(feature = "tls")]
@@ -88,7 +93,8 @@ impl Detached {
         }
     }
 
-    /// Whether written bytes wait until the socket takes them. Only with TLS.
+    /// Returns whether written bytes are buffered because the socket has not accepted them yet. This happens
+    /// only with TLS.
     pub fn has_unsent(&self) -> bool {
         match self {
             #[cfg(feature = "tls")]
@@ -97,7 +103,7 @@ impl Detached {
         }
     }
 
-    /// Whether the connection is closed, like [`Stream::is_closed`].
+    /// Returns whether the connection is closed, like [`Stream::is_closed`].
     pub fn is_closed(&self) -> bool {
         is_closed(self)
     }
@@ -151,7 +157,7 @@ impl AsFd for Stream {
 }
 
 impl Stream {
-    /// Returns the TCP socket; `None` for a Unix socket.
+    /// Returns the TCP socket, or `None` for a Unix socket.
     fn tcp(&self) -> Option<&TcpStream> {
         match self {
             Stream::Tcp(stream) => Some(stream),
@@ -161,13 +167,13 @@ impl Stream {
         }
     }
 
-    /// Returns the address of the other side; empty for a Unix socket, or if the connection has failed.
+    /// Returns the peer's address. The result is empty for a Unix socket, or if the connection has failed.
     pub fn peer_address(&self) -> String {
         let address = self.tcp().and_then(|stream| stream.peer_addr().ok());
         address.map(|address| address.to_string()).unwrap_or_default()
     }
 
-    /// Returns the certificate of the other side, if the connection uses TLS.
+    /// Returns facts about the peer's certificate, if the connection uses TLS.
     pub fn shown_certificate(&self) -> Option<ShownCertificate> {
         match self {
             #[cfg(feature = "tls")]
@@ -176,7 +182,7 @@ impl Stream {
         }
     }
 
-    /// Whether the connection uses TLS, so that its socket must not be read directly.
+    /// Returns whether the connection uses TLS, in which case its socket must not be read directly.
     pub fn is_encrypted(&self) -> bool {
         match self {
             #[cfg(feature = "tls")]
@@ -185,8 +191,8 @@ impl Stream {
         }
     }
 
-    /// Whether written bytes wait until the socket takes them. Only with TLS. The next write sends them, also
-    /// if it is empty.
+    /// Returns whether written bytes are buffered because the socket has not accepted them yet. This happens
+    /// only with TLS. The next write sends these bytes, even if that write is empty.
     pub fn has_unsent(&self) -> bool {
         match self {
             #[cfg(feature = "tls")]
@@ -195,7 +201,7 @@ impl Stream {
         }
     }
 
-    /// Duplicates the connection for another runtime. The duplicate stays open when this object is dropped.
+    /// Duplicates the connection for another runtime. The duplicate stays open when this value is dropped.
     pub fn detach(&self) -> io::Result<Detached> {
         let same = || self.as_fd().try_clone_to_owned();
         Ok(match self {
@@ -206,7 +212,7 @@ impl Stream {
         })
     }
 
-    /// Waits until the stream has input or has ended. May return too early.
+    /// Waits until the stream has input or has ended. Spurious wake-ups are possible.
     pub async fn readable(&self) -> io::Result<()> {
         match self {
             Stream::Tcp(stream) => stream.readable().await,
@@ -216,7 +222,7 @@ impl Stream {
         }
     }
 
-    /// Removes the connection from its runtime.
+    /// Deregisters the connection from its tokio runtime.
     pub fn into_detached(self) -> io::Result<Detached> {
         match self {
             Stream::Tcp(stream) => stream.into_std().map(Detached::Tcp),
@@ -226,9 +232,11 @@ impl Stream {
         }
     }
 
-    /// Reads like [`TryRead::try_read`]. If the input did not fill `buffer`, marks the stream as not
-    /// readable, which saves a system call that would return `WouldBlock`. Not for busy clients: they have
-    /// often sent the next request by then, and that system call finds it without waiting.
+    /// Reads like [`TryRead::try_read`]. If the input does not fill `buffer`, also marks the stream as not
+    /// readable, which saves the system call that would return `WouldBlock`.
+    ///
+    /// Do not use this for busy clients. They have often sent their next request by the time of that system
+    /// call, which then finds the request without waiting for the runtime.
     pub fn try_read_all<B: BufMut>(&self, buffer: &mut B) -> io::Result<usize> {
         let room = buffer.chunk_mut().len();
         let mut read = None;
@@ -246,8 +254,8 @@ impl Stream {
         read.map_or(outcome, Ok)
     }
 
-    /// Waits until the socket is writable and writes as much of `pieces` as it takes. If the future is
-    /// dropped before it is complete, nothing was written.
+    /// Waits until the socket is writable, and writes as much of `pieces` as it accepts. If the future is
+    /// dropped before it completes, nothing was written.
     pub async fn write_some(&self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {
             Stream::Tcp(stream) => stream.async_io(Interest::WRITABLE, || send_pieces(stream, pieces)).await,
@@ -257,7 +265,8 @@ impl Stream {
         }
     }
 
-    /// Whether the socket was full after [`Stream::write_some`] has written `size` of `size_max` bytes.
+    /// Returns whether the socket is full, given that [`Stream::write_some`] has just written `size` of
+    /// `size_max` bytes.
     pub fn is_full_after(&self, size: usize, size_max: usize) -> bool {
         match self {
             #[cfg(feature = "tls")]
@@ -266,8 +275,9 @@ impl Stream {
         }
     }
 
-    /// Writes as much of `pieces` as the socket takes, without waiting. May be called in any thread. With
-    /// TLS, always returns `WouldBlock`, because nobody would send what the socket does not take.
+    /// Writes as much of `pieces` as the socket accepts, without blocking. May be called on any thread. With
+    /// TLS, always fails with `WouldBlock`, because nobody would send the encrypted bytes that the socket
+    /// does not accept.
     pub fn write_now(&self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {
             Stream::Tcp(stream) => send_pieces(stream, pieces),
@@ -277,7 +287,8 @@ impl Stream {
         }
     }
 
-    /// Reads available bytes, or waits for an event. Like writing, this also works in blocking mode.
+    /// Reads the available bytes, or registers the task to be woken. Like the writing methods, this does not
+    /// block even if the socket is in blocking mode.
     pub fn poll_receive(&self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         loop {
             let received = match self {
@@ -299,33 +310,34 @@ impl Stream {
         }
     }
 
-    /// Sets the options with which a TCP connection to another server fails within [`PEER_DEAD_AFTER_MS`]
-    /// after its host has disappeared, whether data is unacknowledged or not.
+    /// Sets the TCP options for a connection to another server. The connection then fails within
+    /// [`PEER_DEAD_AFTER_MS`] after the peer's machine has disappeared, whether or not sent data is
+    /// unacknowledged.
     pub fn notice_dead_host(&self) -> io::Result<()> {
         self.tcp().map_or(Ok(()), notice_dead_host)
     }
 
-    /// Sets the options with which the TCP connection of a client fails after [`CLIENT_DEAD_AFTER_MS`]
-    /// without a sign of its host.
+    /// Enables TCP keepalive for a client's connection. An idle connection then fails after
+    /// [`CLIENT_DEAD_AFTER_MS`] without a sign of life from the client's machine.
     pub fn notice_dead_client(&self) -> io::Result<()> {
         self.tcp().map_or(Ok(()), notice_dead_client)
     }
 
-    /// Sets whether the TCP connection of a client also fails if the client reads nothing for
-    /// [`CLIENT_DEAD_AFTER_MS`] although data was sent to it.
+    /// Sets whether a client's TCP connection also fails if data was sent to the client, and the client reads
+    /// nothing for [`CLIENT_DEAD_AFTER_MS`].
     pub fn limit_silence_of_client(&self, limited: bool) -> io::Result<()> {
         let Some(stream) = self.tcp() else { return Ok(()) };
         let timeout_ms = if limited { CLIENT_DEAD_AFTER_MS } else { 0 };
         limit_silence(stream, timeout_ms)
     }
 
-    /// Whether the kernel knows that the connection has failed or is closed in both directions. For TCP it
-    /// knows the latter only after the other host has refused data.
+    /// Returns whether the kernel knows that the connection has failed or is closed in both directions. For
+    /// TCP, the kernel knows the latter only after the peer has refused data.
     pub fn is_closed(&self) -> bool {
         is_closed(self)
     }
 
-    /// Writes everything. If this is cancelled, some of it may have been written.
+    /// Writes all of `bytes`. If the future is dropped, a part may have been written.
     pub async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
         #[cfg(feature = "tls")]
         if let Stream::Tls(stream) = self {
@@ -343,7 +355,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Calls `send` when the socket is writable.
+    /// Calls `send` when the socket is writable, until the result is not `WouldBlock`.
     fn poll_send(
         &self,
         context: &mut Context<'_>,
@@ -394,7 +406,8 @@ impl AsyncWrite for Stream {
         }
     }
 
-    /// A handshake of TLS that fails has one call to send its last records and the reason.
+    /// Writes several slices at once. A failed TLS handshake gets only one call to send its last records and
+    /// the alert with the reason, so writing just the first slice would lose the alert.
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -428,13 +441,14 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// Does what [`Stream::notice_dead_host`] describes.
+/// Sets the TCP options of [`Stream::notice_dead_host`] on a plain TCP socket.
 pub fn notice_dead_host(stream: &TcpStream) -> io::Result<()> {
     keep_alive(stream, PEER_KEEPALIVE_IDLE_MS, PEER_KEEPALIVE_INTERVAL_MS, PEER_DEAD_AFTER_MS)?;
     limit_silence(stream, PEER_DEAD_AFTER_MS)
 }
 
-/// Sets how long sent data may wait for a sign of the other host; 0 stands for the default of the system.
+/// Sets `TCP_USER_TIMEOUT`, the time for which sent data may stay unacknowledged. 0 selects the system's
+/// default.
 #[cfg(target_os = "linux")]
 fn limit_silence(stream: &TcpStream, timeout_ms: u64) -> io::Result<()> {
     Ok(sockopt::set_tcp_user_timeout(stream, timeout_ms as u32)?)
@@ -446,12 +460,12 @@ fn limit_silence(_: &TcpStream, _: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Does what [`Stream::notice_dead_client`] describes.
+/// Sets the TCP options of [`Stream::notice_dead_client`] on a plain TCP socket.
 pub fn notice_dead_client(stream: &TcpStream) -> io::Result<()> {
     keep_alive(stream, CLIENT_KEEPALIVE_IDLE_MS, CLIENT_KEEPALIVE_INTERVAL_MS, CLIENT_DEAD_AFTER_MS)
 }
 
-/// Enables keepalive probes, so that the kernel closes the connection if the other host does not respond.
+/// Enables keepalive probes, so that the kernel closes the connection if the peer does not respond.
 fn keep_alive(stream: &TcpStream, idle_ms: u64, interval_ms: u64, dead_after_ms: u64) -> io::Result<()> {
     sockopt::set_tcp_keepidle(stream, Duration::from_millis(idle_ms))?;
     sockopt::set_tcp_keepintvl(stream, Duration::from_millis(interval_ms))?;
@@ -459,7 +473,7 @@ fn keep_alive(stream: &TcpStream, idle_ms: u64, interval_ms: u64, dead_after_ms:
     Ok(sockopt::set_socket_keepalive(stream, true)?)
 }
 
-/// Whether something can be read without waiting.
+/// Returns whether a read from the socket would return without blocking.
 pub fn has_input(socket: impl AsFd) -> bool {
     event::poll(&mut [PollFd::new(&socket, PollFlags::IN)], Some(&Timespec::default()))
         .is_ok_and(|ready| ready > 0)
@@ -472,26 +486,26 @@ fn is_closed(socket: impl AsFd) -> bool {
     event::poll(&mut fds, Some(&Timespec::default())).is_ok() && fds[0].revents().intersects(closed)
 }
 
-/// Flag with which writing to a closed connection causes no SIGPIPE.
+/// Flag of `send` that prevents SIGPIPE on a closed connection.
 #[cfg(not(target_vendor = "apple"))]
 pub const NO_SIGNAL: SendFlags = SendFlags::NOSIGNAL;
 
-/// Nothing: here the runtime sets an option of each socket for this.
+/// No flag is needed on Apple's systems, where the runtime sets a socket option that prevents SIGPIPE.
 #[cfg(target_vendor = "apple")]
 pub const NO_SIGNAL: SendFlags = SendFlags::empty();
 
-/// Sends as much of `pieces` as the socket takes.
+/// Sends as much of `pieces` as the socket accepts, without raising SIGPIPE.
 pub fn send_pieces(socket: impl AsFd, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
     let mut nothing = SendAncillaryBuffer::default();
     Ok(rustix::net::sendmsg(socket, pieces, &mut nothing, NO_SIGNAL)?)
 }
 
-/// Sends as many of the bytes as the socket takes.
+/// Sends as many bytes as the socket accepts, without blocking and without raising SIGPIPE.
 pub fn send(socket: impl AsFd, bytes: &[u8]) -> io::Result<usize> {
     Ok(rustix::net::send(socket, bytes, NO_SIGNAL | SendFlags::DONTWAIT)?)
 }
 
-/// Reads available bytes.
+/// Reads the available bytes without blocking.
 pub fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<usize> {
     Ok(rustix::net::recv(socket, buffer, RecvFlags::DONTWAIT)?.1)
 }

@@ -1,8 +1,12 @@
-//! Text of the files that people write for a node: lists of servers, certificates and keys. Editors and
-//! shells of Windows save them with a byte order mark, in UTF-16, or with other line ends.
+//! Decodes the text files that operators write for a node, such as server lists, certificates, keys and
+//! access rights.
+//!
+//! Editors and shells on Windows save such files with a byte order mark, in UTF-16, or with CRLF line ends. A
+//! parser that expects plain UTF-8 would refuse a file that looks correct to its author. This module converts
+//! all these forms to UTF-8 with line feeds.
 
-/// Returns the text of a file, with line feeds as line ends and without byte order marks, which are also in
-/// the middle of files that were concatenated. Returns `None` if it is neither UTF-8 nor UTF-16.
+/// Returns the text of a file, with line feeds as line ends. Removes byte order marks everywhere, because
+/// concatenated files also have them in the middle. Returns `None` if the bytes are neither UTF-8 nor UTF-16.
 pub fn decode(bytes: &[u8]) -> Option<String> {
     let text = match bytes {
         [0xff, 0xfe, ..] | [1..0x80, 0, ..] => utf16(bytes, u16::from_le_bytes)?,

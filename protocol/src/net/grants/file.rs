@@ -1,13 +1,17 @@
-//! Reads a file of rights.
+//! Parses a node's rights file, which says what each TLS client may do.
+//!
+//! The file is beside the node's certificate: `cluster.rights` for `cluster.crt`. Each line gives rights to a
+//! DNS name from a client's certificate, and `none` revokes all rights:
 //!
 //! ```text
-//! # A name in the file has the rights of all its lines, and none that the program has given it.
+//! # A name in the file has the rights of all its lines, and none from the option --allow.
 //! shop = write-pages:shop
 //! reports = none   # has left
 //! ```
 //!
-//! A line that cannot be parsed is an error. One that is valid and has no effect is only a finding, because
-//! the node must still start with it.
+//! A line that cannot be parsed makes the whole file invalid. A line that is valid but has no effect, such as
+//! a line for a name that no certificate can have, is only reported to the operator, because the node must
+//! still start with such a file.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,36 +23,36 @@ use super::review::Findings;
 use crate::net::text;
 use crate::wire::rights::{check_name, parse_named};
 
-/// Largest file of rights, which is enough for 100,000 clients.
+/// Maximum size of a rights file. This is enough for 100,000 clients.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
-/// Content of a file of rights.
+/// The parsed content of a rights file.
 #[derive(Debug, Default)]
 pub(super) struct RightsFile {
     pub listed: Listed,
-    /// Numbers of the lines `NAME = none`, by name.
+    /// For each name that is revoked with `NAME = none`, the number of that line.
     pub revocations: BTreeMap<String, usize>,
-    /// Findings for which the file alone is enough.
+    /// Likely mistakes that can be detected from the file alone.
     pub findings: Findings,
 }
 
-/// Returns the path of the file of rights that belongs to a certificate: `cluster.rights` for `cluster.crt`.
+/// Returns the path of the rights file that belongs to a certificate: `cluster.rights` for `cluster.crt`.
 pub fn rights_path(certificate: &Path) -> PathBuf {
     certificate.with_extension("rights")
 }
 
-/// Returns the rights in a file. One that does not exist is empty.
+/// Returns the rights in a file. A file that does not exist counts as empty.
 pub fn read_rights(path: &Path) -> Result<Listed, String> {
     RightsFile::read(path).map(|file| file.listed)
 }
 
-/// Returns the words with which a message names a line.
+/// Formats the location of a line for a message.
 pub(super) fn place(path: &Path, number: usize) -> String {
     format!("{}: line {number}", path.display())
 }
 
 impl RightsFile {
-    /// Reads a file. One that does not exist is empty.
+    /// Reads and parses a rights file. A file that does not exist counts as empty.
     pub fn read(path: &Path) -> Result<RightsFile, String> {
         let content = read_text(path).map_err(|cause| format!("{}: {cause}", path.display()))?;
         let mut file = RightsFile::default();
@@ -56,7 +60,7 @@ impl RightsFile {
             let line = without_comment(line).trim_ascii();
             if !line.trim().is_empty() {
                 file.add_line(path, number, line).map_err(|cause| {
-                    // The escapes show characters that an editor hides.
+                    // Debug formatting reveals characters that an editor hides.
                     let start = format!("{line:.100}");
                     format!("{}: {cause}. The line is {start:?}", place(path, number))
                 })?;
@@ -73,7 +77,8 @@ impl RightsFile {
         check_name(&name)?;
         let place = place(path, number);
         if let Some(before) = self.listed.get(&name) {
-            // Whoever appends NAME=none wants to revoke, and must not be ignored.
+            // An operator who appends `NAME=none` wants to revoke. Adding up the lines would silently ignore
+            // that.
             if before.is_none() != rights.is_none() {
                 return Err(format!("{name} has both rights and none: remove one of its lines"));
             }
@@ -94,7 +99,7 @@ impl RightsFile {
 }
 
 fn read_text(path: &Path) -> io::Result<String> {
-    // Opening a pipe would wait for a writer.
+    // Check the type first, because opening a FIFO would block until it has a writer.
     match std::fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
         Ok(found) if !found.is_file() || found.len() > FILE_BYTES_MAX => {
@@ -105,13 +110,15 @@ fn read_text(path: &Path) -> io::Result<String> {
     }
     let mut bytes = Vec::new();
     File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
-    // A comment may be in any encoding that extends ASCII.
+    // A comment may be in any encoding that extends ASCII, so invalid UTF-8 is replaced here. `add_line`
+    // refuses it outside comments.
     let with_foreign_comments = || text::decode(String::from_utf8_lossy(&bytes).as_bytes());
     let content = if bytes.contains(&0) { text::decode(&bytes) } else { with_foreign_comments() };
     content.ok_or_else(|| io::Error::other("this is no text in UTF-8 or UTF-16"))
 }
 
-/// Removes the comment, which begins at the first `#` that is not within a list of databases.
+/// Removes the comment from a line. The comment begins at the first `#` that is not within a list of
+/// databases.
 fn without_comment(line: &str) -> &str {
     let mut is_in_databases = false;
     for (at, sign) in line.char_indices() {

@@ -1,5 +1,21 @@
-//! Rights of the names in certificates: those that the program of a node has given, and those in its file of
-//! rights, which is read again when it has changed.
+//! Determines the access rights of a TLS client from the DNS names in its certificate.
+//!
+//! A certificate carries only names. A node maps each name to rights, such as read-only access to one
+//! database, from two sources:
+//!
+//! * the *given* rights, which the program that runs the node sets, for example with `dqlite serve --allow`;
+//! * the *rights file* beside the node's certificate, which is read again whenever it changes. If a name is
+//!   in the file, its given rights are ignored, so the file can revoke them.
+//!
+//! A connection's rights are fixed at its TLS handshake, and are the sum of the rights of all names in the
+//! certificate. If the file later gives that certificate other rights, the node closes the connection, so
+//! that a revocation also reaches clients that are already connected.
+//!
+//! A change of the file applies to new connections at once. It applies to open connections only after the
+//! file has stayed the same for two periodic checks. Otherwise a `cp` onto the file, which first empties the
+//! file, could disconnect all clients.
+//!
+//! `file` parses the rights file, and `review` reports likely mistakes in it.
 
 mod file;
 mod review;
@@ -21,13 +37,14 @@ use review::{History, Review};
 pub use file::{read_rights, rights_path};
 pub use review::Findings;
 
-/// Rights by name, in lower case.
+/// Rights by DNS name. The names are in lower case.
 pub type Listed = BTreeMap<String, Rights>;
 
-/// Inode, size and time of the last change of a file.
+/// Inode, size and ctime of a file, by which a change is detected. `None` if the file is missing.
 type Stamp = Option<(u64, u64, i64, i64)>;
 
-/// Returns a checksum of rights that are sorted by name. Nodes of different releases must agree on it.
+/// Returns a checksum of a list of rights, which must be sorted by name. `dqlite status` compares these
+/// checksums across nodes, so all releases must compute the same value.
 pub fn rights_digest<'a>(listed: impl Iterator<Item = (&'a String, &'a Rights)>) -> String {
     let lines: String = listed.map(|(name, rights)| format!("{name}={rights}\n")).collect();
     format!("{:016x}", XxHash3_64::oneshot(lines.as_bytes()))
@@ -35,32 +52,32 @@ pub fn rights_digest<'a>(listed: impl Iterator<Item = (&'a String, &'a Rights)>)
 
 fn stamp(path: &Path) -> Stamp {
     let metadata = std::fs::metadata(path).ok()?;
-    // Unlike the time of modification, this one also changes with the mode, and `cp -p` cannot set it.
+    // Unlike the mtime, the ctime also changes with the file's mode, and `cp -p` cannot set it.
     Some((metadata.ino(), metadata.size(), metadata.ctime(), metadata.ctime_nsec()))
 }
 
-/// Rights of all names.
+/// The rights that a node grants to each name.
 #[derive(Debug, Default)]
 pub struct Grants {
     path: Option<PathBuf>,
     state: Mutex<State>,
-    /// Content of the file for open connections.
+    /// Publishes the file's content to the open connections, once the content has stopped changing.
     settled: watch::Sender<Arc<RightsFile>>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     given: Listed,
-    /// Last content of the file that could be used.
+    /// The last content of the file that was valid.
     file: Arc<RightsFile>,
-    /// Reason why the present content cannot be used.
+    /// Reason why the current content of the file cannot be used.
     problem: Option<String>,
     stamp: Stamp,
     age: Age,
     history: History,
 }
 
-/// Number of calls of [`Grants::settle`] since the file was read.
+/// Number of calls of [`Grants::settle`] since the file was last read: none, one, or more.
 #[derive(Debug, Default, PartialEq, Eq)]
 enum Age {
     New,
@@ -70,7 +87,8 @@ enum Age {
 }
 
 impl Grants {
-    /// Reads the file of rights at this absolute path, and follows its changes.
+    /// Reads the rights file at the absolute `path`. Later changes of the file are picked up by
+    /// [`Grants::refresh`].
     pub fn with_file(path: PathBuf) -> Result<Grants, String> {
         let stamp = stamp(&path);
         let file = Arc::new(RightsFile::read(&path)?);
@@ -80,17 +98,19 @@ impl Grants {
         Ok(Grants { path: Some(path), state: Mutex::new(state), ..Grants::default() })
     }
 
-    /// Sets the rights of a name for new connections, unless the file has it.
+    /// Sets the given rights of a name. They apply to new connections, unless the rights file has the name.
     pub fn give(&self, name: &str, rights: Rights) {
         self.state.lock().given.insert(name.trim().to_lowercase(), rights);
     }
 
-    /// Reads the file if it has changed. If it cannot be used, the old rights stay in force.
+    /// Reads the rights file again if it has changed. If the file cannot be used, the old rights stay in
+    /// force.
     pub fn refresh(&self) {
         let Some(path) = &self.path else { return };
         let mut state = self.state.lock();
         let stamp = stamp(path);
-        // A failure may pass without a change of the file, as a lack of descriptors does.
+        // After a failure, retry even if the file is unchanged: the cause may be temporary, such as a lack of
+        // descriptors.
         if stamp == state.stamp && state.problem.is_none() {
             return;
         }
@@ -108,8 +128,9 @@ impl Grants {
         }
     }
 
-    /// Applies the file to open connections once two calls have found it unchanged, because `cp` empties a
-    /// file before it writes. A node calls this periodically. Returns why the file cannot be used.
+    /// Applies the rights file to open connections once two consecutive calls have found it unchanged. The
+    /// delay is needed because `cp` empties a file before it writes. A node calls this periodically. Returns
+    /// the reason if the file cannot be used.
     pub fn settle(&self) -> Option<String> {
         self.refresh();
         let mut state = self.state.lock();
@@ -120,18 +141,19 @@ impl Grants {
         state.problem.clone()
     }
 
-    /// Returns why the file cannot be used, as of the last time that it was read.
+    /// Returns why the rights file could not be used when it was last read.
     pub fn problem(&self) -> Option<String> {
         self.state.lock().problem.clone()
     }
 
-    /// Returns a checksum of the rights that the file gives. Comments and the order of lines do not count.
+    /// Returns a checksum of the rights in the file. Comments and the order of lines do not affect it.
     pub fn digest(&self) -> String {
         let file = self.state.lock().file.clone();
         rights_digest(file.listed.iter())
     }
 
-    /// Returns a checksum of the rights that the program has given and the file does not override.
+    /// Returns a checksum of the given rights that the file does not override. Names with the right `admin`
+    /// are included only if `counts_admins` is set.
     pub fn given_digest(&self, counts_admins: bool) -> String {
         let state = self.state.lock();
         let given = state.given.iter().filter(|(name, _)| !state.file.listed.contains_key(*name));
@@ -139,14 +161,16 @@ impl Grants {
         rights_digest(given.filter(|(_, rights)| counts(rights)))
     }
 
-    /// Returns the rights that have no effect. `trusted_names` are those in the node's file of certificates.
+    /// Returns messages about rights and revocations that do not have the intended effect. `cluster_name` is
+    /// the first DNS name of the node's own certificate, and `trusted_names` are all names in the node's
+    /// certificate file.
     pub fn findings(&self, cluster_name: &str, trusted_names: &[String]) -> Findings {
         let Some(path) = &self.path else { return Findings::default() };
         Review { state: &self.state.lock(), path, cluster_name, trusted_names }.findings()
     }
 
-    /// Returns the grant of a certificate with these names. It has the rights `otherwise` if none of them is
-    /// known.
+    /// Returns the rights for a new connection whose certificate has these DNS names. If none of the names is
+    /// known, the connection gets the rights `otherwise`.
     pub fn grant_of<'a>(&self, names: impl Iterator<Item = &'a str>, otherwise: Rights) -> Grant {
         let mut state = self.state.lock();
         let names: Vec<String> = names.map(str::to_lowercase).collect();
@@ -158,17 +182,17 @@ impl Grants {
     }
 }
 
-/// Rights of one connection.
+/// The rights of one connection, and the means to notice when they become outdated.
 #[derive(Debug)]
 pub struct Grant {
-    /// Rights at the handshake, which last as long as the connection.
+    /// The rights at the time of the handshake. They stay the same for as long as the connection lasts.
     pub rights: Rights,
     source: Option<Source>,
 }
 
 #[derive(Debug)]
 struct Source {
-    /// Names in the certificate, with the rights that the program had given them at the handshake.
+    /// The names in the certificate, each with the given rights that it had at the handshake.
     names: Vec<(String, Option<Rights>)>,
     otherwise: Rights,
     file: watch::Receiver<Arc<RightsFile>>,
@@ -187,10 +211,11 @@ impl Source {
 }
 
 impl Grant {
-    /// Grant of the certificate of the cluster, which no file changes.
+    /// Full rights that no change of the rights file affects, as for the cluster's own certificate.
     pub const ADMIN: Grant = Grant { rights: Rights::ADMIN, source: None };
 
-    /// Waits until the file gives the certificate other rights. The connection must then be closed.
+    /// Completes when the rights file gives this connection's certificate other rights. The caller must then
+    /// close the connection.
     pub async fn outdated(self) {
         if let Some(mut source) = self.source {
             while source.file.changed().await.is_ok() {

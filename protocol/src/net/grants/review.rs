@@ -1,12 +1,20 @@
-//! Finds rights that do not have the effect which their author expects, for the log, `dqlite status` and the
-//! metrics. Nothing here changes what a client may do.
+//! Detects mistakes in a node's access rights for TLS clients, so that an operator learns of a revocation
+//! that does not work.
 //!
-//! * *Problems* make `dqlite status` fail. One is a revocation without effect: of a pattern such as
-//!   `reports-*`, of a certificate that keeps rights through a second name, or of one that is in
-//!   `cluster.crt`. The other is a missing file, if the node has had one since its start or has refused a
-//!   signed certificate in the last ten minutes; an empty file clears that.
-//! * *Warnings* are likely mistakes: a new revocation of a name without rights, a lesser right after a
-//!   greater one, or quotes around a database.
+//! The rights file gives rights to the DNS names in client certificates, and a line `NAME = none` revokes
+//! them. A valid file can still fail to do what its author expects. The findings of this module go to the
+//! log, to `dqlite status` and to the metrics. They never change what a client may do.
+//!
+//! *Problems* make `dqlite status` fail:
+//!
+//! * A revocation has no effect. It names a pattern such as `reports-*`, although names must be complete. Or
+//!   the certificate keeps its rights through a second name. Or the certificate is in the node's own
+//!   certificate file, and so has all rights.
+//! * The rights file is missing, although the node has had one since its start, or has refused a validly
+//!   signed certificate in the last ten minutes. Creating an empty file clears this problem.
+//!
+//! *Warnings* point out likely mistakes, such as a new revocation of a name that had no rights, a lesser
+//! right after a greater right for the same name, or quotes around a database name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,19 +24,19 @@ use super::State;
 use super::file::place;
 use crate::wire::rights::Rights;
 
-/// Number of problems that are reported at a time, and of warnings.
+/// Maximum number of problems that are reported at a time, and likewise of warnings.
 const FINDINGS_MAX: usize = 8;
-/// Number of certificates that a node remembers.
+/// Maximum number of client certificates that a node remembers.
 const CERTIFICATES_MAX: usize = 1024;
-/// Number of names from its file that a node remembers.
+/// Number of remembered names from the rights file above which a node adds no more.
 const NAMES_MAX: usize = 200_000;
 /// Time after its last attempt for which a refused client counts as locked out.
 const LOCKED_OUT_PERIOD: Duration = Duration::from_secs(600);
 
-/// Sentences about the rights of a node.
+/// Messages for the operator about the access rights of a node.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Findings {
-    /// Revocations that fail, and a missing file that locks clients out.
+    /// Revocations that have no effect, and a missing rights file that locks clients out.
     pub problems: Vec<String>,
     /// Likely mistakes.
     pub warnings: Vec<String>,
@@ -47,7 +55,7 @@ impl Findings {
         }
     }
 
-    /// Checks the spelling of one `NAME=RIGHTS`.
+    /// Checks one `NAME=RIGHTS` for spelling mistakes. `place` says in the message where it was written.
     pub(super) fn check_grant(&mut self, place: &str, name: &str, rights: &Rights) {
         if !is_dns_name(name) {
             let text = format!(
@@ -65,7 +73,7 @@ impl Findings {
     }
 }
 
-/// Whether a certificate can have this name. That of a wildcard certificate begins with `*.`.
+/// Returns whether a certificate can have this name. The name of a wildcard certificate begins with `*.`.
 fn is_dns_name(name: &str) -> bool {
     let is_label = |label: &str| {
         let has_valid_bytes = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
@@ -75,14 +83,15 @@ fn is_dns_name(name: &str) -> bool {
     !is_address && name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label)
 }
 
-/// Names and certificates that a node has met since its start.
+/// The names and client certificates that a node has seen since its start.
 #[derive(Debug, Default)]
 pub(super) struct History {
-    /// Names that were in the file at the start, or have had rights since.
+    /// Names that were in the rights file at the start, or that the file has given rights since.
     names: BTreeSet<String>,
-    /// Names of each signed certificate, with the time of its last handshake if that was refused.
+    /// The names of each validly signed certificate, with the time of its last handshake if that handshake
+    /// was refused.
     certificates: BTreeMap<Vec<String>, Option<Instant>>,
-    /// Whether the file has existed.
+    /// Whether the rights file has existed at some time.
     pub had_file: bool,
 }
 
@@ -101,13 +110,13 @@ impl History {
     }
 }
 
-/// Review of the rights of a node.
+/// Everything that is needed to check a node's rights for mistakes.
 pub(super) struct Review<'a> {
     pub state: &'a State,
     pub path: &'a Path,
-    /// Name that the certificates of clients share with that of the cluster.
+    /// The DNS name of the cluster's certificate, which client certificates carry too.
     pub cluster_name: &'a str,
-    /// Names in the node's own file of certificates.
+    /// The DNS names in the node's own certificate file.
     pub trusted_names: &'a [String],
 }
 
@@ -160,7 +169,7 @@ impl Review<'_> {
         }
     }
 
-    /// Finds certificates that keep their rights through another name than the revoked one.
+    /// Finds certificates that have a revoked name but keep their rights through another name.
     fn check_second_names(&self, findings: &mut Findings) {
         for names in self.state.history.certificates.keys() {
             let mut own_names = names.iter().filter(|name| *name != self.cluster_name);

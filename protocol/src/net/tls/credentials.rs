@@ -1,5 +1,11 @@
-//! Certificates and key of this side, from files as people's tools write them: PEM in any encoding and with
-//! any text around it, or DER. An error names the file, the cause, and how to get a file that works.
+//! Loads this side's TLS certificates and private key from their files.
+//!
+//! Operators produce these files with many different tools, and a bare "invalid certificate" would leave them
+//! guessing. So this module accepts DER, and PEM in UTF-8 or UTF-16 with any text around it. It also
+//! recognises common formats that it cannot use, such as PKCS#12 archives and encrypted keys. Each error
+//! names the file, the cause and, where possible, a command that produces a usable file.
+//!
+//! The module also words the warning for a certificate that has expired or is about to expire.
 
 use std::fs::File;
 use std::io::Read;
@@ -14,16 +20,16 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use super::x509::{Certificate, INTEGER, OCTETS, OID, SEQUENCE, elements};
 use crate::net::text;
 
-/// Largest file. The bundle of all public authorities has a fifth of this size.
+/// Maximum size of a file. The bundle of all public certificate authorities has a fifth of this size.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 const SUPPORTED_KEYS: &str = "use the curve P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
 
-/// Thing that a file contains.
+/// One object that was found in a certificate or key file.
 enum Item {
     Certificate(CertificateDer<'static>),
     Key(PrivateKeyDer<'static>),
-    /// Description of something that cannot be used, and of the remedy. FILE stands for the path.
+    /// Something that cannot be used. The text describes it and the remedy, with `FILE` in place of the path.
     Other(&'static str),
 }
 
@@ -44,7 +50,8 @@ const PUBLIC_KEY: Item = Item::Other("this is a public key");
 const DAMAGED: Item =
     Item::Other("the PEM is damaged or cut off: copy it again, from its BEGIN line to its END line");
 
-/// Reads both files. The certificate of the key comes first in the result, wherever it is in its file.
+/// Reads the certificate file and the key file. In the result, the certificate that matches the key comes
+/// first, wherever it is in its file.
 pub fn read(certificate: &Path, key: &Path, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, String> {
     let in_certificate = items(certificate)?;
     let in_key = items(key)?;
@@ -108,7 +115,8 @@ fn first_key(items: &[Item]) -> Option<&PrivateKeyDer<'static>> {
     })
 }
 
-/// Returns the error for a file without the wanted thing, which says what it has instead.
+/// Returns the error message for a file that lacks the `wanted` object. The message says what the file
+/// contains instead.
 fn missing(path: &Path, wanted: &str, items: &[Item]) -> String {
     let other = items.iter().find(|item| matches!(item, Item::Other(_)));
     let instead = match other.or(items.first()) {
@@ -138,7 +146,7 @@ fn items(path: &Path) -> Result<Vec<Item>, String> {
     }
     let mut items = Vec::new();
     for section in text.split("-----BEGIN ").skip(1) {
-        // A certificate that is dropped in silence would lock its owner out.
+        // A damaged section is an error, because silently dropping a certificate would lock its owner out.
         items.extend(pem_item(section).map_err(|()| missing(path, "complete content", &[DAMAGED]))?);
     }
     if items.is_empty() {
@@ -148,13 +156,15 @@ fn items(path: &Path) -> Result<Vec<Item>, String> {
     Ok(items)
 }
 
-/// Converts the text after "-----BEGIN ". Returns `None` for what has no use here, such as EC PARAMETERS.
+/// Parses one PEM section, given the text after "-----BEGIN ". Returns `None` for a section that is
+/// irrelevant here, such as EC PARAMETERS.
 fn pem_item(section: &str) -> Result<Option<Item>, ()> {
     let (label, rest) = section.split_once("-----").ok_or(())?;
     let (body, _) = rest.split_once("-----END ").ok_or(())?;
     Ok(Some(match label {
         _ if label == "ENCRYPTED PRIVATE KEY" || body.contains("Proc-Type:") => ENCRYPTED,
-        // OpenSSL's settings of trust follow a trusted certificate.
+        // In a TRUSTED CERTIFICATE, OpenSSL's trust settings follow the certificate, so take only the first
+        // element.
         "CERTIFICATE" | "X509 CERTIFICATE" | "TRUSTED CERTIFICATE" => {
             Item::Certificate(elements(&base64(body)?).next().ok_or(())?.whole.to_vec().into())
         }
@@ -169,15 +179,15 @@ fn pem_item(section: &str) -> Result<Option<Item>, ()> {
     }))
 }
 
-/// Decodes the body of a section. YAML indents it, and JSON and variables of the environment escape its line
-/// ends.
+/// Decodes the base64 body of a PEM section. Tolerates the indentation that YAML adds, and the escaped line
+/// ends of JSON and of environment variables.
 fn base64(body: &str) -> Result<Vec<u8>, ()> {
     let digits: String = body.replace("\\n", "").replace("\\r", "").split_whitespace().collect();
     let plain = format!("-----BEGIN CERTIFICATE-----\n{digits}\n-----END CERTIFICATE-----\n");
     CertificateDer::from_pem_slice(plain.as_bytes()).map(|bytes| bytes.to_vec()).map_err(drop)
 }
 
-/// Recognises a sequence of DER by the types of its first parts.
+/// Recognises what a DER sequence contains by the tags of its first elements.
 fn der_item(bytes: &[u8]) -> Option<Item> {
     if Certificate::parse(bytes).is_some() {
         return Some(Item::Certificate(bytes.to_vec().into()));
@@ -194,10 +204,10 @@ fn der_item(bytes: &[u8]) -> Option<Item> {
     })
 }
 
-/// Returns which expires first of the first certificate and those that have signed it, with its position in
-/// the chain of signatures.
+/// Follows the chain of issuers from the first certificate in `all`. Returns the certificate in that chain
+/// that expires first, with its position in the chain.
 pub(super) fn first_to_expire<'a>(all: &'a [Certificate<'a>]) -> Option<(usize, &'a Certificate<'a>)> {
-    // During a renewal the file has two authorities of one name.
+    // During a renewal, the file has two CA certificates with the same name. Use the one that expires later.
     let issuer = |signed: &&Certificate<'_>| {
         let named =
             all.iter().filter(|other| signed.issuer != signed.subject && other.subject == signed.issuer);
@@ -207,8 +217,8 @@ pub(super) fn first_to_expire<'a>(all: &'a [Certificate<'a>]) -> Option<(usize, 
     used.enumerate().min_by_key(|(_, certificate)| certificate.not_after.unix_s)
 }
 
-/// Returns a warning if the own certificate, or one that has signed it, is not valid at the time `now_s` or
-/// expires within `notice_s`.
+/// Returns a warning if this side's certificate is not valid at the Unix time `now_s`, or if it or one of its
+/// issuers has expired or expires within `notice_s` seconds.
 pub fn validity_warning(chain: &[CertificateDer<'_>], now_s: i64, notice_s: i64) -> Option<String> {
     const DAY_S: i64 = 86_400;
     let all: Vec<_> = chain.iter().filter_map(|der| Certificate::parse(der)).collect();

@@ -1,4 +1,8 @@
-//! Names and expiry of certificates, for reports. They never decide whether a certificate is accepted.
+//! Extracts information from TLS certificates for a node's status tables and metrics.
+//!
+//! Operators need to see when the node's certificate expires, which DNS names each connected client has, and
+//! whether the configured access rights are consistent. The functions here only report. They never decide
+//! whether a certificate is accepted; the module `trust` does that.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,16 +15,16 @@ use super::x509::Certificate;
 use crate::net::grants::Findings;
 use crate::net::stream::ShownCertificate;
 
-/// Number of the DNS names of a certificate that reports show.
+/// Maximum number of a certificate's DNS names that reports show.
 const NAMES_MAX: usize = 4;
 
 impl Tls {
-    /// Returns when the own certificate expires, or one that has signed it if that is earlier.
+    /// Returns the earliest expiry of this side's certificate and of its issuers.
     pub fn expires_at(&self) -> Option<SystemTime> {
         expires_at(&self.current().trust.certificates)
     }
 
-    /// Returns the rights of this node that have no effect.
+    /// Returns messages about this node's access rights that do not have the intended effect.
     pub fn rights_findings(&self) -> Findings {
         let trust = self.current().trust;
         let mut names = Vec::new();
@@ -30,14 +34,16 @@ impl Tls {
         self.grants.findings(&trust.server_name.to_str().to_lowercase(), &names)
     }
 
-    /// Returns a checksum of the rights that the program has given. Nodes with signed certificates of their
-    /// own each give `admin` to the others, so there this right does not count.
+    /// Returns a checksum of the rights that were set with `--allow` or through the API, for comparison
+    /// between nodes. If nodes have individual signed certificates, each node gives `admin` to all nodes but
+    /// itself, so that right is left out.
     pub fn allow_digest(&self) -> String {
         self.grants.given_digest(!self.current().trust.shares_name)
     }
 
-    /// Removes the name of the cluster from a certificate that has others. Those of clients have it for the
-    /// sake of go-dqlite, so it tells nobody apart.
+    /// Removes the cluster's DNS name from the description of a peer's certificate, if the certificate has
+    /// other names. Every client certificate carries that name because go-dqlite needs it, so the name
+    /// identifies nobody.
     pub fn omit_cluster_name(&self, certificate: &mut ShownCertificate) {
         let trust = self.current().trust;
         let is_other = |name: &String| !name.eq_ignore_ascii_case(&trust.server_name.to_str());
@@ -47,7 +53,8 @@ impl Tls {
     }
 }
 
-/// Describes the certificate that the other side has shown, which is the first of the chain.
+/// Returns the names and the expiry of the certificate that a peer has presented, which is the first in
+/// `chain`.
 pub fn shown(chain: &[CertificateDer<'_>]) -> Option<ShownCertificate> {
     let parsed = EndEntityCert::try_from(chain.first()?).ok()?;
     let names = parsed.valid_dns_names().take(NAMES_MAX).map(String::from).collect();

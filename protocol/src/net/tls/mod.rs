@@ -1,17 +1,23 @@
-//! Encrypted connections, between servers and to clients, with the two files of go-dqlite's programs. Both
-//! sides show a certificate. TLS 1.3 is preferred, and TLS 1.2 is accepted as in go-dqlite.
+//! Sets up mutual TLS for the connections between servers, and between clients and servers.
+//!
+//! Both sides of a connection present a certificate. The configuration consists of the same two files that
+//! programs based on go-dqlite (Canonical's Go client library) use, and of an optional third file:
 //!
 //! ```text
-//! cluster.crt     certificates: the own one and those that are trusted, see `trust`
-//! cluster.key     key of the own certificate; `credentials` has the formats of both
-//! cluster.rights  rights of clients, for a node only: see `grants`
+//! cluster.crt     this side's certificate, and the certificates that it trusts
+//! cluster.key     private key of this side's certificate
+//! cluster.rights  access rights of clients, for a node only; see `net::grants`
 //! ```
 //!
-//! The files are read again when they have changed. To replace the certificate of a cluster, its servers
-//! first accept both certificates, then show the new one, and then accept only this one.
+//! TLS 1.3 is preferred, and TLS 1.2 is accepted as in go-dqlite. Sessions are never resumed, so the peer's
+//! certificate is checked for every connection. Resumption would save no round trip in TLS 1.3.
 //!
-//! The certificate is checked for each connection, because sessions are never resumed. That would save no
-//! round trip in TLS 1.3.
+//! The files are read again when they change, so a certificate can be replaced without a restart. To do that,
+//! all servers first trust both the old and the new certificate, then present the new one, and finally stop
+//! trusting the old one. If the changed files cannot be used, the old configuration stays in force.
+//!
+//! `credentials` parses the certificate and key files, and `trust` decides which peers are accepted.
+//! `refusals` limits the rate of warnings. `facts` and `x509` extract names and dates for messages.
 
 pub mod credentials;
 pub(super) mod facts;
@@ -48,27 +54,28 @@ use crate::config::{PEER_CONNECT_TIMEOUT_MS, TLS_FILES_CHECK_MS};
 use refusals::Refusals;
 use trust::{Dialed, Trust};
 
-/// Name of this part in log lines. Those of all our crates begin with `dqlite::`.
+/// Target of this module's log lines. The targets of all our crates begin with `dqlite::`.
 const LOG_TARGET: &str = "dqlite::net::tls";
 
-/// Longest time for the beginning of an encrypted connection, in milliseconds.
+/// Timeout for the TLS handshake of an accepted connection, in milliseconds.
 const TLS_HANDSHAKE_MS: u64 = 5000;
 
-/// Longest time for which a refused connection stays open, so that the other side can read why, in
+/// Maximum time for which a refused connection stays open so that the peer can read the reason, in
 /// milliseconds.
 const REFUSAL_DRAIN_MS: u64 = 1000;
 
-/// Time before the expiry of a certificate from which a node warns: enough to get a new one over holidays.
+/// Time before a certificate's expiry at which a node starts to warn, in seconds. This is enough to get a new
+/// certificate even over holidays.
 const EXPIRY_NOTICE_S: i64 = 14 * 86_400;
 
-/// Paths of the certificates and of the key.
+/// Paths of the certificate file and of the key file.
 struct Files {
     certificate: PathBuf,
     key: PathBuf,
 }
 
 impl Files {
-    /// Returns the state of both files on disk, which is another one after every change.
+    /// Returns a fingerprint of both files' metadata, which changes whenever a file is modified or replaced.
     fn stamp(&self) -> Stamp {
         [&self.certificate, &self.key].map(|path| {
             let metadata = std::fs::metadata(path).ok()?;
@@ -77,10 +84,10 @@ impl Files {
     }
 }
 
-/// Inode, size and time of modification of both files.
+/// Inode, size and modification time of each of the two files, or `None` for a missing file.
 type Stamp = [Option<(u64, u64, i64, i64)>; 2];
 
-/// Certificate of this side, and the rules for the other.
+/// A TLS configuration: this side's certificate and key, and the rules for accepting a peer's certificate.
 pub struct Tls {
     files: Files,
     grants: Arc<Grants>,
@@ -90,9 +97,9 @@ pub struct Tls {
 
 struct TlsState {
     loaded: Loaded,
-    /// Files from which `loaded` was read.
+    /// Metadata of the files from which `loaded` was read.
     stamp: Stamp,
-    /// Changed files that cannot be used, and the reason.
+    /// Metadata of changed files that cannot be used, and the reason.
     refused: Option<(Stamp, String)>,
     checked: Instant,
 }
@@ -104,25 +111,25 @@ impl TlsState {
     }
 }
 
-/// Content of the files.
+/// The rustls configurations that were built from one version of the files.
 #[derive(Clone)]
 struct Loaded {
-    /// Settings for accepted connections, without P-384 for the key exchange.
+    /// Configuration for accepted connections, without P-384 for the key exchange.
     server: Arc<ServerConfig>,
-    /// Settings for accepted connections whose client prefers P-384.
+    /// Configuration for accepted connections whose client prefers P-384.
     server_with_p384: Arc<ServerConfig>,
-    /// Settings for connections to servers. Each one gets a copy with the rules for its address.
+    /// Configuration for outgoing connections. Each connection gets a copy with a verifier for its address.
     client: Arc<ClientConfig>,
     trust: Arc<Trust>,
 }
 
 impl Tls {
-    /// Reads the files. The error names the one that cannot be used.
+    /// Loads the certificate file and the key file. An error names the file that cannot be used.
     pub fn load(certificate: &Path, key: &Path) -> Result<Tls, String> {
         Tls::with_grants(certificate, key, Grants::default())
     }
 
-    /// Does the same for a node, which also has the file of rights beside its certificate.
+    /// Loads the files like [`Tls::load`], and also the node's rights file beside the certificate.
     pub fn load_for_node(certificate: &Path, key: &Path) -> Result<Tls, String> {
         let grants = Grants::with_file(rights_path(&absolute(certificate)))?;
         Tls::with_grants(certificate, key, grants)
@@ -139,12 +146,13 @@ impl Tls {
         Ok(Tls { files, grants, refusals, state: Mutex::new(state) })
     }
 
-    /// Returns the rights of the DNS names in certificates that are signed by one of the file.
+    /// Returns the table of rights for peers whose certificates are signed by a certificate in this side's
+    /// file.
     pub fn grants(&self) -> &Grants {
         &self.grants
     }
 
-    /// Returns a warning if the own certificate is not valid at this time, or expires soon.
+    /// Returns a warning if this side's certificate is not valid at `now`, or expires soon.
     pub fn warning(&self, now: SystemTime) -> Option<String> {
         let now_s = now.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs().try_into().ok()?;
         let warning =
@@ -152,7 +160,8 @@ impl Tls {
         Some(format!("{}: {warning}", self.files.certificate.display()))
     }
 
-    /// Returns why the present certificate, key or file of rights is not in use. It would stop a start.
+    /// Returns why the certificate, key or rights file that is now on disk is not in use. The same problem
+    /// would prevent a restart.
     pub fn unusable_file(&self) -> Option<String> {
         self.current();
         let stamp = self.files.stamp();
@@ -160,8 +169,9 @@ impl Tls {
         refusal.or_else(|| self.grants.problem())
     }
 
-    /// Returns the content of the files, which are read again if they have changed. If the new ones cannot be
-    /// used, the old ones stay in force: somebody may be replacing one after the other.
+    /// Returns the current configuration, after reading the files again if they have changed. If the new
+    /// files cannot be used, the old configuration stays in force, because an operator may be replacing the
+    /// files one after the other.
     fn current(&self) -> Loaded {
         self.grants.refresh();
         let mut state = self.state.lock();
@@ -189,8 +199,9 @@ impl Tls {
         state.loaded.clone()
     }
 
-    /// Performs the handshake with a client or server that has connected. Returns the encrypted connection
-    /// and the rights of the other side. A connection within this process needs no encryption.
+    /// Performs the server side of the handshake on an accepted connection. Returns the encrypted connection
+    /// and the peer's rights. A Unix socket, which connects only within this process, stays unencrypted and
+    /// gets all rights.
     pub async fn accept(&self, stream: Stream) -> io::Result<(Stream, Grant)> {
         let address = stream.peer_address();
         let Stream::Tcp(socket) = stream else { return Ok((stream, Grant::ADMIN)) };
@@ -212,11 +223,12 @@ impl Tls {
         Ok((encrypted(socket, connection.into()), grant))
     }
 
-    /// Tells both sides why a handshake has failed, if a certificate is the cause. Returns the explained
-    /// error.
+    /// Handles a failed handshake. If a certificate is the cause, logs a warning, and lets the peer read the
+    /// TLS alert. Returns the error with a text for operators.
     async fn refuse(&self, mut socket: Stream, address: &str, error: io::Error) -> io::Error {
         let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
-        // The rules have warned of a certificate without rights, because only they know its names.
+        // `Trust` has already warned about a certificate without rights, because only `Trust` knows the
+        // certificate's names.
         let was_told = cause == Some(&CertificateError::ApplicationVerificationFailure.into());
         let is_refusal = matches!(cause, Some(Error::InvalidCertificate(_) | Error::AlertReceived(_)));
         let error = explained(error);
@@ -226,8 +238,8 @@ impl Tls {
         if !was_told {
             self.refusals.warn(address, &error.to_string());
         }
-        // In TLS 1.3 the other side sends its first request before it reads. If the socket were closed by
-        // then, that write would fail with "broken pipe", and the alert would never be read.
+        // In TLS 1.3 the peer sends its first request before it reads. If the socket were closed by then,
+        // that write would fail with "broken pipe", and the peer would never read the alert.
         let discard = async {
             socket.shutdown().await?;
             while socket.read(&mut [0; 512]).await? > 0 {}
@@ -237,7 +249,7 @@ impl Tls {
         error
     }
 
-    /// Performs the handshake with the server at `address`, to which this side has connected.
+    /// Performs the client side of the handshake on `socket`, which is connected to the server at `address`.
     pub async fn connect(&self, socket: TcpStream, address: &str) -> io::Result<Stream> {
         let (client, server_name) = self.client(address);
         let limit = Duration::from_millis(PEER_CONNECT_TIMEOUT_MS);
@@ -248,13 +260,14 @@ impl Tls {
         Ok(encrypted(socket, connection.into()))
     }
 
-    /// Begins a connection to the server at `address`, for a caller that moves the bytes itself.
+    /// Creates the TLS state for a connection to the server at `address`, for a caller that does its own I/O.
     pub fn begin(&self, address: &str) -> io::Result<ClientConnection> {
         let (client, server_name) = self.client(address);
         ClientConnection::new(client, server_name).map_err(io::Error::other)
     }
 
-    /// Returns the settings for a connection to the server at `address`, and the name to ask it for.
+    /// Returns the configuration for a connection to the server at `address`, and the server name to send in
+    /// the handshake.
     fn client(&self, address: &str) -> (Arc<ClientConfig>, ServerName<'static>) {
         let Loaded { client, trust, .. } = self.current();
         let mut client = ClientConfig::clone(&client);
@@ -265,11 +278,12 @@ impl Tls {
 
 impl Loaded {
     fn read(files: &Files, grants: &Arc<Grants>, refusals: &Arc<Refusals>) -> Result<Loaded, String> {
-        // The alternative, aws-lc-rs, has post-quantum key exchange, but takes minutes to compile, and does
-        // not support all processors of Debian.
+        // The alternative provider, aws-lc-rs, has post-quantum key exchange. But it takes minutes to
+        // compile, and does not support all of Debian's architectures.
         #[allow(deprecated)]
         let mut provider = ring::default_provider();
-        // A client begins with the first group. P-384 would cost each side milliseconds.
+        // A client offers a key share for the first group, so put X25519 first. P-384 would cost each side
+        // milliseconds.
         provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
         let provider = Arc::new(provider);
         let own = credentials::read(&files.certificate, &files.key, &provider)?;
@@ -296,8 +310,8 @@ impl Loaded {
         Ok(Loaded { server, server_with_p384, client: Arc::new(client), trust })
     }
 
-    /// Returns the settings that lead to the key exchange which a client prefers. If rustls has P-384, it
-    /// demands that of each client that can do it, at the cost of another round trip.
+    /// Returns the configuration that leads to the key exchange which the client prefers. If P-384 is
+    /// enabled, rustls demands it from every client that supports it, at the cost of another round trip.
     fn server_for(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
         let known = &self.server_with_p384.crypto_provider().kx_groups;
         let mut offered = hello.named_groups().unwrap_or_default().iter();
@@ -308,13 +322,14 @@ impl Loaded {
     }
 }
 
-/// Returns a path that stays valid if the host changes its working directory before the file is read again.
+/// Returns an absolute path, which stays valid if the host application changes its working directory before
+/// the file is read again.
 fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// Returns the connection after its handshake. That runs over a [`Stream`], because the socket of the runtime
-/// writes with `writev`, which raises SIGPIPE.
+/// Builds the encrypted stream after a handshake. Handshakes run over a [`Stream`] and not directly over
+/// tokio's socket, because that socket writes with `writev`, which can raise SIGPIPE.
 fn encrypted(stream: Stream, connection: Connection) -> Stream {
     let Stream::Tcp(socket) = stream else { unreachable!("handshakes begin with a TCP socket") };
     Stream::Tls(Encrypted::new(socket, connection))
@@ -322,7 +337,7 @@ fn encrypted(stream: Stream, connection: Connection) -> Stream {
 
 const NO_RIGHTS: &str = "no name in its certificate has rights here";
 
-/// Returns an error with a text for operators. "It" is the other side.
+/// Replaces a rustls error by an error with a text for operators. In these texts, "it" is the peer.
 pub fn explained(error: io::Error) -> io::Error {
     let text = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::InvalidMessage(_)) => "it does not encrypt: it needs a certificate of this cluster",

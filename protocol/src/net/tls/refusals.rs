@@ -1,5 +1,9 @@
-//! Warnings about certificates that a node has refused. Clients and servers retry many times a second, and
-//! strangers can show any number of certificates, so each cause is told once in a while.
+//! Limits the rate of a node's warnings about TLS handshakes that fail because of a certificate.
+//!
+//! An operator needs these warnings to find a wrong or expired certificate. But clients and servers retry
+//! many times a second, and anybody who can reach the node can present any number of certificates, which
+//! would flood the log. So each distinct cause is logged at most once a minute, and at most eight causes are
+//! logged in a minute.
 
 use std::time::{Duration, Instant};
 
@@ -7,17 +11,18 @@ use parking_lot::Mutex;
 
 use super::LOG_TARGET;
 
-/// Time after which a cause is told again.
+/// Time after which the same cause is logged again.
 const REPEAT_PERIOD: Duration = Duration::from_secs(60);
-/// Number of causes that are told in that time.
+/// Maximum number of distinct causes that are logged within `REPEAT_PERIOD`.
 const CAUSES_MAX: usize = 8;
 
-/// Causes that were told lately, with the time.
+/// The causes that were logged recently, each with the time of its warning.
 #[derive(Debug, Default)]
 pub struct Refusals(Mutex<Vec<(String, Instant)>>);
 
 impl Refusals {
-    /// Logs a warning about the other side `who`, unless its cause was told lately.
+    /// Logs a warning about the peer `who`, unless the same cause or too many other causes were logged
+    /// recently.
     pub fn warn(&self, who: &str, cause: &str) {
         if self.is_news(cause, Instant::now()) {
             tracing::warn!(target: LOG_TARGET, "no connection with {who}: {cause}");

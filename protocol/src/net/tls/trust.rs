@@ -1,15 +1,26 @@
-//! Rules for the certificate of the other side.
+//! Decides whether the certificate of a TLS peer is accepted, and which access rights the peer gets.
 //!
-//! | certificate of a client, or of a server that connects | rights |
+//! Each side has a certificate file with its own certificate and the certificates that it trusts. A valid
+//! signature alone is not enough, because clients and servers may have certificates from the same issuer. A
+//! client with limited rights must not be able to act as a server, which would receive all data.
+//!
+//! When a node accepts a connection, from a client or from another server, the first matching row applies:
+//!
+//! | the peer's certificate | rights |
 //! |---|---|
-//! | one of the file | all |
-//! | signed by one of the file, with a name that was given rights | those |
-//! | signed by one of the file, for a server with the first DNS name of the own, signed one | all |
-//! | other | none: it is refused |
+//! | is in the file | all |
+//! | is signed by a certificate in the file, and has DNS names with configured rights | those rights |
+//! | is signed by a certificate in the file, is valid for servers, and has the cluster's name | all |
+//! | anything else | none: refused |
 //!
-//! A server is accepted if its certificate is in the file. One that is signed by one of the file needs the
-//! first DNS name of the own certificate, which is the rule of go-dqlite, or the host that was dialed, or a
-//! name with all rights.
+//! The cluster's name is the first DNS name of this side's own certificate. The third row applies only if
+//! that certificate is not self-signed. A self-signed certificate is shared by all servers, and signs only
+//! clients.
+//!
+//! When this side has connected to a server, it accepts the server's certificate if that certificate is in
+//! the file. A certificate that is only signed by a certificate in the file must also have one of these
+//! names: the cluster's name (the rule of go-dqlite, Canonical's Go library), the host that was dialed, or a
+//! name that has all rights.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -29,16 +40,17 @@ use super::refusals::Refusals;
 use crate::net::grants::{Grant, Grants};
 use crate::wire::rights::Rights;
 
-/// Rules for the certificate of the other side.
+/// The rules for a peer's certificate, built from this side's certificate file.
 #[derive(Debug)]
 pub struct Trust {
-    /// Certificates of the file. The first is the own one.
+    /// The certificates in the file. The first is this side's own.
     pub certificates: Vec<CertificateDer<'static>>,
     anchors: Vec<TrustAnchor<'static>>,
-    /// First name of the own certificate. Without a name, an address that is sent to nobody.
+    /// The first DNS name of this side's certificate. If there is none, this is an IP address, which TLS does
+    /// not send as a server name.
     pub server_name: ServerName<'static>,
-    /// Whether other servers have certificates of their own with the same name. A certificate that signs
-    /// itself is that of the whole cluster, and signs only clients.
+    /// Whether other servers may have certificates of their own with the name `server_name`. False for a
+    /// self-signed certificate, which all servers of the cluster share, and which signs only clients.
     pub shares_name: bool,
     grants: Arc<Grants>,
     refusals: Arc<Refusals>,
@@ -46,7 +58,7 @@ pub struct Trust {
 }
 
 impl Trust {
-    /// Creates the rules for the certificates of a file, of which the first is the own one.
+    /// Builds the rules from the certificates of a file. The first certificate must be this side's own.
     pub fn new(
         certificates: Vec<CertificateDer<'static>>,
         grants: Arc<Grants>,
@@ -71,7 +83,8 @@ impl Trust {
         Ok(Trust { certificates, anchors, server_name, shares_name, grants, refusals, provider })
     }
 
-    /// Checks that a certificate is in the file, or is signed by one of it, and is valid at this time.
+    /// Checks that a certificate is valid at `now`, and is either in the file or signed by a certificate in
+    /// the file. `others` are the intermediate certificates that came with it.
     fn check(
         &self,
         certificate: &CertificateDer<'_>,
@@ -95,14 +108,15 @@ impl Trust {
             Ok(()) => return Ok(()),
             Err(Wrong::CertExpired { .. }) => CertificateError::Expired,
             Err(Wrong::CertNotValidYet { .. }) => CertificateError::NotValidYet,
-            // A certificate that signs itself and others breaks the rules for the certificate of a server.
+            // A certificate that signs itself and others violates webpki's rules for an end-entity
+            // certificate. Being in the file is enough.
             Err(_) if self.certificates.contains(certificate) => return Ok(()),
             Err(_) if !is_ours => CertificateError::UnknownIssuer,
             Err(Wrong::RequiredEkuNotFoundContext(_)) => CertificateError::InvalidPurpose,
             Err(Wrong::CaUsedAsEndEntity) => {
                 other("its certificate has CA:TRUE, which only an authority may have")
             }
-            // This error has an alert of its own, from which the other side learns the cause.
+            // This error has a TLS alert of its own, from which the peer learns the cause.
             Err(
                 Wrong::UnsupportedSignatureAlgorithmContext(_)
                 | Wrong::UnsupportedSignatureAlgorithmForPublicKeyContext(_),
@@ -115,14 +129,15 @@ impl Trust {
         Err(refusal.into())
     }
 
-    /// Returns the rights of a certificate that was checked; `None` if it has none. `others` are the
-    /// certificates that came with it.
+    /// Returns the rights of a certificate that has passed [`Trust::check`], or `None` if it has no rights.
+    /// `others` are the intermediate certificates that came with it.
     pub fn grant(&self, certificate: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Option<Grant> {
         if self.certificates.contains(certificate) {
             return Some(Grant::ADMIN);
         }
         let parsed = EndEntityCert::try_from(certificate).ok()?;
-        // Whoever is accepted as a server gets all requests and all data anyway.
+        // A peer that would be accepted as a server gets all requests and all data anyway, so it may have all
+        // rights.
         let is_server = self.shares_name
             && parsed.valid_dns_names().any(|name| name.eq_ignore_ascii_case(&self.server_name.to_str()))
             && self.check(certificate, others, UnixTime::now(), KeyUsage::server_auth()).is_ok();
@@ -135,7 +150,7 @@ impl Trust {
         self.grants.grant_of(certificate.valid_dns_names(), Rights::default()).rights == Rights::ADMIN
     }
 
-    /// Tells the operator which names a signed certificate without rights has.
+    /// Logs the DNS names of a signed certificate that has no rights, so that the operator can give it some.
     fn warn_of_names(&self, certificate: &CertificateDer<'_>) {
         let Ok(parsed) = EndEntityCert::try_from(certificate) else { return };
         let names = parsed.valid_dns_names().collect::<Vec<_>>().join(", ");
@@ -147,7 +162,7 @@ impl Trust {
     }
 }
 
-/// Rules for the certificate of the server at one address.
+/// Verifier for the certificate of the server at one address.
 #[derive(Debug)]
 pub struct Dialed {
     trust: Arc<Trust>,
@@ -155,7 +170,7 @@ pub struct Dialed {
 }
 
 impl Dialed {
-    /// Creates the rules for the server at `HOST:PORT`.
+    /// Creates the verifier for the server at `address`, which has the form `HOST:PORT`.
     pub fn new(trust: Arc<Trust>, address: &str) -> Dialed {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
         Dialed { trust, host: ServerName::try_from(host.to_owned()).ok() }
@@ -172,7 +187,7 @@ impl ServerCertVerifier for Dialed {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         self.trust.check(certificate, others, now, KeyUsage::server_auth())?;
-        // Otherwise every client with a signed certificate could pretend to be a server.
+        // Without this check of names, every client with a signed certificate could pretend to be a server.
         let is_server = self.trust.certificates.contains(certificate)
             || EndEntityCert::try_from(certificate).is_ok_and(|parsed| {
                 let has = |name: &ServerName<'_>| parsed.verify_is_valid_for_subject_name(name).is_ok();

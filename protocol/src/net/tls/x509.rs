@@ -1,5 +1,9 @@
-//! Facts about a certificate that the TLS library does not tell: its version, its dates, and the kind of its
-//! key. They serve messages only, and never decide whether a certificate is accepted.
+//! Parses the parts of an X.509 certificate that rustls does not expose: its version, its validity dates, and
+//! the type of its key.
+//!
+//! These facts make messages specific, such as "expires on 2030-01-31" or "RSA with 1024 bits is not
+//! supported". They never decide whether a peer's certificate is accepted; rustls and webpki do that. A
+//! minimal DER reader is therefore enough:
 //!
 //! ```text
 //! Certificate     SEQUENCE { TBSCertificate, ... }                                  RFC 5280, 4.1
@@ -31,18 +35,18 @@ const P384: &[u8] = b"\x2b\x81\x04\x00\x22";
 const P521: &[u8] = b"\x2b\x81\x04\x00\x23";
 const SECP256K1: &[u8] = b"\x2b\x81\x04\x00\x0a";
 
-/// Element of DER.
+/// One DER element, which consists of a tag, a length and content.
 #[derive(Debug, Clone, Copy)]
 pub struct Element<'a> {
-    /// Type of the element.
+    /// The tag, which gives the type of the element.
     pub tag: u8,
-    /// Bytes after tag and length.
+    /// The bytes after the tag and the length.
     pub content: &'a [u8],
     /// Bytes of the whole element.
     pub whole: &'a [u8],
 }
 
-/// Returns the elements that follow each other in `bytes`, up to the first one that is malformed.
+/// Iterates over the consecutive DER elements in `bytes`. Stops before the first malformed element.
 pub fn elements(mut bytes: &[u8]) -> impl Iterator<Item = Element<'_>> {
     std::iter::from_fn(move || {
         let (tag, length, header) = match *bytes {
@@ -58,40 +62,40 @@ pub fn elements(mut bytes: &[u8]) -> impl Iterator<Item = Element<'_>> {
 }
 
 impl<'a> Element<'a> {
-    /// Returns the elements inside a sequence.
+    /// Parses the content of a sequence into its elements.
     pub fn parts(&self) -> Vec<Element<'a>> {
         elements(self.content).collect()
     }
 }
 
-/// Moment in UTC.
+/// A point in time from a certificate.
 #[derive(Debug)]
 pub struct Moment {
-    /// Seconds since 1970.
+    /// Seconds since the Unix epoch.
     pub unix_s: i64,
-    /// Text as in "2030-01-31 12:00 UTC".
+    /// The time for messages, as in "2030-01-31 12:00 UTC".
     pub text: String,
 }
 
-/// Facts about a certificate.
+/// The fields of a certificate that messages need.
 #[derive(Debug)]
 pub struct Certificate<'a> {
     /// Whether the certificate has version 3, the only one with extensions.
     pub is_version_3: bool,
-    /// Encoded name of the signer.
+    /// DER-encoded name of the issuer.
     pub issuer: &'a [u8],
-    /// Encoded name of the owner.
+    /// DER-encoded name of the subject.
     pub subject: &'a [u8],
-    /// Beginning of the validity.
+    /// Start of the validity period.
     pub not_before: Moment,
-    /// End of the validity.
+    /// End of the validity period.
     pub not_after: Moment,
-    /// Public key with its algorithm.
+    /// The public key with its algorithm (`SubjectPublicKeyInfo`).
     pub key: Element<'a>,
 }
 
 impl<'a> Certificate<'a> {
-    /// Parses a certificate in DER.
+    /// Parses a DER-encoded certificate. Returns `None` if it is malformed.
     pub fn parse(bytes: &'a [u8]) -> Option<Certificate<'a>> {
         let fields = elements(bytes).next()?.parts().first()?.parts();
         let version = fields.first().filter(|first| first.tag == VERSION);
@@ -109,7 +113,7 @@ impl<'a> Certificate<'a> {
         })
     }
 
-    /// Names the kind of the key if the TLS library cannot sign with it.
+    /// Describes the type of the certificate's key if rustls cannot sign with such a key.
     pub fn unsupported_key(&self) -> Option<String> {
         let [algorithm, Element { tag: BITS, content: [0, key @ ..], .. }] = self.key.parts()[..] else {
             return None;
@@ -138,7 +142,7 @@ impl<'a> Certificate<'a> {
     }
 }
 
-/// Parses YYMMDDHHMMSSZ or YYYYMMDDHHMMSSZ.
+/// Parses a time of the form `YYMMDDHHMMSSZ` or `YYYYMMDDHHMMSSZ`.
 fn moment(time: Element<'_>) -> Option<Moment> {
     let digits = time.content.strip_suffix(b"Z").filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
     let pairs = digits.chunks_exact(2).map(|pair| i64::from((pair[0] - b'0') * 10 + (pair[1] - b'0')));
