@@ -1,5 +1,7 @@
-//! Encoding and decoding of little-endian values in 8-byte words, as used by the client protocol, the Raft
-//! messages, the log and the snapshots.
+//! Encodes and decodes the basic values of which dqlite's binary formats consist.
+//!
+//! The client protocol, the Raft messages, the log and the snapshots all use little-endian numbers, and pad
+//! texts and blobs to whole 8-byte words:
 //!
 //! ```text
 //! u8 u16 u32 u64   little-endian, no alignment of their own
@@ -7,13 +9,14 @@
 //! blob             u64 length, bytes, zeros up to the next multiple of 8
 //! ```
 //!
-//! Every read checks the remaining length first. Input that is too short causes a [`Truncated`] error, never
-//! a panic.
+//! [`Writer`] appends these values to a buffer, and [`Reader`] decodes them. The input may come from the
+//! network or from a damaged file, so every read checks the remaining length first. Input that is too short
+//! causes a [`Truncated`] error, never a panic.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use std::ffi::CStr;
 
-/// Error: the input ends inside a value, or a text has no NUL.
+/// Error for input that ends inside a value, or for a text without a terminating NUL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("truncated at byte {offset}")]
 pub struct Truncated {
@@ -26,7 +29,8 @@ pub const fn pad8(len: usize) -> usize {
     len.next_multiple_of(8)
 }
 
-/// Reader of encoded values. Texts and blobs are returned as slices of the input, without copying.
+/// A cursor that decodes values from a buffer. Texts and blobs are returned as slices of the buffer, without
+/// copying.
 #[derive(Debug, Clone)]
 pub struct Reader {
     bytes: Bytes,
@@ -61,7 +65,7 @@ impl Reader {
         Ok(self.bytes.slice(start..self.offset))
     }
 
-    /// Returns a byte that was read or skipped already.
+    /// Returns the byte at `offset`. Panics unless that byte was already read or skipped.
     pub fn at(&self, offset: usize) -> u8 {
         assert!(offset < self.offset, "byte {offset} was not read yet");
         self.bytes[offset]
@@ -121,8 +125,8 @@ impl Reader {
         Ok(out)
     }
 
-    /// Reads a text that is padded to a multiple of 8 bytes. Some writers leave garbage in the padding, so it
-    /// is ignored.
+    /// Reads a text that is padded to a multiple of 8 bytes. The padding is not checked, because some writers
+    /// leave garbage in it.
     pub fn text(&mut self) -> Result<Bytes, Truncated> {
         let start = self.offset;
         let out = self.cstring()?;
@@ -135,7 +139,7 @@ impl Reader {
         Ok(out)
     }
 
-    /// Reads a text like [`Reader::text`], and returns it with its NUL.
+    /// Reads a text like [`Reader::text`], but includes the terminating NUL in the result.
     pub fn terminated_text(&mut self) -> Result<Bytes, Truncated> {
         let start = self.offset;
         let len = self.text()?.len();
@@ -168,8 +172,8 @@ pub trait Writer: BufMut {
         self.put_bytes(0, pad8(len) - len);
     }
 
-    /// Writes a text: bytes, NUL, and zeros up to a multiple of 8. A text that contains a NUL is cut there,
-    /// as in C.
+    /// Writes a text: bytes, NUL, and zeros up to a multiple of 8. A text that contains a NUL is cut off
+    /// there, as in C dqlite.
     fn put_text(&mut self, text: &[u8]) {
         let len = CStr::from_bytes_until_nul(text).map_or(text.len(), CStr::count_bytes);
         self.put_slice(&text[..len]);

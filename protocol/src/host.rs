@@ -1,5 +1,13 @@
-//! Consideration for the process in which the library runs: its standard descriptors, its signals and the
-//! stacks of its threads.
+//! Keeps the library from disturbing the file descriptors, signals and thread stacks of the host application,
+//! the program that embeds it.
+//!
+//! * If the host application has closed its standard output, the library's next file or socket could get
+//!   descriptor 1, and whatever the application prints would corrupt that file.
+//!   [`occupy_standard_descriptors`] prevents this.
+//! * The kernel delivers a process's signal to any thread that does not block it, which could be a thread of
+//!   the library. [`without_signals`] starts threads with signals blocked.
+//! * A thread of the host application may have a very small stack. [`run_on_own_thread`] moves work to a
+//!   thread with a normal stack.
 
 use std::os::fd::{AsRawFd, IntoRawFd};
 use std::panic::resume_unwind;
@@ -8,33 +16,40 @@ use std::{io, thread};
 
 use rustix::fs::{Mode, OFlags, open};
 
-/// Descriptor of standard error, the last of the three that belong to the host.
+/// Descriptor of standard error, the highest of the three standard descriptors.
 pub const LAST_STANDARD_DESCRIPTOR: i32 = 2;
 
 type SignalBlocker = fn(&mut dyn FnMut());
 
 static SIGNAL_BLOCKER: OnceLock<SignalBlocker> = OnceLock::new();
 
-/// Opens `/dev/null` for each standard descriptor that the host has closed, as SQLite does. Otherwise the
-/// next file or socket would get its number, and whatever the process prints would be written there. A host
-/// may close them at any time, so this precedes each call that creates a descriptor.
+/// Opens `/dev/null` on each standard descriptor that the host application has closed, as SQLite does.
+/// Otherwise the next file or socket would get that number, and whatever the process prints would be written
+/// there.
+///
+/// The host application may close these descriptors at any time, so call this before each call that creates a
+/// descriptor.
 pub fn occupy_standard_descriptors() {
     let null = || open("/dev/null", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty());
-    // After `chroot` there may be no devices. This needs no rights, and can neither be read nor written.
+    // After `chroot` there may be no `/dev/null`. An `O_PATH` descriptor of `/` needs no permissions, and can
+    // be neither read nor written.
     #[cfg(target_os = "linux")]
     let null = || null().or_else(|_| open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()));
-    // The system always assigns the lowest free number.
+    // The kernel always assigns the lowest free number.
     while let Some(low) = null().ok().filter(|null| null.as_raw_fd() <= LAST_STANDARD_DESCRIPTOR) {
         let _ = low.into_raw_fd();
     }
 }
 
-/// Sets the function that calls its argument while signals are blocked. The C API and the extension have one.
+/// Installs the function that [`without_signals`] uses. `blocker` must call its argument once, with signals
+/// blocked. The C API and the SQLite extension install such a function. Only the first call has an effect.
 pub fn set_signal_blocker(blocker: fn(&mut dyn FnMut())) {
     SIGNAL_BLOCKER.get_or_init(|| blocker);
 }
 
-/// Calls a function that starts a thread. That thread, and all that it starts, take no signals of the host.
+/// Calls `start`, which should spawn a thread, with signals blocked. The new thread and all threads that it
+/// spawns inherit the signal mask, and so receive none of the host application's signals. Blocks nothing
+/// unless [`set_signal_blocker`] was called.
 pub fn without_signals<T>(start: impl FnOnce() -> T) -> T {
     let Some(blocker) = SIGNAL_BLOCKER.get() else { return start() };
     let mut start = Some(start);
@@ -43,11 +58,11 @@ pub fn without_signals<T>(start: impl FnOnce() -> T) -> T {
     started.expect("the blocker calls its argument once")
 }
 
-/// Runs `body` on a new thread without signals, and waits for it. The caller needs little stack, and takes
-/// signals meanwhile.
+/// Runs `body` on a new thread that blocks signals, and waits for the result. The calling thread needs little
+/// stack, and can still receive signals meanwhile.
 ///
 /// # Errors
-/// Fails without calling `body` if the system refuses the thread.
+/// Fails without calling `body` if the system cannot create the thread.
 pub fn run_on_own_thread<T: Send>(name: &str, body: impl FnOnce() -> T + Send) -> io::Result<T> {
     thread::scope(|scope| {
         let thread = without_signals(|| thread::Builder::new().name(name.into()).spawn_scoped(scope, body))?;

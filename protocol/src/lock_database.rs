@@ -1,15 +1,24 @@
-//! Names of the small databases that hold the locks of `dqlite run --lock`. Each has the rights of the
-//! database that it locks, and is left out of lists and backups.
+//! Defines the names and the schema of the small databases that hold the locks of `dqlite run --lock`.
+//!
+//! `dqlite run --lock shop` runs an application on only one machine at a time. The lock is a row in a
+//! separate database, named `shop` plus a fixed suffix. That database is replicated like any other, so the
+//! lock survives a change of leader.
+//!
+//! The `dqlite` command writes these databases, and the leader reads them to refuse writes from a former lock
+//! holder, so both need the same definitions. A client has the same rights to a lock database as to the
+//! database that it locks. Listings and backups leave lock databases out.
 
-/// End of such a name. No name was reserved for this, so the random part keeps it apart from the databases of
-/// existing programs.
+/// Suffix of the name of a lock database. dqlite has no reserved names, so the random part avoids a clash
+/// with the databases of existing applications.
 const SUFFIX: &str = ".lock_7f3a9c1e";
 
-/// Size to which such a database may grow, in pages. Otherwise it would be a way around a size limit.
+/// Maximum size of a lock database in pages. Without this limit, a client could evade the size limit of its
+/// database by storing data in the lock database.
 pub const LOCK_DATABASE_PAGES_MAX: u32 = 64;
 
-/// Tables of a lock. The lock is free while `holder` has no row. `history` has its first 4000 holders. Nodes
-/// compare the texts of these two, so they never change.
+/// Statements that create the tables of a lock. The lock is free while `holder` has no row. `history` has the
+/// tokens of the first 4000 holders. Nodes recognise these two tables by comparing their SQL text, so that
+/// text must never change.
 pub const SCHEMA: [&str; 4] = [
     "CREATE TABLE IF NOT EXISTS holder (one INTEGER PRIMARY KEY, token INTEGER, version INTEGER, \
      is_warned INTEGER, timeout_ms INTEGER, host TEXT, pid INTEGER, program TEXT, seen_s INTEGER)",
@@ -20,22 +29,25 @@ pub const SCHEMA: [&str; 4] = [
      pid INTEGER, program TEXT, seen_s INTEGER)",
 ];
 
-/// Query whether a token is that of a former holder. One that the history lacks holds a lock of this name in
-/// another cluster. A full history cannot tell, and safety comes first.
+/// Query that returns a row if the fencing token `?1` belongs to a former holder of the lock.
+///
+/// A token that is neither the holder's nor in `history` belongs to a lock of the same name in another
+/// cluster, and is not fenced. If `history` is full, such a token cannot be told from a former holder's, and
+/// is fenced to be safe.
 pub const IS_FENCED: &str = "SELECT 1 WHERE ?1 IS NOT (SELECT token FROM holder) AND (EXISTS \
     (SELECT 1 FROM history WHERE token = ?1) OR EXISTS (SELECT 1 FROM history LIMIT 1 OFFSET 3999))";
 
-/// Returns the name of the database that holds the lock of this one.
+/// Returns the name of the database that holds the lock for `database`.
 pub fn lock_database_of(database: &str) -> String {
     format!("{database}{SUFFIX}")
 }
 
-/// Returns the name of the database whose lock this one holds, if it holds one.
+/// If `name` is a lock database, returns the name of the database that it locks.
 pub fn locked_database(name: &[u8]) -> Option<&[u8]> {
     name.strip_suffix(SUFFIX.as_bytes())
 }
 
-/// Whether the database with this name holds a lock.
+/// Returns whether `name` is the name of a lock database.
 pub fn is_lock_database(name: impl AsRef<[u8]>) -> bool {
     locked_database(name.as_ref()).is_some()
 }

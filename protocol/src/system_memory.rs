@@ -1,23 +1,32 @@
-//! Memory of the machine and of the control groups of this process, as the kernel reports it.
+//! Estimates how much memory this process can still use, from `/proc` and from the limits of its cgroups.
+//!
+//! A transaction's changed pages are held in memory until the commit. On Linux, allocations do not fail when
+//! memory runs out; the kernel kills the process instead. So nodes and clients ask this module before they
+//! let a large transaction grow, and fail just that transaction if memory is short.
+//!
+//! The free memory is the minimum of what the machine has available and what each of the process's cgroups
+//! (v1 or v2) has left. Caches that the kernel can reclaim count as free.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Largest ratio between the size of a transaction and the memory that it leaves free.
+/// Maximum ratio of a transaction's size to the memory that is still free. A transaction can so take four
+/// fifths of the memory that was free before it.
 const TAKEN_PER_FREE_MAX: u64 = 4;
-/// Largest transaction in memory if the kernel tells nothing, or addresses have 32 bits, in bytes.
+/// Maximum size of a transaction in memory, in bytes, if the free memory is unknown or addresses have only 32
+/// bits.
 const BLIND_BYTES_MAX: u64 = 512 << 20;
 
-/// Names of the files of a control group, which differ between the versions.
+/// Names of a cgroup's files, which differ between cgroup v1 and v2.
 struct Version {
-    /// Directory of the topmost group, in that of all control groups.
+    /// Directory of the root cgroup, relative to `/sys/fs/cgroup`.
     root: &'static str,
     limit: &'static str,
     usage: &'static str,
-    /// Labels of the caches in `memory.stat`, which the kernel frees before it ends a process.
+    /// Labels of the caches in `memory.stat`, which the kernel reclaims before it kills a process.
     cache: &'static [&'static str],
-    /// File with the memory of the kernel, if `memory.stat` does not tell which part of it is a cache. It all
-    /// counts as one, because names and inodes are most of it whenever it is large.
+    /// File with the kernel's memory usage, if `memory.stat` does not say how much of that is reclaimable.
+    /// All of it then counts as cache, because it is mostly dentries and inodes whenever it is large.
     kernel_usage: Option<&'static str>,
 }
 
@@ -36,7 +45,7 @@ const VERSION_2: Version = Version {
     kernel_usage: None,
 };
 
-/// Control group with a limit for its memory.
+/// A cgroup that has a memory limit.
 struct Group {
     path: PathBuf,
     version: &'static Version,
@@ -44,7 +53,8 @@ struct Group {
 }
 
 impl Group {
-    /// Returns the groups of this process and those above them. A container may see its own one as the root.
+    /// Returns this process's cgroup and its ancestors, as far as they have limits. In a container, the
+    /// process's own cgroup may appear as the root.
     fn all() -> Vec<Group> {
         Group::listed(
             &fs::read_to_string("/proc/self/cgroup").unwrap_or_default(),
@@ -74,7 +84,7 @@ impl Group {
         own.ancestors().take_while(|path| path.starts_with(&root)).filter_map(group).collect()
     }
 
-    /// Returns the memory that all processes of the group hold, in bytes.
+    /// Returns the memory that the processes of the cgroup use, without reclaimable caches, in bytes.
     fn held_bytes(&self) -> Option<u64> {
         let figures = fs::read_to_string(self.path.join("memory.stat")).ok()?;
         let figure = |label| figures.lines().find_map(|line| line.strip_prefix(label)?.parse::<u64>().ok());
@@ -83,7 +93,7 @@ impl Group {
         Some(read_number(&self.path.join(self.version.usage))?.saturating_sub(cache_bytes))
     }
 
-    /// Returns the swap space that the group may still use, in bytes, if it has a limit for that.
+    /// Returns the swap space that the cgroup may still use, in bytes, or `None` if it has no limit for swap.
     fn swap_left_bytes(&self) -> Option<u64> {
         let number = |name| read_number(&self.path.join(name));
         let both = || Some(number("memory.memsw.limit_in_bytes")?.saturating_sub(self.limit_bytes));
@@ -92,20 +102,22 @@ impl Group {
     }
 }
 
-/// Returns the memory of the machine in bytes, or the smallest limit of the control groups of this process.
+/// Returns the total memory of the machine in bytes, or the smallest limit of this process's cgroups if that
+/// is less.
 pub fn available_memory() -> Option<u64> {
     let limits = Group::all().into_iter().map(|group| group.limit_bytes);
     read_bytes("/proc/meminfo", "MemTotal:").into_iter().chain(limits).min()
 }
 
-/// Whether a transaction that has this many bytes in memory may take more. The kernel refuses no allocation,
-/// but ends the process when the memory is used up.
+/// Returns whether a transaction that holds `taken_bytes` in memory may grow further. `counts_swap` says
+/// whether free swap space counts as free memory.
 pub fn lets_grow(taken_bytes: u64, counts_swap: bool) -> bool {
     let free = free_bytes(counts_swap).filter(|_| usize::BITS > 32);
     taken_bytes <= free.map_or(BLIND_BYTES_MAX, |free| free.saturating_mul(TAKEN_PER_FREE_MAX))
 }
 
-/// Whether this many further bytes can be had, as far as the kernel tells.
+/// Returns whether `size_bytes` of memory or swap space are still free. Returns true if the kernel does not
+/// say.
 pub fn has_room(size_bytes: u64) -> bool {
     free_bytes(true).is_none_or(|free| size_bytes <= free)
 }
@@ -130,7 +142,8 @@ fn read_bytes(path: &str, label: &str) -> Option<u64> {
     field_bytes(&fs::read_to_string(path).ok()?, label)
 }
 
-/// Reads the line with this label, whose unit is 1024 bytes.
+/// Returns the value in bytes of the line with this label, in a file such as `/proc/meminfo`, whose unit is
+/// 1024 bytes.
 fn field_bytes(text: &str, label: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(label))?;
     line.trim().strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1024)

@@ -1,12 +1,15 @@
-//! Durations and sizes as people type them, in options and in the parameters of links.
+//! Parses durations such as `1.5s` and sizes such as `64MiB`, as users type them.
+//!
+//! The options of the `dqlite` command and the connection parameters of clients both use these parsers, so
+//! the same spellings work everywhere. Each error message gives examples of valid input.
 
 use std::time::Duration;
 
-/// Longest duration. Adding it to the time of a clock cannot overflow.
+/// Maximum duration, 100 years. Adding it to a clock's time cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// Parses a duration such as `500ms`, `1.5s`, `10 minutes`, `1d12h`, `01:30:00` or `PT90M`. A number alone
-/// counts in `unit`.
+/// Parses a duration such as `500ms`, `1.5s`, `10 minutes`, `1d12h`, `01:30:00` or `PT90M`. A number without
+/// a unit is a multiple of `unit`.
 pub fn duration_in(text: &str, unit: Duration) -> Result<Duration, String> {
     let signed = text.trim().to_ascii_lowercase();
     let text = signed.trim_start_matches('-').trim_end_matches(" ago");
@@ -18,10 +21,10 @@ pub fn duration_in(text: &str, unit: Duration) -> Result<Duration, String> {
         }
         None => number(text).map(|count| count * unit.as_secs_f64()).or_else(|| sum_of_seconds(text)),
     };
-    // Only zero may be negative.
+    // A minus sign or "ago" is accepted only for zero.
     let seconds = seconds.filter(|seconds| text == signed || *seconds == 0.0);
     let seconds = seconds.ok_or("expected a duration, as in 500ms, 30s, 10m, 12h, 7d, 6mo or 1y")?;
-    // Larger numbers have always meant "no limit".
+    // Users write huge numbers to mean "no limit", so clamp them instead of failing.
     Ok(Duration::try_from_secs_f64(seconds).unwrap_or(DURATION_MAX).min(DURATION_MAX))
 }
 
@@ -29,7 +32,7 @@ fn number(text: &str) -> Option<f64> {
     text.trim().parse().ok().filter(|number: &f64| number.is_finite() && *number >= 0.0)
 }
 
-/// Adds up numbers with units. The last part may be HOURS:MINUTES:SECONDS.
+/// Returns the seconds in a sequence of numbers with units. The last part may be `HOURS:MINUTES:SECONDS`.
 fn sum_of_seconds(mut text: &str) -> Option<f64> {
     let mut sum = 0.0;
     loop {
@@ -61,7 +64,7 @@ fn first_part(text: &str) -> Option<(f64, &str)> {
         "h" | "hr" | "hrs" | "hour" | "hours" => count * 3600.0,
         "d" | "day" | "days" => count * 86_400.0,
         "w" | "wk" | "wks" | "week" | "weeks" => count * 604_800.0,
-        // These have their greatest length, so that nothing is pruned or expires early.
+        // Months and years have their greatest possible length, so that nothing is pruned or expires early.
         "mo" | "mos" | "month" | "months" => count * 31.0 * 86_400.0,
         "y" | "yr" | "yrs" | "year" | "years" => count * 366.0 * 86_400.0,
         _ => return None,
@@ -69,18 +72,18 @@ fn first_part(text: &str) -> Option<(f64, &str)> {
     Some((seconds, rest))
 }
 
-/// Parses a duration. A number alone is seconds.
+/// Parses a duration. A number without a unit means seconds.
 pub fn duration(text: &str) -> Result<Duration, String> {
     duration_in(text, Duration::from_secs(1))
 }
 
-/// Parses a duration that must not be zero. A number alone is seconds.
+/// Parses a duration that must not be zero. A number without a unit means seconds.
 pub fn positive_duration(text: &str) -> Result<Duration, String> {
     Some(duration(text)?).filter(|duration| !duration.is_zero()).ok_or("it must be more than 0".into())
 }
 
 /// Parses a size such as `500kB`, `64MiB` or `1.5G`, and returns bytes. `kB` is 1000 bytes; `KiB` and `K` are
-/// 1024, as in coreutils. A number alone counts in `unit_bytes`.
+/// 1024, as in coreutils. A number without a unit is a multiple of `unit_bytes`.
 pub fn size_in(text: &str, unit_bytes: u64) -> Result<u64, String> {
     let text = text.trim();
     let (count, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));

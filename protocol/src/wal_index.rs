@@ -1,7 +1,16 @@
-//! The WAL-index of one connection: private memory, which SQLite takes for shared.
+//! Provides a private, in-memory WAL-index for one SQLite connection, and writes its header to control
+//! SQLite's page cache.
 //!
-//! SQLite maintains it. The VFS of the node and that of the extension write only its header
-//! (sqlite.org/walformat.html), in words of this machine:
+//! SQLite expects the WAL-index (the `-shm` file) to be shared by all connections to a database, and detects
+//! other connections' commits by changes of its header. In dqlite, commits can come from other machines, so
+//! each connection gets a private WAL-index instead. That is done by our VFS in a node, and by the VFS that
+//! our loadable extension adds to an application's own SQLite. SQLite maintains that index as usual for its
+//! own writes. When another connection has changed the database, the VFS writes a new header, which makes
+//! SQLite drop its outdated page cache. The FUSE file system of `dqlite mount` does the same with header
+//! bytes that this module builds.
+//!
+//! This module writes only the first 34 words (see <https://sqlite.org/walformat.html>). They have 32 bits
+//! and are in native byte order. Each field below is preceded by the position of its first word:
 //!
 //! ```text
 //!   0  version   1  unused   2  changes   3  is valid (1 byte), 1 byte, page size (2 bytes)
@@ -16,9 +25,10 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use crate::config::PAGE_SIZE;
 
-/// Size of the parts in which SQLite maps the index.
+/// Size of the regions in which SQLite maps the WAL-index.
 pub const REGION_BYTES: usize = 32 * 1024;
-/// Fewest frames that a region has room for. The first one also has the header.
+/// Number of frames that the first region has room for. Later regions have room for more, because they have
+/// no header.
 const REGION_FRAMES_MIN: usize = 4062;
 
 const FORMAT_VERSION: u32 = 3_007_000;
@@ -30,23 +40,26 @@ const PAGES: usize = 5;
 const CHECKPOINTED: usize = 24;
 const CHECKPOINT_TRIED: usize = 32;
 const WORDS_BEFORE_FRAMES: usize = 34;
-/// Size of the headers and of what checkpoints note.
+/// Size in bytes of the two header copies and the checkpoint information at the start of the WAL-index.
 pub const START_BYTES: usize = 4 * WORDS_BEFORE_FRAMES;
-/// Offsets of the words in there that SQLite does not use. It keeps their values when it writes a header.
+/// Byte offsets of the three words in the first [`START_BYTES`] that SQLite does not use. SQLite preserves
+/// their values when it writes a header, so the mount stores a sequence number (the stamp) there.
 pub const STAMP_OFFSETS: [usize; 3] = [4 * UNUSED, 4 * (HEADER_WORDS + UNUSED), START_BYTES - 4];
 
-/// Source of second salts. With one for the whole process, `sqlite3_snapshot_open` takes no header of another
-/// state or connection for the present one.
+/// Counter for the second salt of new headers. The counter is shared by the whole process, so that
+/// `sqlite3_snapshot_open` cannot mistake a header of another state or connection for the current header.
 static NEXT_SALT: AtomicU32 = AtomicU32::new(1);
 
-/// Regions of the index. They are atomics because SQLite writes through pointers that it keeps.
+/// The memory of one connection's WAL-index. The words are atomics because SQLite writes to them through
+/// pointers that it keeps.
 #[derive(Debug, Default)]
 pub struct WalIndex {
     regions: Vec<Vec<AtomicU32>>,
 }
 
 impl WalIndex {
-    /// Returns the address of a region, which stays the same until the index is dropped.
+    /// Returns the address of a region, and allocates the region if necessary. The address stays valid until
+    /// the WAL-index is dropped.
     pub fn map(&mut self, region: usize) -> *mut c_void {
         let is_new = self.regions.is_empty();
         while self.regions.len() <= region {
@@ -58,22 +71,24 @@ impl WalIndex {
         self.regions[region].as_ptr().cast_mut().cast()
     }
 
-    /// Allocates the regions for so many frames. SQLite asks for them only after their commit.
+    /// Allocates the regions for `frames` frames in advance. SQLite itself asks for them only after the
+    /// frames are committed.
     pub fn reserve(&mut self, frames: usize) {
         self.map(frames / REGION_FRAMES_MIN);
     }
 
-    /// Writes the header of an empty WAL for a database of so many pages. It differs from all earlier ones,
-    /// so SQLite drops its page cache. With 0 pages, SQLite asks the main file for its size.
-    /// `log_index` is the position of that state in the Raft log.
+    /// Writes the header of an empty WAL for a database of `pages` pages. The header differs from all earlier
+    /// headers, so SQLite drops its page cache. If `pages` is 0, SQLite gets the size from the main file.
+    /// `log_index` is the position of the database's state in the Raft log.
     pub fn restart(&self, pages: u32, log_index: u64) {
         let Some(words) = self.regions.first() else { return };
         write_header(words, empty_header(pages, log_index, NEXT_SALT.fetch_add(1, Relaxed)));
         words[CHECKPOINTED..WORDS_BEFORE_FRAMES].iter().for_each(|word| word.store(0, Relaxed));
     }
 
-    /// Changes the header, so that SQLite drops its page cache and asks the main file for its size. Unlike
-    /// [`WalIndex::restart`], keeps the frames, because SQLite clears a whole region for the first one.
+    /// Changes the header, so that SQLite drops its page cache and gets the size from the main file. Unlike
+    /// [`WalIndex::restart`], this keeps the frames, because SQLite clears a whole region when it writes the
+    /// first frame of an empty WAL.
     pub fn announce_change(&self) {
         let Some(words) = self.regions.first() else { return };
         let mut header = std::array::from_fn(|position| words[position].load(Relaxed));
@@ -91,7 +106,7 @@ impl WalIndex {
         self.word(CHECKPOINTED)
     }
 
-    /// Returns the size of the database in pages after a commit of SQLite.
+    /// Returns the size of the database in pages, as SQLite has recorded it at its last commit.
     pub fn pages(&self) -> u32 {
         self.word(PAGES)
     }
@@ -109,13 +124,15 @@ impl WalIndex {
     }
 }
 
-/// Returns the first bytes of an index whose WAL is empty, for one that is in the memory of another process.
-/// The stamp is at [`STAMP_OFFSETS`].
+/// Returns the first bytes of a WAL-index whose WAL is empty. This is for the mount, whose WAL-index is in
+/// the memory of another process. `stamp` is stored at [`STAMP_OFFSETS`]; the other arguments are as for
+/// [`WalIndex::restart`].
 pub fn start_for_empty_wal(pages: u32, log_index: u64, stamp: u32) -> [u8; START_BYTES] {
     start_with(empty_header(pages, log_index, stamp), stamp)
 }
 
-/// Returns the first bytes of a valid index in a format that no SQLite knows.
+/// Returns the first bytes of a WAL-index with a valid checksum but a format version that no SQLite knows.
+/// SQLite fails every transaction that finds such a header.
 pub fn start_in_unknown_format(stamp: u32) -> [u8; START_BYTES] {
     let mut header = empty_header(0, 0, 0);
     header[0] = u32::MAX;
@@ -143,7 +160,7 @@ fn empty_header(pages: u32, log_index: u64, salt: u32) -> [u32; HEADER_WORDS] {
     header
 }
 
-/// Writes both copies of a header, with the next change counter and with its checksum.
+/// Writes both copies of a header, with an incremented change counter and a new checksum.
 fn write_header(words: &[AtomicU32], mut header: [u32; HEADER_WORDS]) {
     header[CHANGES] = words[CHANGES].load(Relaxed).wrapping_add(1);
     (header[10], header[11]) = header[..10].chunks(2).fold((0_u32, 0_u32), |(first, second), pair| {

@@ -1,20 +1,33 @@
-//! Guesses by lists of servers whether two parties belong to one cluster, for when the ids do not tell.
+//! Guesses from two lists of servers whether they describe the same cluster.
 //!
-//! The rule is [`lists_agree`]. Each of the others says why its case must differ.
+//! Clients and nodes normally recognise their cluster by its random cluster id, so that a reused address
+//! cannot lead them into another cluster. Servers of C dqlite (Canonical's original implementation) and of
+//! our release 0.1.0 have no such id. The only evidence is then each side's list of server ids and addresses,
+//! and the lists of one cluster may differ because they are from different times.
+//!
+//! The general rule is [`lists_agree`]. The other functions serve callers for which that rule would be wrong,
+//! and each function says why.
 
 use crate::config::BOOTSTRAP_IDS;
 
-/// Highest server id that a program may have chosen by counting. Higher ones are hashes.
+/// Highest server id that an application may have assigned by counting (1, 2, 3 and so on). Higher ids are
+/// hashes.
 const COUNTED_ID_MAX: u64 = u32::MAX as u64;
 
-/// List of the ids and addresses of servers.
+/// A list of servers, each given by its id and its address.
 pub trait ServerList<'a>: IntoIterator<Item = (u64, &'a str)> {}
 
 impl<'a, T: IntoIterator<Item = (u64, &'a str)>> ServerList<'a> for T {}
 
-/// Guesses whether two lists are those of one cluster, perhaps at different times. Many clusters have the
-/// same counted ids or a bootstrap id. So the lists must share another id, or two servers with their
-/// addresses: one may have been left to another cluster.
+/// Guesses whether two lists describe the same cluster, possibly at different times.
+///
+/// Unrelated clusters often have the same small server ids, or the same well-known id of the bootstrap node.
+/// So the lists must share some other id, or else two servers with both id and address. One such server is
+/// not enough, because its address may have passed to another cluster. The exception is when both lists have
+/// just one server.
+///
+/// For example, `[(1, "a"), (2, "b"), (3, "c")]` agrees with `[(1, "a"), (2, "b"), (4, "d")]`, but not with
+/// `[(1, "a"), (2, "x"), (3, "y")]`.
 pub fn lists_agree<'a>(one: impl ServerList<'a>, other: impl ServerList<'a>) -> bool {
     let one = Vec::from_iter(one);
     let other = Vec::from_iter(other);
@@ -24,16 +37,20 @@ pub fn lists_agree<'a>(one: impl ServerList<'a>, other: impl ServerList<'a>) -> 
         || one.iter().filter(|server| other.contains(server)).take(needed).count() == needed
 }
 
-/// Guesses whether a client that has `known` these servers may read the replica of a server with the list
-/// `met`. A client may know fewer than the two servers that [`lists_agree`] needs, and then takes a census.
+/// Guesses whether a client that knows the servers `known` may read from a server whose list is `met`.
+///
+/// A client may know fewer than the two servers that [`lists_agree`] needs. So it is also enough if `met`
+/// contains all servers that the client knows.
 pub fn may_serve_reads<'a>(known: impl ServerList<'a>, met: impl ServerList<'a>) -> bool {
     let known = Vec::from_iter(known);
     let met = Vec::from_iter(met);
     known.iter().all(|server| met.contains(server)) || lists_agree(known, met)
 }
 
-/// Guesses whether a node with the list `met` is the server `moved` of `cluster`. The address of that server
-/// is in question and counts for nothing, so one further server must do. A node without a list is believed.
+/// Guesses whether a node whose list is `met` is the server `moved` of `cluster`, at a new address.
+///
+/// The address of that server is in question and so is no evidence. One other shared server must therefore be
+/// enough. A node without a list is accepted.
 pub fn is_moved_server<'a>(moved: u64, cluster: impl ServerList<'a>, met: impl ServerList<'a>) -> bool {
     let others: Vec<_> = cluster.into_iter().filter(|(id, _)| *id != moved).collect();
     let met = Vec::from_iter(met);
@@ -41,14 +58,20 @@ pub fn is_moved_server<'a>(moved: u64, cluster: impl ServerList<'a>, met: impl S
     met.is_empty() || shares_another && met.iter().any(|(id, _)| *id == moved)
 }
 
-/// Guesses whether the node at the former address of a server is its original, if both are alone. Such a list
-/// keeps its first address however often the server moves, so only the id counts.
+/// Guesses whether the node at a server's former address is the original of that server, in the case that
+/// both lists have a single server.
+///
+/// A list with one server keeps its first address, however often the address of the server changes. So only
+/// the ids are compared.
 pub fn are_same_sole_server<'a>(one: impl ServerList<'a>, other: impl ServerList<'a>) -> bool {
     matches!((&Vec::from_iter(one)[..], &Vec::from_iter(other)[..]), ([one], [other]) if one.0 == other.0)
 }
 
-/// Whether two lists share an address, or an id that is no bootstrap id. This is for directories that an
-/// operator has named for one recovery. Their lists may be of any age, and a wrong refusal leaves no way out.
+/// Returns whether two lists share an address, or a server id other than the well-known ids of bootstrap
+/// nodes.
+///
+/// This lenient rule is for the data directories that an operator has named for one recovery. Their lists may
+/// be of any age, and a wrong refusal would leave the operator with no way to recover.
 pub fn lists_overlap<'a>(one: impl ServerList<'a>, other: impl ServerList<'a>) -> bool {
     let other = Vec::from_iter(other);
     one.into_iter().any(|(id, address)| {

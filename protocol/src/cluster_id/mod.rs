@@ -1,8 +1,20 @@
-//! Id of a cluster, and the answer to "is this my cluster?" for clients and nodes. Nothing here has a clock,
-//! files or sockets.
+//! Defines the cluster id, a random 128-bit number, and uses it to decide whether a server belongs to a given
+//! cluster.
 //!
-//! [`compare`] decides by ids. C and 0.1.0 tell none, and a new cluster has none for a moment. The
-//! answer is then [`Kinship::Unknown`], and only then may a caller [`guess`] by lists of servers.
+//! Addresses get reused. Without an id, a client or node that dials a known address could reach a server of
+//! another cluster, and read or write the wrong data. So clients and nodes remember their cluster's id, and
+//! check each server that they meet with [`compare`].
+//!
+//! A forced recovery after the loss of a quorum gives a cluster a new id, and the cluster remembers its
+//! former ids. For example, if a recovery turns cluster X into Y, a client that knows X accepts the servers
+//! of Y. A client that knows Y refuses a server that still has X, because that server lacks the later writes.
+//!
+//! Some servers report no id: those of C dqlite (Canonical's original implementation) and of our release
+//! 0.1.0, and those of a new cluster in its first moments. The result is then [`Kinship::Unknown`]. Only in
+//! that case may a caller fall back on [`guess`], which compares lists of servers.
+//!
+//! [`record`] defines how a server stores and sends the id. Nothing in this module uses a clock, files or
+//! sockets.
 
 pub mod guess;
 pub mod record;
@@ -13,20 +25,20 @@ use std::str::FromStr;
 
 pub use guess::lists_agree;
 
-/// Number of former ids that a cluster remembers.
+/// Maximum number of former ids that a cluster remembers.
 pub const FORMER_IDS_MAX: usize = 16;
 
-/// Random id of a cluster. As a text it has 32 hexadecimal digits.
+/// The random, non-zero id of a cluster. Its text form has 32 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(NonZeroU128);
 
-/// Text that is no [`ClusterId`].
+/// Error for a text that is not a valid [`ClusterId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the id of a cluster has 32 hexadecimal digits, as 'dqlite status' shows it")]
 pub struct InvalidClusterId;
 
 impl ClusterId {
-    /// Returns the id with this number. Zero is none.
+    /// Returns the id with this number, or `None` for zero.
     pub fn new(number: u128) -> Option<ClusterId> {
         NonZeroU128::new(number).map(ClusterId)
     }
@@ -60,12 +72,12 @@ impl FromStr for ClusterId {
     }
 }
 
-/// Id of a cluster, with the ids that it had before.
+/// The id of a cluster, together with the ids that the cluster had before forced recoveries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lineage {
     /// Current id.
     pub id: ClusterId,
-    /// Ids before recoveries, the newest first. At most [`FORMER_IDS_MAX`].
+    /// Ids from before recoveries, the newest first. The list has at most [`FORMER_IDS_MAX`] entries.
     pub former: Vec<ClusterId>,
 }
 
@@ -75,19 +87,21 @@ impl From<ClusterId> for Lineage {
     }
 }
 
-/// Answer to the question whether a server belongs to a cluster.
+/// Result of checking by ids whether a server belongs to a given cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kinship {
-    /// The server belongs to that cluster, or to the one that a recovery has made of it.
+    /// The server belongs to that cluster, or to a cluster that a recovery has made from it.
     Same,
     /// The server belongs to another cluster.
     Different,
-    /// The ids do not tell.
+    /// The ids do not decide the question, for example because one side has no id.
     Unknown,
 }
 
-/// Whether a server that has told `met` belongs to the cluster that is `known`. A recovered cluster continues
-/// its former one, but not the reverse: servers that the recovery has left out lack the later writes.
+/// Checks whether a server that has reported the ids `met` belongs to the cluster with the id `known`.
+///
+/// A recovered cluster counts as a continuation of its former cluster. The reverse does not hold, because the
+/// servers that the recovery has left out lack the later writes.
 pub fn compare(known: Option<ClusterId>, met: Option<&Lineage>) -> Kinship {
     match (known, met) {
         (Some(known), Some(met)) if met.id == known || met.former.contains(&known) => Kinship::Same,
@@ -97,7 +111,7 @@ pub fn compare(known: Option<ClusterId>, met: Option<&Lineage>) -> Kinship {
 }
 
 impl Kinship {
-    /// Whether the cluster is the same. `guess` decides if the ids do not.
+    /// Returns whether the cluster is the same. Calls `guess` only if the ids do not decide.
     pub fn is_same_or(self, guess: impl FnOnce() -> bool) -> bool {
         match self {
             Kinship::Same => true,

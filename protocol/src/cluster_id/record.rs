@@ -1,41 +1,56 @@
-//! Record that a server keeps of the id of its cluster. The file `cluster-id`, CONNECT and IDENTIFY have it
-//! as the same text. Readers ignore lines that they do not know.
+//! Defines the record in which a server keeps its cluster id, and compares the records of two servers.
+//!
+//! The cluster id is a random number by which servers refuse connections from other clusters. A leader first
+//! *proposes* an id. The id is *settled*, which means final, once a majority of the voters has stored it.
+//! Servers exchange their records in the requests CONNECT (which opens a Raft connection) and IDENTIFY (which
+//! asks a node who it is). These requests and the file `cluster-id` use the same text. Readers ignore lines
+//! that they do not know.
 //!
 //! ```text
 //! id 0f3c...               32 hexadecimal digits
 //! state settled            or proposed
 //! term 7                   in which a leader has proposed the id, or a recovery has made it
-//! former 91ab...           a line for each former id
-//! unheard 3 10.0.0.3:9001  a line for each server that may still have an earlier id
+//! former 91ab...           a line for each id that the cluster had before a recovery
+//! unheard 3 10.0.0.3:9001  a line for each server that has not been seen with this id yet
 //! ```
+//!
+//! A cluster can get a second id, for example when an operator forces a recovery after the loss of a quorum.
+//! Members that still have the earlier id must not be locked out, and the `unheard` lines name them. For
+//! example, a recovery keeps the servers S1 and S2, and gives S1 the new id Y with an `unheard` line for S2.
+//! When S2 connects with the old id X, S1 does not refuse it. S3, which the recovery has left out, has no
+//! such line and is refused.
 
 use std::fmt;
 
 use super::{ClusterId, FORMER_IDS_MAX, Kinship, Lineage, compare};
 
-/// Number of unheard servers that a record has at most, and the size of their addresses in bytes.
+/// Maximum number of entries in [`IdRecord::unheard`], and maximum size of each address in bytes.
 const UNHEARD_MAX: usize = 256;
 const ADDRESS_SIZE_MAX: usize = 1024;
 
-/// Id of a cluster, as one of its servers knows it.
+/// The id of a cluster, as one of its servers knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdRecord {
-    /// The id, and the former ones.
+    /// The current id, and the ids from before recoveries.
     pub lineage: Lineage,
-    /// Whether the cluster has agreed on the id. A proposed one refuses nobody, and clients do not learn it.
+    /// Whether the cluster has agreed on the id. An id that is only proposed is no reason to refuse a server,
+    /// and is not reported to clients.
     pub is_settled: bool,
-    /// Term of the proposal. Of two ids of one cluster, that with the higher term is the newer one.
+    /// Raft term of the proposal. If one cluster has had two ids, the id with the higher term is the newer.
     pub term: u64,
-    /// Ids and addresses of the servers that may still have an earlier id of this cluster, because they were
-    /// not seen with this one yet.
+    /// Ids and addresses of the servers that have not been seen with this cluster id yet, and so may still
+    /// have an earlier id of this cluster.
     pub unheard: Vec<(u64, String)>,
 }
 
-/// Server with its id and its address, and its record if it has one.
+/// A server's id and address, and its record if it has one.
 pub type Holder<'a> = ((u64, &'a str), Option<&'a IdRecord>);
 
-/// Whether two servers belong to one cluster. Unlike a client, a server follows no recovery that has left it
-/// out. Two ids do not tell if the newer one lists the server with the older one as unheard.
+/// Checks whether two servers belong to the same cluster.
+///
+/// Unlike for a client, former ids do not count: a server must not rejoin a cluster whose recovery has left
+/// it out. Different ids give [`Kinship::Unknown`] if the newer record lists the server with the older id in
+/// [`IdRecord::unheard`]. So does a record that is missing or only proposed.
 pub fn between_servers((one, ours): Holder<'_>, (other, theirs): Holder<'_>) -> Kinship {
     let Some((ours, theirs)) = IdRecord::settled(ours).zip(IdRecord::settled(theirs)) else {
         return Kinship::Unknown;
@@ -48,18 +63,19 @@ pub fn between_servers((one, ours): Holder<'_>, (other, theirs): Holder<'_>) -> 
 }
 
 impl IdRecord {
-    /// Returns the proposal of an id.
+    /// Returns the record for an id that a leader proposes in `term`.
     pub fn proposed(id: ClusterId, term: u64) -> IdRecord {
         IdRecord { lineage: id.into(), is_settled: false, term, unheard: Vec::new() }
     }
 
-    /// Returns a record if it is settled.
+    /// Returns `record` if the cluster has agreed on its id, and otherwise `None`.
     pub fn settled(record: Option<&IdRecord>) -> Option<&IdRecord> {
         record.filter(|record| record.is_settled)
     }
 
-    /// Returns the record after a recovery in `term`. The `survivors` may keep their directories, or be
-    /// recovered one by one, so they are unheard.
+    /// Returns the record after a forced recovery in `term`, with the new `id`. The `survivors` are listed in
+    /// [`IdRecord::unheard`], because they may keep their directories with the old id, or be recovered one by
+    /// one.
     pub fn recovered<'a>(
         &self,
         id: ClusterId,
@@ -72,7 +88,7 @@ impl IdRecord {
         record
     }
 
-    /// Marks the id as agreed.
+    /// Marks the id as agreed. `unheard` lists the servers that have not been seen with the id.
     pub fn settle<'a>(&mut self, unheard: impl IntoIterator<Item = (u64, &'a str)>) {
         self.is_settled = true;
         unheard.into_iter().for_each(|server| self.add_unheard(server));
@@ -85,7 +101,7 @@ impl IdRecord {
         }
     }
 
-    /// Adds the ids of `earlier` to the former ones.
+    /// Adds the current and former ids of `earlier` to this record's former ids.
     pub fn inherit(&mut self, earlier: &Lineage) {
         let Lineage { id, former } = &mut self.lineage;
         for old in [&earlier.id].into_iter().chain(&earlier.former) {
@@ -95,12 +111,13 @@ impl IdRecord {
         }
     }
 
-    /// Returns the order of the ids of one cluster. Directories that are recovered one by one have one term.
+    /// Returns a key that sorts the ids of one cluster from old to new. The id breaks ties, because
+    /// directories that are recovered one by one get different ids in the same term.
     pub fn age(&self) -> (u64, ClusterId) {
         (self.term, self.lineage.id)
     }
 
-    /// Whether this id replaces another one of the same cluster.
+    /// Returns whether this record supersedes `other`, which must be a record of the same cluster.
     pub fn is_newer_than(&self, other: &IdRecord) -> bool {
         self.age() > other.age()
     }
@@ -109,7 +126,7 @@ impl IdRecord {
         self.unheard.iter().any(|(id, address)| (*id, address.as_str()) == server)
     }
 
-    /// Reads the text of a record.
+    /// Parses the text form of a record. Returns `None` if the text is malformed.
     pub fn parse(text: &[u8]) -> Option<IdRecord> {
         let lines = std::str::from_utf8(text).ok()?.split('\n').filter_map(|line| line.split_once(' '));
         let values = |name| lines.clone().filter(move |(key, _)| *key == name).map(|(_, value)| value);
@@ -130,7 +147,7 @@ impl IdRecord {
         Some(record)
     }
 
-    /// Returns "settled" or "proposed".
+    /// Returns the value of the line `state`: "settled" or "proposed".
     pub fn state(&self) -> &'static str {
         if self.is_settled { "settled" } else { "proposed" }
     }

@@ -1,21 +1,28 @@
-//! Tokens of SQL. Texts, comments and parameters end where SQLite ends them, so that nothing can hide a part
-//! of a statement from the client or from the guards of a node.
+//! Splits SQL text into tokens, without using SQLite.
+//!
+//! The client inspects statements, for example to recognise a PRAGMA, and does not link SQLite. A node
+//! inspects statements before it lets SQLite compile them, in order to refuse dangerous ones. Such checks are
+//! sound only if they see the same tokens as SQLite. So string literals, quoted names, comments and
+//! parameters end exactly where SQLite's tokenizer ends them. Otherwise a crafted text could make a check
+//! skip, as a comment or a literal, something that SQLite executes.
+//!
+//! [`pragmas`] has the lists of pragma names that the client and the node share.
 
 pub mod pragmas;
 
-/// Token of SQL. Blanks and comments are no tokens.
+/// A token of SQL. Whitespace and comments are skipped, and are not tokens.
 #[derive(Clone, Copy)]
 pub enum Token<'a> {
-    /// Keyword, name without quotes, or digits.
+    /// A keyword, an unquoted name, or a run of digits.
     Word(&'a [u8]),
-    /// End of a statement.
+    /// The `;` that ends a statement.
     Semicolon,
-    /// Quoted text with its quotes, a parameter, or an operator.
+    /// A quoted text or name including its quotes, a parameter, or an operator.
     Other(&'a [u8]),
 }
 
 impl<'a> Token<'a> {
-    /// Returns the token as it stands in the text.
+    /// Returns the token exactly as it appears in the SQL text.
     pub fn text(self) -> &'a [u8] {
         match self {
             Token::Word(text) | Token::Other(text) => text,
@@ -23,7 +30,8 @@ impl<'a> Token<'a> {
         }
     }
 
-    /// Returns the token as a name, without the quotes around it.
+    /// Returns the token as a name, without surrounding quotes. The result is empty if the token cannot be a
+    /// name.
     pub fn name(self) -> &'a [u8] {
         match self {
             Token::Word(name) | Token::Other([b'\'' | b'"' | b'`' | b'[', name @ .., _]) => name,
@@ -32,13 +40,13 @@ impl<'a> Token<'a> {
     }
 }
 
-/// Whether a word is one of these keywords or names, in any case.
+/// Returns whether `word` equals one of `keywords`, ignoring ASCII case.
 #[inline]
 pub fn is_one_of(word: &[u8], keywords: &[&str]) -> bool {
     keywords.iter().any(|keyword| word.eq_ignore_ascii_case(keyword.as_bytes()))
 }
 
-/// Removes the next token from the text. Returns `None` at its end or at a NUL.
+/// Returns the next token, and advances `text` past it. Returns `None` at the end of the text or at a NUL.
 pub fn next_token<'a>(text: &mut &'a [u8]) -> Option<Token<'a>> {
     while let Some(len) = blank_length(text) {
         *text = &text[len..];
@@ -63,14 +71,14 @@ pub fn next_token<'a>(text: &mut &'a [u8]) -> Option<Token<'a>> {
     })
 }
 
-/// Returns the length of the blanks or the comment with which a text begins.
+/// Returns the length of the whitespace or comment at the start of `text`, or `None` if a token starts there.
 fn blank_length(text: &[u8]) -> Option<usize> {
     match text {
-        // A vertical tab is a blank only after another one.
+        // SQLite accepts a vertical tab as whitespace only after other whitespace.
         [b' ' | b'\t' | b'\n' | b'\r' | 0x0c, ..] => Some(length_while(text, 1, is_blank)),
-        // SQLite takes a byte order mark for a blank wherever a token can begin.
+        // SQLite treats a byte order mark as whitespace wherever a token can begin.
         [0xef, 0xbb, 0xbf, ..] => Some(3),
-        // The end of the line is not a part of the comment.
+        // The line feed is not part of the comment.
         [b'-', b'-', ..] => Some(length_while(text, 2, |byte| byte != b'\n')),
         [b'/', b'*', ..] => Some(length_until(text, 2, b"*/")),
         _ => None,
@@ -84,12 +92,13 @@ fn length_until(text: &[u8], start: usize, end: &[u8]) -> usize {
     found.map_or(text.len(), |position| start + position + end.len())
 }
 
-/// Returns the length of `text` up to the first byte at or after `start` that does not belong to it.
+/// Returns the position of the first byte at or after `start` for which `belongs` is false, or the length of
+/// `text`.
 fn length_while(text: &[u8], start: usize, belongs: impl Fn(u8) -> bool) -> usize {
     text[start..].iter().position(|byte| !belongs(*byte)).map_or(text.len(), |position| start + position)
 }
 
-/// Returns the length of a text or name in quotes, in which a doubled quote stands for one.
+/// Returns the length of the quoted text or name at the start of `text`. A doubled quote does not end it.
 fn quoted_length(text: &[u8]) -> usize {
     let mut len = 0;
     while text.get(len) == Some(&text[0]) {
@@ -99,7 +108,7 @@ fn quoted_length(text: &[u8]) -> usize {
 }
 
 /// Returns the length of a named parameter, such as `:name` or `$name::part(index)`. Between the parentheses,
-/// quotes and semicolons have no meaning.
+/// quotes and semicolons have no special meaning.
 fn parameter_length(text: &[u8]) -> usize {
     let mut len = 1;
     let mut has_name = false;

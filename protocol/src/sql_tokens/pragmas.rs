@@ -1,7 +1,10 @@
-//! Names of pragmas that the client and the guards of a node both know. A node takes all of them for
-//! harmless, whatever their argument is, so a pragma that can change a database must not be added here.
+//! Lists the names of SQLite pragmas that both the client and the node need to recognise.
+//!
+//! The client uses the lists to tell what a PRAGMA statement does, such as whether it returns a row. A node
+//! uses them to decide which pragmas a client may run: it treats every pragma in these lists as harmless,
+//! whatever the argument is. So a pragma that can change a database must never be added here.
 
-/// Pragmas whose argument only selects what they report.
+/// Pragmas that only report, and whose argument only selects what they report.
 pub const REPORTS: [&str; 10] = [
     "foreign_key_check",
     "foreign_key_list",
@@ -14,7 +17,7 @@ pub const REPORTS: [&str; 10] = [
     "table_list",
     "table_xinfo",
 ];
-/// Settings of one connection that programs make before they read, and whose PRAGMA returns no row.
+/// Per-connection settings that applications make before they read, and whose PRAGMA returns no row.
 pub const SILENT_SETTINGS: [&str; 18] = [
     "automatic_index",
     "cache_size",
@@ -35,7 +38,7 @@ pub const SILENT_SETTINGS: [&str; 18] = [
     "temp_store",
     "trusted_schema",
 ];
-/// Settings of the same kind whose PRAGMA returns the new value.
+/// Per-connection settings like [`SILENT_SETTINGS`], but whose PRAGMA returns the new value.
 pub const ANSWERING_SETTINGS: [&str; 4] = ["analysis_limit", "journal_size_limit", "mmap_size", "threads"];
-/// Arguments that turn a setting off.
+/// Arguments that turn a boolean setting off.
 pub const OFF: [&str; 4] = ["0", "off", "no", "false"];
