@@ -98,10 +98,10 @@ impl Blocks {
     }
 
     fn move_to(&mut self, capacity: usize) -> io::Result<()> {
-        let huge = (capacity >= HUGE_BUFFER_BYTES_MIN).then(|| Blocks::in_huge_pages(capacity));
-        let mut moved = match huge {
-            Some(Ok(huge)) => huge,
-            Some(Err(_)) | None => Blocks::in_ordinary_pages(capacity)?,
+        let mut moved = if capacity >= HUGE_BUFFER_BYTES_MIN {
+            Blocks::in_huge_pages(capacity).or_else(|_| Blocks::in_ordinary_pages(capacity))?
+        } else {
+            Blocks::in_ordinary_pages(capacity)?
         };
         moved.len = self.len;
         moved.as_mut_slice().copy_from_slice(self.as_slice());

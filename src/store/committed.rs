@@ -67,8 +67,11 @@ impl Committed {
     /// Reads the file `committed`. Returns `None` if the file is missing, unreadable or damaged.
     pub(super) fn read(fs: &dyn Fs, dir: &Path) -> Option<Committed> {
         let mut bytes = read_small(fs, dir, COMMITTED)?;
-        let mark = bytes.get_mut(SOLE_VOTER_OFFSET).filter(|mark| **mark == 1);
-        let is_sole_voter = mark.map(std::mem::take).is_some();
+        let is_sole_voter = bytes.get(SOLE_VOTER_OFFSET) == Some(&1);
+        if is_sole_voter {
+            // `decode` accepts only records whose flag is 0.
+            bytes[SOLE_VOTER_OFFSET] = 0;
+        }
         decode(&bytes).map(|(index, term)| Committed { index, term, is_sole_voter })
     }
 
@@ -108,8 +111,10 @@ pub(super) fn forget(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
 /// `next_index` is the index after the last entry of the log. If `past-unknown` already names an earlier
 /// loss, that position is kept.
 pub(super) fn note_lost_commit(fs: &dyn Fs, dir: &Path, next_index: Index) {
-    let lost = Committed::read(fs, dir).filter(|committed| committed.index >= next_index);
-    let Some(lost) = lost.filter(|_| lost_commit(fs, dir).is_none()) else { return };
+    let Some(lost) = Committed::read(fs, dir) else { return };
+    if lost.index < next_index || lost_commit(fs, dir).is_some() {
+        return;
+    }
     let file = fs.open(&dir.join(AMNESIA_MARK));
     if let Err(error) = file.and_then(|file| file.write_durably(&encode(lost.index, lost.term), 0)) {
         tracing::debug!(%error, "the position of the lost commit was not stored");

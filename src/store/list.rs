@@ -202,8 +202,12 @@ impl Listing {
             match Name::parse(name) {
                 Name::Closed(closed) => listing.closed.push(closed),
                 Name::Open(open) => listing.open.push(open),
-                Name::SnapshotData(snapshot) => drop(data.insert(snapshot)),
-                Name::SnapshotMeta(snapshot) => drop(meta.insert(snapshot)),
+                Name::SnapshotData(snapshot) => {
+                    data.insert(snapshot);
+                }
+                Name::SnapshotMeta(snapshot) => {
+                    meta.insert(snapshot);
+                }
                 Name::Temporary => listing.leftovers.push(name.to_owned()),
                 Name::Foreign => {}
             }
@@ -228,7 +232,9 @@ impl Listing {
             }
             listing.broken_snapshots.push(snapshot);
             listing.orphans.push(snapshot.to_string());
-            listing.orphans.extend(has_meta.then(|| snapshot.meta()));
+            if has_meta {
+                listing.orphans.push(snapshot.meta());
+            }
         }
         listing.omit_replaced_hidden();
         Ok(listing)

@@ -103,7 +103,10 @@ impl Metadata {
 
     /// Fails if one of the files is too short and may have held a later version.
     pub(super) fn check_size(&self) -> Result<(), Error> {
-        self.cut.map_or(Ok(()), |(name, size)| Err(Error::Metadata(wrong_size(name, size))))
+        match self.cut {
+            Some((name, size)) => Err(Error::Metadata(wrong_size(name, size))),
+            None => Ok(()),
+        }
     }
 
     /// Rereads the files of a running node and compares them with `self`, which must be the value that was

@@ -480,7 +480,12 @@ impl Store {
 
     /// Sends `job` to the snapshot thread, and the accompanying `request`, if any, to the disk thread.
     fn snapshot_job(&self, request: Option<DiskRequest>, job: SnapshotJob) {
-        self.snapshots.send_after(|| request.into_iter().for_each(|request| self.request(request)), job);
+        let queue_request = || {
+            if let Some(request) = request {
+                self.request(request);
+            }
+        };
+        self.snapshots.send_after(queue_request, job);
     }
 
     /// Returns the size in bytes of the queued entries that are not durable yet. Callers should stop

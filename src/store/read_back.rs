@@ -114,8 +114,17 @@ impl Reader {
         first_index: FirstIndex,
         jobs: SnapshotJobs,
     ) -> Reader {
-        let (cached, listed, buffers) = Default::default();
-        Reader { fs, dir, queue, cancelled, first_index, jobs, cached, listed, buffers }
+        Reader {
+            fs,
+            dir,
+            queue,
+            cancelled,
+            first_index,
+            jobs,
+            cached: Vec::new(),
+            listed: Vec::new(),
+            buffers: SegmentBuffers::default(),
+        }
     }
 
     /// Serves requests until all senders are dropped.
@@ -139,7 +148,9 @@ impl Reader {
                 Ok(ReadBack::TermStarts(starts)) => write_term_starts(&*self.fs, &self.dir, &starts),
                 Ok(ReadBack::Committed(position)) => position.write(&*self.fs, &self.dir),
                 Ok(ReadBack::Forget) | Err(RecvTimeoutError::Timeout) => {
-                    (self.cached, self.listed, self.buffers) = Default::default();
+                    self.cached = Vec::new();
+                    self.listed = Vec::new();
+                    self.buffers = SegmentBuffers::default();
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
             }

@@ -172,7 +172,10 @@ impl RepairPlan {
         let mut log = LogSelection::new(&*fs, &path, snapshot);
         log.closed(listing);
         let selected = log.open(listing);
-        log.read_error.take().map_or(selected, Err)?;
+        if let Some(error) = log.read_error.take() {
+            return Err(error);
+        }
+        selected?;
         if let Some(payload) = log.last_change {
             self.configuration = Configuration::decode(payload).ok();
         }
@@ -217,8 +220,10 @@ impl RepairPlan {
         T: PartialEq + ToString,
     {
         for path in files.iter().map(|name| self.path.join(name)) {
-            let failure = snapshot::read_through(&*self.fs, &path).err();
-            failure.and_then(|e| read_error(&path, &e)).map_or(Ok(()), Err)?;
+            let Err(failure) = snapshot::read_through(&*self.fs, &path) else { continue };
+            if let Some(error) = read_error(&path, &failure) {
+                return Err(error);
+            }
         }
         if look().as_ref() == Some(found) { Ok(()) } else { Err(Error::Disk(found.to_string())) }
     }
@@ -299,12 +304,18 @@ impl RepairPlan {
             set_amnesia_mark(&*self.fs, &self.path, true)?;
             note_lost_commit(&*self.fs, &self.path, self.last_index.next());
         }
-        let aside = self.steps.iter().any(moves).then(|| create_removed_folder(&*self.fs, &self.path));
-        let aside =
-            aside.transpose().map_err(|e| Error::Disk(describe("create a folder in", &self.path, &e)))?;
+        let aside = if self.steps.iter().any(moves) {
+            let created = create_removed_folder(&*self.fs, &self.path);
+            Some(created.map_err(|e| Error::Disk(describe("create a folder in", &self.path, &e)))?)
+        } else {
+            None
+        };
         for step in &self.steps {
             let done = match (step, &aside) {
-                (RepairStep::NewTerm { term, .. }, _) => self.write_term(*term)?,
+                (RepairStep::NewTerm { term, .. }, _) => {
+                    self.write_term(*term)?;
+                    Ok(())
+                }
                 (RepairStep::Move { file, .. }, Some(aside)) => self.set_aside(file, aside),
                 (RepairStep::Cut { file, kept, bytes, .. }, Some(aside)) => {
                     self.cut(file, kept, bytes, aside)
@@ -340,9 +351,9 @@ impl RepairPlan {
         Ok(())
     }
 
-    fn write_term(&self, term: Term) -> Result<io::Result<()>, Error> {
+    fn write_term(&self, term: Term) -> Result<(), Error> {
         let mut metadata = Metadata::read(&*self.fs, &self.path)?;
-        metadata.write(&*self.fs, &self.path, term, None).map(Ok)
+        metadata.write(&*self.fs, &self.path, term, None)
     }
 }
 
@@ -442,7 +453,9 @@ impl Directory {
             }
         };
         let has_damage = !log.steps.is_empty() || !metadata.is_empty();
-        metadata.extend(is_term_lost.then(|| RepairStep::NewTerm { term, reason: "it was lost".into() }));
+        if is_term_lost {
+            metadata.push(RepairStep::NewTerm { term, reason: "it was lost".into() });
+        }
         log.gives_amnesia = log.is_lossy || is_term_lost;
         has_damage.then_some(HealingPlan { log, listing, metadata })
     }

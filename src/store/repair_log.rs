@@ -194,7 +194,9 @@ impl LogSelection<'_> {
             if first > name.first {
                 // Only the end of this segment is kept. No earlier run may then be continued, because a start
                 // would take the following entries for the direct continuation of that run.
-                runs.iter_mut().for_each(|run| run.is_cut = true);
+                for run in &mut runs {
+                    run.is_cut = true;
+                }
             }
             if !runs.last().is_some_and(|run| run.next == first && !run.is_cut) {
                 runs.push(Run::new(first));
@@ -230,12 +232,17 @@ impl LogSelection<'_> {
             return (name.last == snapshot).then(|| (snapshot.next(), nothing));
         }
         let bytes = self.read(&name.to_string()).ok()?;
-        let (damaged, end) =
-            (bytes.len() > HEADER_SIZE).then(|| Segment::parse(bytes.clone()))?.damaged_batch()?;
+        if bytes.len() <= HEADER_SIZE {
+            return None;
+        }
+        let (damaged, end) = Segment::parse(bytes.clone()).damaged_batch()?;
         let first = Index(name.first.0 + beginning.entries.len() as u64 + damaged);
         let rest = Segment::parse(bytes.slice(end - HEADER_SIZE..));
         let is_whole = rest.tail == Tail::EndOfFile && first.0 + rest.count() == name.last.0 + 1;
-        let entries = (is_whole && first <= snapshot.next()).then(|| rest.into_entries().collect())?;
+        if !is_whole || first > snapshot.next() {
+            return None;
+        }
+        let entries = rest.into_entries().collect();
         Some((first, IntactPart { entries, bytes: end..bytes.len(), ..nothing }))
     }
 
@@ -273,9 +280,11 @@ impl LogSelection<'_> {
         };
         let is_cut = fault.is_some();
         let has_place = is_open && segment.count() > 0;
-        let continues = has_place
-            .then(|| segment.begins_at(self.next, self.fs.first_index(&self.path.join(file))))
-            .flatten();
+        let continues = if has_place {
+            segment.begins_at(self.next, self.fs.first_index(&self.path.join(file)))
+        } else {
+            None
+        };
         let entries = segment.into_entries().collect();
         IntactPart { entries, bytes: HEADER_SIZE..used, fault: fault.or(wrong_format), is_cut, continues }
     }

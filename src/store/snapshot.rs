@@ -234,14 +234,13 @@ impl StoredContent {
             StoredContent { name, file, is_compressed, size: stored_size, checksum: None, stored_size };
         if is_compressed {
             let most = stored_size.saturating_mul(LZ4_RATIO_MAX);
-            let announced = announced_size(&head).ok_or("its header is cut off".to_owned());
-            let announced = match announced {
-                Ok(Some(size)) if size > most => Err(format!("{size} bytes are more than it can hold")),
-                announced => announced,
-            };
-            content.size = match announced.map_err(|reason| content.damaged(&reason))? {
-                Some(size) => size,
-                None => content.count(most)?,
+            content.size = match announced_size(&head) {
+                AnnouncedSize::CutOff => return Err(content.damaged(&"its header is cut off")),
+                AnnouncedSize::Stated(size) if size > most => {
+                    return Err(content.damaged(&format!("{size} bytes are more than it can hold")));
+                }
+                AnnouncedSize::Stated(size) => size,
+                AnnouncedSize::Omitted => content.count(most)?,
             };
         }
         Ok(content)
@@ -345,19 +344,30 @@ impl<R: Read> Read for Complete<R> {
     }
 }
 
-/// Returns the content size from the header of an LZ4 frame, or `Some(None)` if the frame does not state a
-/// size. Returns `None` if the header is incomplete.
+/// The content size according to the header of an LZ4 frame.
+enum AnnouncedSize {
+    /// The header states this size in bytes.
+    Stated(u64),
+    /// The header has no size field.
+    Omitted,
+    /// The header is incomplete.
+    CutOff,
+}
+
+/// Reads the content size from the header of an LZ4 frame.
 ///
 /// The decoder cannot be relied on for this: it takes a frame with an incomplete header for an empty frame,
 /// and it checks the size only at the end.
-fn announced_size(frame: &[u8]) -> Option<Option<u64>> {
+fn announced_size(frame: &[u8]) -> AnnouncedSize {
     const CONTENT_SIZE: u8 = 0x08;
-    let flags = *frame.get(4)?;
+    let Some(flags) = frame.get(4) else { return AnnouncedSize::CutOff };
     if flags & CONTENT_SIZE == 0 {
-        return Some(None);
+        return AnnouncedSize::Omitted;
     }
-    let size = frame.get(6..14)?;
-    Some(Some(u64::from_le_bytes(size.try_into().ok()?)))
+    match frame.get(6..).and_then(<[u8]>::first_chunk) {
+        Some(size) => AnnouncedSize::Stated(u64::from_le_bytes(*size)),
+        None => AnnouncedSize::CutOff,
+    }
 }
 
 /// The directory and the name under which a new snapshot is stored.

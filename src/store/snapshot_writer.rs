@@ -226,8 +226,12 @@ impl SnapshotWriter {
                 Some(1..) => SNAPSHOT_SPACE_CHECK_MS,
                 _ => SNAPSHOT_RETRY_MS,
             });
-            let space_due =
-                lacks_space.then(|| *space_checked_at.get_or_insert_with(Instant::now) + space_interval);
+            let space_due = if lacks_space {
+                let checked_at = *space_checked_at.get_or_insert_with(Instant::now);
+                Some(checked_at + space_interval)
+            } else {
+                None
+            };
             let replacement_due = self.replacement.as_ref().map(|replacement| replacement.due_at);
             let due = [space_due, replacement_due, self.scrub.due_at].into_iter().flatten().min();
             let Some(due) = due else { return jobs.recv().ok() };
@@ -280,7 +284,9 @@ impl SnapshotWriter {
             Ok((log_bytes_due, replaced)) => {
                 let size_bytes = request.content.size();
                 (self.on_event)(Event::SnapshotStored { index, size_bytes, log_bytes_due });
-                replaced.into_iter().for_each(|through| (self.on_event)(Event::Replaced { through }));
+                if let Some(through) = replaced {
+                    (self.on_event)(Event::Replaced { through });
+                }
             }
             Err(error) => {
                 tracing::warn!(%index, %error, "writing a snapshot failed");

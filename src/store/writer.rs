@@ -219,7 +219,9 @@ impl Writer {
                 }
             }
             self.flush()?;
-            self.segments.failure().map_or(Ok(()), Err)?;
+            if let Some(error) = self.segments.failure() {
+                return Err(error);
+            }
         }
     }
 
@@ -263,7 +265,8 @@ impl Writer {
             }
             DiskRequest::Survey { reply } => {
                 self.flush()?;
-                self.survey().map(reply)
+                reply(self.survey()?);
+                Ok(())
             }
             DiskRequest::Lend { granted, returned } => {
                 self.flush()?;
@@ -587,7 +590,9 @@ impl Writer {
     fn finish(&mut self) -> Result<(), Error> {
         self.close_current();
         let spares = self.segments.stop();
-        self.segments.failure().map_or(Ok(()), Err)?;
+        if let Some(error) = self.segments.failure() {
+            return Err(error);
+        }
         for spare in spares {
             let path = self.dir.join(spare.name.to_string());
             remove_if_present(&*self.fs, &path).map_err(|e| Error::disk("remove", &path, &e))?;

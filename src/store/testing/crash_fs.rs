@@ -102,12 +102,16 @@ impl NameChange {
 
     fn apply(&self, names: &mut BTreeMap<String, usize>) {
         match self {
-            NameChange::Create(name, file) => drop(names.insert(name.clone(), *file)),
+            NameChange::Create(name, file) => {
+                names.insert(name.clone(), *file);
+            }
             NameChange::Rename(from, to, file) => {
                 names.remove(from);
                 names.insert(to.clone(), *file);
             }
-            NameChange::Remove(name) => drop(names.remove(name)),
+            NameChange::Remove(name) => {
+                names.remove(name);
+            }
         }
     }
 
@@ -135,7 +139,9 @@ impl Inode {
     fn synced(&self) -> Option<Vec<u8>> {
         let synced = |durable: &Arc<Vec<u8>>| {
             let mut content = durable.to_vec();
-            self.pending.iter().for_each(|change| apply(&mut content, change, Fate::Kept));
+            for change in &self.pending {
+                apply(&mut content, change, Fate::Kept);
+            }
             content
         };
         self.is_forgotten.then(|| synced(&self.durable))
@@ -198,7 +204,9 @@ impl Inode {
         self.pending = cuts;
         let others: Vec<Change> = others;
         let durable = Arc::make_mut(&mut self.durable);
-        others.iter().for_each(|change| apply(durable, change, Fate::Kept));
+        for change in &others {
+            apply(durable, change, Fate::Kept);
+        }
     }
 }
 
@@ -538,7 +546,9 @@ impl CrashFs {
         match effect {
             Effect::None => {}
             Effect::Half => half(&mut state.model),
-            Effect::All => drop(action(&mut state.model)?),
+            Effect::All => {
+                action(&mut state.model)?;
+            }
         }
         Err(errno.into())
     }
@@ -658,7 +668,9 @@ impl Fs for CrashFs {
             let (synced, pending) = std::mem::take(&mut model.pending).into_iter().partition(inside);
             model.pending = pending;
             let synced: Vec<NameChange> = synced;
-            synced.iter().for_each(|change| change.apply(&mut model.durable));
+            for change in &synced {
+                change.apply(&mut model.durable);
+            }
         };
         self.sync(&format!("sync_dir after {last}"), action, |_| {})
     }
