@@ -208,7 +208,9 @@ impl VersionClaim {
     fn end(&mut self, lost_at: Option<Instant>) {
         if let Some(history) = self.client.histories.recorded.write().databases.get_mut(&self.client.database)
         {
-            self.versions.drain(..).for_each(|version| history.kept.release(version, lost_at));
+            for version in self.versions.drain(..) {
+                history.kept.release(version, lost_at);
+            }
         }
     }
 }
@@ -444,10 +446,16 @@ mod tests {
             assert!(histories.memory() <= LIMIT);
         };
         let kept = |database| (1..200).filter(|index| has(&histories, database, *index)).collect::<Vec<_>>();
-        (1..=3).for_each(|index| add(1, index));
-        (4..=99).for_each(|index| add(2, index));
+        for index in 1..=3 {
+            add(1, index);
+        }
+        for index in 4..=99 {
+            add(2, index);
+        }
         assert_eq!((kept(1), kept(2)), (vec![1, 2, 3], (94..=99).collect()));
-        (100..=199).for_each(|index| add(1, index));
+        for index in 100..=199 {
+            add(1, index);
+        }
         assert_eq!((kept(1), kept(2)), ((195..=199).collect(), (96..=99).collect()));
     }
 
@@ -458,7 +466,9 @@ mod tests {
         drop(histories.add(1, transaction(1, 1), LIMIT));
         assert!(!histories.has_clients(1));
         drop(histories.add_client(1));
-        (0..FOLLOWED_CHECKS_MAX).for_each(|_| histories.expire(Instant::now()));
+        for _ in 0..FOLLOWED_CHECKS_MAX {
+            histories.expire(Instant::now());
+        }
         assert!(has(&histories, 1, 1));
         histories.expire(Instant::now());
         assert!(!histories.records(1) && histories.memory() == 0);
@@ -480,9 +490,13 @@ mod tests {
         let histories = Arc::<Histories>::default();
         let client = histories.add_client(1);
         drop(histories.add(1, transaction(1, 1), LIMIT));
-        (0..2 * IDLE_CHECKS_MAX).for_each(|_| histories.expire(Instant::now()));
+        for _ in 0..2 * IDLE_CHECKS_MAX {
+            histories.expire(Instant::now());
+        }
         drop(client);
-        (0..IDLE_CHECKS_MAX).for_each(|_| histories.expire(Instant::now()));
+        for _ in 0..IDLE_CHECKS_MAX {
+            histories.expire(Instant::now());
+        }
         assert!(has(&histories, 1, 1));
         histories.expire(Instant::now());
         assert!(!histories.records(1) && histories.memory() == 0);

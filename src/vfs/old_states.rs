@@ -204,7 +204,9 @@ impl<Label> OldStates<Label> {
         let before = state.pages.len();
         for (number, page) in pages {
             match state.pages.entry(number) {
-                Entry::Vacant(place) if number <= state.reach => _ = place.insert(page),
+                Entry::Vacant(place) if number <= state.reach => {
+                    place.insert(page);
+                }
                 _ => unused.push(page),
             }
         }

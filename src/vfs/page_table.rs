@@ -75,7 +75,9 @@ impl PageTable {
             let kept = last.len() - excess;
             removed.extend(Arc::make_mut(last).drain(kept..));
         }
-        (self.len()..size).for_each(|_| self.push(zeros()));
+        for _ in self.len()..size {
+            self.push(zeros());
+        }
         removed
     }
 
@@ -90,7 +92,9 @@ impl PageTable {
 impl FromIterator<Page> for PageTable {
     fn from_iter<I: IntoIterator<Item = Page>>(pages: I) -> PageTable {
         let mut table = PageTable::default();
-        pages.into_iter().for_each(|page| table.push(page));
+        for page in pages {
+            table.push(page);
+        }
         table
     }
 }
@@ -127,8 +131,12 @@ mod tests {
             let mut copies = Vec::new();
             for (number, byte) in steps {
                 if let Some(byte) = byte {
-                    table.get_mut(number).into_iter().for_each(|place| *place = page(byte));
-                    model.get_mut(number).into_iter().for_each(|place| *place = byte);
+                    if let Some(place) = table.get_mut(number) {
+                        *place = page(byte);
+                    }
+                    if let Some(place) = model.get_mut(number) {
+                        *place = byte;
+                    }
                 } else {
                     prop_assert_eq!(table.resize(number).len(), model.len().saturating_sub(number));
                     model.resize(number, 0);

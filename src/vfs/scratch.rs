@@ -302,7 +302,9 @@ impl PageStore {
     /// Wakes [`Vfs::wait_for_pages`], so that the node calls [`Vfs::move_pages`]. Does nothing outside disk
     /// mode.
     pub fn request_move(&self) {
-        self.0.iter().for_each(|file| file.work.notify_one());
+        if let Some(file) = &self.0 {
+            file.work.notify_one();
+        }
     }
 }
 

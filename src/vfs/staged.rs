@@ -70,7 +70,9 @@ impl StagedPages {
 
     /// Discards the staged pages of all databases.
     pub fn clear(&self) {
-        self.names().iter().for_each(|name| self.discard(name));
+        for name in self.names() {
+            self.discard(&name);
+        }
     }
 
     /// Returns whether no database has staged pages.

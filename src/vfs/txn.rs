@@ -201,7 +201,9 @@ impl VfsDatabase {
         if let Some(page1) = newest_page1_of(&pages) {
             self.note_next_cookie(schema_cookie(page1), state.digest.current().is_some());
         }
-        pages.into_iter().for_each(|(number, page)| state.wal.push_hashed(number, page));
+        for (number, page) in pages {
+            state.wal.push_hashed(number, page);
+        }
         let result = state.new_revision(state.wal.frame_count(), size);
         let speculative = state.add_speculative(result);
         speculative.taken = true;
@@ -388,10 +390,15 @@ impl DatabaseState {
         let id = TransactionId(self.next_transaction);
         self.next_transaction += 1;
         self.wal.index_new_frames();
-        let taken = false;
-        let deletes = false;
-        let room = Vec::new();
-        self.pipeline.push_back(Speculative { id, frames, result, taken, deletes, room, _charge: None });
+        self.pipeline.push_back(Speculative {
+            id,
+            frames,
+            result,
+            taken: false,
+            deletes: false,
+            room: Vec::new(),
+            _charge: None,
+        });
         self.pipeline.back_mut().expect("it was added above")
     }
 
