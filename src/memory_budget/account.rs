@@ -192,7 +192,9 @@ impl Account {
             Order::ShrinkCaches => self.must_shrink.store(true, Relaxed),
             Order::Evict => self.evicted_size.store(self.total_size(), Relaxed),
         }
-        self.waker.get().into_iter().for_each(Waker::wake_by_ref);
+        if let Some(waker) = self.waker.get() {
+            waker.wake_by_ref();
+        }
     }
 
     /// Withdraws a pending [`Order::Evict`].

@@ -41,7 +41,9 @@ impl Companions {
         let mut configurations = decoded.flatten().peekable();
         let is_founder = configurations.peek().is_some_and(|first| first.is_sole_voter(id));
         let mut companions = Companions((is_founder && start.snapshot.is_none()).then(BTreeSet::new));
-        configurations.for_each(|configuration| companions.add(&configuration));
+        for configuration in configurations {
+            companions.add(&configuration);
+        }
         companions
     }
 

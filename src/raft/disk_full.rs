@@ -114,7 +114,8 @@ impl Raft {
     /// Whether this server is the only member of its cluster, so that no other server can have received its
     /// uncommitted entries.
     fn is_alone(&self) -> bool {
-        let [current, previous] = [self.configurations.current(), self.configurations.previous()];
+        let current = self.configurations.current();
+        let previous = self.configurations.previous();
         let alone = current.servers.len() == 1 && current.is_voter(self.options.id);
         let committed = self.configurations.current_index() <= self.commit_index;
         alone && (committed || previous.servers.len() == 1)

@@ -298,8 +298,8 @@ impl Raft {
         }
     }
 
-    fn campaign(&mut self, phase: Phase, disrupt_leader: bool, hasty: u8, out: &mut Outputs) {
-        if hasty > 0 {
+    fn campaign(&mut self, phase: Phase, disrupt_leader: bool, fast_campaigns_left: u8, out: &mut Outputs) {
+        if fast_campaigns_left > 0 {
             self.draw_fast_timer()
         } else {
             self.draw_timer()
@@ -314,7 +314,7 @@ impl Raft {
                 own_vote = Some(self.set_term_and_vote(self.term.next(), Some(self.options.id), out));
             }
         }
-        self.state = StateData::Candidate(Candidate { phase, votes, own_vote, fast_campaigns_left: hasty });
+        self.state = StateData::Candidate(Candidate { phase, votes, own_vote, fast_campaigns_left });
         self.report_role(out);
         let last_index = self.persistence.persisted_index();
         let request = RequestVote {
@@ -348,8 +348,8 @@ impl Raft {
         }
         match candidate.phase {
             Phase::PreVote => {
-                let hasty = candidate.fast_campaigns_left;
-                self.campaign(Phase::Vote, false, hasty, out);
+                let fast_campaigns_left = candidate.fast_campaigns_left;
+                self.campaign(Phase::Vote, false, fast_campaigns_left, out);
             }
             Phase::Vote => self.become_leader(out),
         }

@@ -312,7 +312,9 @@ impl Progress {
         if self.mode != Mode::Pipeline {
             return None;
         }
-        self.round_markers.next(term, round, now, heartbeat_ms).inspect(|_| self.answers.message_sent())
+        let index = self.round_markers.next(term, round, now, heartbeat_ms)?;
+        self.answers.message_sent();
+        Some(index)
     }
 
     /// Whether a snapshot may be sent now: the follower is replying, no snapshot is under way, and the delay
@@ -511,7 +513,9 @@ impl Progress {
             Mode::Probe { .. } => self.next_index,
         };
         // The follower may come back with an older release, so it must announce support for staging again.
-        self.has_staging.take_if(|has_staging| *has_staging);
+        if self.has_staging == Some(true) {
+            self.has_staging = None;
+        }
         self.answers.connection_lost();
         self.round_markers.messages_lost();
         self.forget_fetched();

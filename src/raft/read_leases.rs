@@ -96,8 +96,10 @@ impl ReadLeases {
     /// Fails the waiting change and the waiting transfer, because this server has lost its leadership. They
     /// fail with [`Refusal::NotLeader`], since they have had no effect.
     pub fn refuse_orders(&mut self, out: &mut Outputs) {
-        let change = self.change.take().map(|(token, _)| token);
-        for token in change.into_iter().chain(self.transfer.take().map(|(token, _)| token)) {
+        if let Some((token, _)) = self.change.take() {
+            out.push(Output::Complete { token, result: Err(Refusal::NotLeader) });
+        }
+        if let Some((token, _)) = self.transfer.take() {
             out.push(Output::Complete { token, result: Err(Refusal::NotLeader) });
         }
     }

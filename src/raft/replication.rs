@@ -280,9 +280,10 @@ impl Raft {
         if let Some(progress) = leader.progress.get_mut(&to) {
             progress.is_sending_snapshot = false;
             progress.last_contact = self.now;
-            match ok {
-                true => progress.snapshot_sent(),
-                false => progress.snapshot_failed(self.now, self.options.heartbeat_timeout_ms),
+            if ok {
+                progress.snapshot_sent();
+            } else {
+                progress.snapshot_failed(self.now, self.options.heartbeat_timeout_ms);
             }
         }
     }
@@ -410,9 +411,11 @@ impl Sender<'_> {
         let again = progress.last_send.is_none_or(due);
         let mut heartbeat = heartbeat || again;
         let mut reading = self.reading;
-        let round_marker = || progress.round_marker(self.term, leases.round(), self.now, self.heartbeat_ms);
-        if let Some(index) = self.needs_round_markers.then(round_marker).flatten() {
-            send(ToSend::Append(self.message(index, self.term, Vec::new(), leases)));
+        if self.needs_round_markers {
+            if let Some(index) = progress.round_marker(self.term, leases.round(), self.now, self.heartbeat_ms)
+            {
+                send(ToSend::Append(self.message(index, self.term, Vec::new(), leases)));
+            }
         }
         if again && progress.lacks_stamps && progress.needs_marker() {
             let index = progress.marker_sent(self.now);

@@ -218,7 +218,11 @@ impl Raft {
     /// Starts a round of the roll call if one is due. Replies to earlier rounds no longer count.
     pub(super) fn roll_call_tick(&mut self, out: &mut Outputs) {
         let is_due = self.roll_call_deadline().is_some_and(|due| due <= self.now);
-        let Some(roll) = self.amnesia.as_mut().filter(|_| is_due).map(|it| &mut it.roll) else { return };
+        if !is_due {
+            return;
+        }
+        let Some(amnesia) = &mut self.amnesia else { return };
+        let roll = &mut amnesia.roll;
         roll.due = Time(self.now.0 + self.options.election_timeout_ms);
         roll.nonce = Nonce((roll.nonce.0 + 1) % Nonce::COUNT as u16);
         roll.answers.clear();
@@ -227,7 +231,9 @@ impl Raft {
         let question = RequestVote { term: Term(0), ..self.roll_call_message(RollCall::Question, nonce) };
         let voters = self.roster().voters().map(|voter| (voter.id, &voter.address));
         let mut asked: BTreeMap<_, _> = voters.collect();
-        asked.extend(asker.iter().map(|asker| (asker.id, &asker.address)));
+        if let Some(asker) = &asker {
+            asked.insert(asker.id, &asker.address);
+        }
         asked.remove(&self.options.id);
         for (id, address) in asked {
             self.send(id, address, Message::RequestVote(question.clone()), None, out);
@@ -308,7 +314,10 @@ impl Raft {
         let own = Answer::of(self.roll_call_answer(Nonce(0)));
         let roster = self.roster().clone();
         let Some(roll) = self.amnesia.as_mut().map(|amnesia| &mut amnesia.roll) else { return };
-        roll.answers.extend(own.into_iter().chain([answer]).map(|answer| (answer.id, answer)));
+        if let Some(own) = own {
+            roll.answers.insert(own.id, own);
+        }
+        roll.answers.insert(answer.id, answer);
         let answers = roster.voters().map(|voter| roll.answers.get(&voter.id).cloned());
         let Some(answers) = answers.collect::<Option<Vec<_>>>() else { return };
         let Some(best) = answers.iter().max_by_key(|answer| answer.end) else { return };
@@ -329,7 +338,7 @@ impl Raft {
         let term = answers.iter().map(|answer| answer.term).fold(self.term, Term::max);
         // The position from any successful round is sufficient, so keep the lowest. A crash may have removed
         // the end of the log that an earlier round saw, and then no server could reach the earlier position.
-        roll.floor = roll.floor.into_iter().chain([best.end]).min();
+        roll.floor = Some(roll.floor.map_or(best.end, |earlier| earlier.min(best.end)));
         self.was_put_back |= roll.leader.is_none();
         if term > self.term {
             self.set_term_and_vote(term, Some(self.options.id), out);

@@ -195,10 +195,13 @@ impl Raft {
         }
         self.snapshots.is_urgent = false;
         self.snapshots.sizes.snapshot_began();
-        self.snapshots.needed_through.take_if(|through| *through <= index);
-        self.snapshots.trailing_on_disk = match self.is_proportional() {
-            true => Some(self.proportional_trailing(index)),
-            false => self.trailing_with_pieces(index),
+        if self.snapshots.needed_through.is_some_and(|through| through <= index) {
+            self.snapshots.needed_through = None;
+        }
+        self.snapshots.trailing_on_disk = if self.is_proportional() {
+            Some(self.proportional_trailing(index))
+        } else {
+            self.trailing_with_pieces(index)
         };
         out.push(Output::TakeSnapshot { index, term, configuration, configuration_index });
     }

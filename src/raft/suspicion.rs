@@ -157,10 +157,13 @@ impl Raft {
     fn note_silence(&mut self, silence_ms: u64, has_cost_leadership: bool) {
         let election_ms = self.options.election_timeout_ms;
         let Suspicion { delays, false_alarms, .. } = &mut self.suspicion;
-        match has_cost_leadership {
-            _ if silence_ms >= election_ms => {}
-            true => false_alarms.note(silence_ms, self.now, FALSE_ALARM_HALF_LIFE * election_ms),
-            false => delays.note(silence_ms, self.now, DELAY_HALF_LIFE * election_ms),
+        if silence_ms >= election_ms {
+            return;
+        }
+        if has_cost_leadership {
+            false_alarms.note(silence_ms, self.now, FALSE_ALARM_HALF_LIFE * election_ms);
+        } else {
+            delays.note(silence_ms, self.now, DELAY_HALF_LIFE * election_ms);
         }
     }
 
@@ -269,8 +272,8 @@ impl Raft {
         if self.pulse_deadline(leader).is_none_or(|deadline| self.now < deadline) {
             return;
         }
-        let settled = self.commit_index.min(self.persistence.persisted_index());
-        let backlog_bytes = self.log.size_between(settled, self.log.last_index());
+        let committed_and_durable = self.commit_index.min(self.persistence.persisted_index());
+        let backlog_bytes = self.log.size_between(committed_and_durable, self.log.last_index());
         self.note_backlog(backlog_bytes);
         let limit_ms = self.suspicion_timeout_ms() + backlog_bytes / BACKLOG_BYTES_PER_MS;
         let StateData::Leader(leader) = &self.state else { return };
@@ -283,7 +286,8 @@ impl Raft {
         let since = leader.pulse.unanswered_since.unwrap_or(self.now);
         if is_quick && self.now.0 >= since.0 + limit_ms {
             self.suspicion.alarm = Some(Alarm { leader: None, term: self.term, since });
-            return self.step_down(out);
+            self.step_down(out);
+            return;
         }
         let StateData::Leader(leader) = &mut self.state else { return };
         leader.pulse.is_quick = is_quick;

@@ -280,7 +280,9 @@ fn begin(kind: MessageType, header_size: usize) -> BytesMut {
 
 fn encode_words(kind: MessageType, words: &[u64]) -> Bytes {
     let mut out = begin(kind, words.len() * 8);
-    words.iter().for_each(|word| out.put_u64_le(*word));
+    for word in words {
+        out.put_u64_le(*word);
+    }
     out.freeze()
 }
 
@@ -326,7 +328,9 @@ fn encode_request_vote(message: &RequestVote) -> Bytes {
         | message.asks_log_end.map_or(0, |nonce| VOTE_ASKS_LOG_END | encode_nonce(nonce));
     let words = [term.0, candidate.0, last_index.0, last_term.0, flags];
     let mut out = begin(MessageType::RequestVote, words.len() * 8 + configuration.len());
-    words.iter().for_each(|word| out.put_u64_le(*word));
+    for word in words {
+        out.put_u64_le(word);
+    }
     out.put_slice(&configuration);
     out.freeze()
 }
