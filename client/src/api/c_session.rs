@@ -283,7 +283,9 @@ impl CSession {
         }
         let called = self.call(interruption, async |call| Ok(call.commit(&batch).await));
         let Some(received) = called.map_err(|error| batch.error(None, error))?? else {
-            statements.iter_mut().for_each(|(statement, _)| statement.rows = Rows::Lost);
+            for (statement, _) in statements.iter_mut() {
+                statement.rows = Rows::Lost;
+            }
             return Ok(None);
         };
         let mut counters = Vec::new();
@@ -401,11 +403,11 @@ impl CSession {
         let result =
             run(&self.runtime, interruption, work(&mut Call::new(&self.database, &mut self.session)));
         self.apply_timeout();
-        result.unwrap_or_else(|| {
-            Err(if self.session.has_committed { Error::Unknown } else { Error::NotCommitted }(
-                Cause::Interrupted,
-            ))
-        })
+        match result {
+            Some(result) => result,
+            None if self.session.has_committed => Err(Error::Unknown(Cause::Interrupted)),
+            None => Err(Error::NotCommitted(Cause::Interrupted)),
+        }
     }
 
     /// Frees the session's socket from a result that has not been read to its end.

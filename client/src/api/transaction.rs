@@ -180,9 +180,15 @@ impl Transaction {
         match outcome {
             Ok(value) => match self.commit().await {
                 Ok(()) => Some(Ok(value)),
-                Err(error) => retry.after(error).await.err().map(|error| Err(error.into())),
+                Err(error) => match retry.after(error).await {
+                    Ok(()) => None,
+                    Err(error) => Some(Err(error.into())),
+                },
             },
-            Err(error) if self.is_lost() => (!retry.pause().await).then_some(Err(error)),
+            Err(error) if self.is_lost() => {
+                let may_retry = retry.pause().await;
+                if may_retry { None } else { Some(Err(error)) }
+            }
             Err(error) => {
                 self.rollback().await;
                 Some(Err(error))

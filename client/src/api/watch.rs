@@ -84,8 +84,8 @@ impl Watch {
         };
         let number = waiter.number(&db.pool.router, &sql, wait, deadline).await?;
         let missing = || CallError::lost(format!("the server has no answer to {sql}"));
-        let state =
-            if waiter.can_wait { Seen::Index } else { Seen::DataVersion }(number.ok_or_else(missing)?);
+        let number = number.ok_or_else(missing)?;
+        let state = if waiter.can_wait { Seen::Index(number) } else { Seen::DataVersion(number) };
         self.waiter = Some(waiter);
         if matches!(state, Seen::DataVersion(_)) && self.seen == Some(state) {
             sleep(max_wait.min(POLL_PERIOD)).await;

@@ -168,7 +168,10 @@ impl<'a> Call<'a> {
         }
         let sent = self.run(&Statement::whole(parts)).await;
         let is_old = self.session.socket.as_ref().is_some_and(|socket| !socket.runs_batches());
-        (!is_old || !matches!(sent, Err(Error::Misuse(_)))).then(|| sent.map(drop))
+        if is_old && matches!(sent, Err(Error::Misuse(_))) {
+            return None;
+        }
+        Some(sent.map(drop))
     }
 
     /// Prepares one statement on the server, which checks its text. Returns the number of its parameters.
@@ -273,7 +276,9 @@ impl<'a> Call<'a> {
                 .and_then(|rows| check_changes(statement, counters.rows_affected).map(|()| rows))
             {
                 Ok(rows) => {
-                    wanted.extend(statement.want.has_rows().then_some(Received { rows, counters }));
+                    if statement.want.has_rows() {
+                        wanted.push(Received { rows, counters });
+                    }
                     next += 1;
                     continue;
                 }

@@ -94,8 +94,10 @@ impl Memory {
             // the mode must not be replayed.
             self.settings.retain(|(name, _)| !name.ends_with("auto_vacuum"));
         }
-        let pragma = (statement.outline.kind == Kind::Setting).then(|| Pragma::parse(statement.sql));
-        let Some(pragma) = pragma.flatten() else { return };
+        if statement.outline.kind != Kind::Setting {
+            return;
+        }
+        let Some(pragma) = Pragma::parse(statement.sql) else { return };
         let is_ignored = is_in_transaction && pragma.is("foreign_keys");
         // SQLite resets `defer_foreign_keys` at the end of the next transaction, so there is nothing to
         // restore.
@@ -221,7 +223,9 @@ impl Temporary {
             Kind::CreateTemporary if is_created(statement, &self.lost[position]) => Ok(Admission::Execute),
             Kind::Drop => {
                 let name = self.lost.remove(position);
-                self.uncommitted.extend(is_in_transaction.then_some(name));
+                if is_in_transaction {
+                    self.uncommitted.push(name);
+                }
                 Ok(Admission::Skip)
             }
             _ => {

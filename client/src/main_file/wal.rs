@@ -199,7 +199,8 @@ impl Wal {
         }
         let (frame, part) = locate(offset, bytes.len()).ok_or_else(|| unexpected(offset, bytes.len()))?;
         let Some(position) = frame.checked_sub(self.committed.len()) else {
-            return self.correct_checksum(frame, part, bytes).ok_or_else(|| unexpected(offset, bytes.len()));
+            let is_allowed = self.correct_checksum(frame, part, bytes);
+            return if is_allowed { Ok(None) } else { Err(unexpected(offset, bytes.len())) };
         };
         if position == self.open.len() {
             self.append(&part)?;
@@ -213,7 +214,8 @@ impl Wal {
         let lacks_checksums = frame.bytes[FRAME_SALTS.start..FRAME_CHECKSUM.end] == [0; 16];
         let commit = Commit { size: frame.size(), lacks_checksums, frames: position + 1 };
         if self.has_committed {
-            return self.take_padding().ok_or_else(|| unexpected(offset, bytes.len()));
+            let is_padding = self.take_padding();
+            return if is_padding { Ok(None) } else { Err(unexpected(offset, bytes.len())) };
         }
         Ok(Some(commit))
     }
@@ -246,27 +248,27 @@ impl Wal {
 
     /// Handles a write to a committed frame. Such a write is allowed only right after a commit and only to
     /// frame headers, where SQLite fills in the checksums. Returns whether the write is allowed.
-    fn correct_checksum(&mut self, frame: usize, part: Range<usize>, bytes: &[u8]) -> Option<Option<Commit>> {
+    fn correct_checksum(&mut self, frame: usize, part: Range<usize>, bytes: &[u8]) -> bool {
         if !self.has_committed || part.end > FRAME_HEADER_BYTES {
-            return None;
+            return false;
         }
         if frame + 1 == self.committed.len() {
             self.last_header[part].copy_from_slice(bytes);
         }
-        Some(None)
+        true
     }
 
     /// Handles a commit frame that follows a finished commit. With `psow=0`, SQLite pads the rest of a disk
     /// sector with copies of the commit frame. Returns whether the frame is such a copy.
-    fn take_padding(&mut self) -> Option<Option<Commit>> {
-        let copy = self.open.pop()?;
+    fn take_padding(&mut self) -> bool {
+        let Some(copy) = self.open.pop() else { return false };
         let is_original = |frame: &Frame| frame.bytes[..8] == copy.bytes[..8] && frame.page() == copy.page();
         if !self.open.is_empty() || !self.last.last().map_or(self.is_resumed, is_original) {
-            return None;
+            return false;
         }
         self.last.push(copy);
         self.note_committed(self.last.len() - 1);
-        Some(None)
+        true
     }
 
     /// Checks the salts and the checksums of a transaction, as SQLite's WAL recovery would.

@@ -262,7 +262,10 @@ impl<'a> Call<'a> {
             }
             refusal
         });
-        refusal.map_or(Ok(()), |problem| Err(Cause::Connection(format!("{} {problem}", channel.address))))
+        match refusal {
+            Some(problem) => Err(Cause::Connection(format!("{} {problem}", channel.address))),
+            None => Ok(()),
+        }
     }
 
     /// Connects to the leader. If the list of servers `is_old`, a recovery of the cluster may since have left

@@ -152,7 +152,9 @@ impl Database {
 
 /// Frees the pages of all caches. Call this when the process has run out of memory.
 pub fn empty_caches() {
-    caches_mut().shares.values_mut().for_each(|share| share.cache.shrink_to(0));
+    for share in caches_mut().shares.values_mut() {
+        share.cache.shrink_to(0);
+    }
 }
 
 fn nanoseconds(time: Duration) -> u64 {
@@ -176,7 +178,9 @@ impl Caches {
 
     /// Records that the last session of a database has closed. The cache keeps its pages.
     pub(super) fn close(&mut self, id: u64) {
-        self.shares.entry(id).and_modify(|share| share.is_open = false);
+        if let Some(share) = self.shares.get_mut(&id) {
+            share.is_open = false;
+        }
     }
 
     pub(super) fn remove(&mut self, id: u64) {

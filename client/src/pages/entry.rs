@@ -164,7 +164,9 @@ impl Entry {
         if !self.idle.is_empty() || self.borrowings >= BORROWINGS_MAX || self.known.leader.is_none() {
             return self.idle.pop();
         }
-        self.leases.take_holder(&self.database).inspect(|_| self.borrowings += 1)
+        let channel = self.leases.take_holder(&self.database)?;
+        self.borrowings += 1;
+        Some(channel)
     }
 
     /// Keeps a channel for later requests. Closes it instead if there are enough idle channels, or if its
@@ -195,7 +197,9 @@ impl Entry {
             true => Renewal::LeaseAndLock,
             false => Renewal::Lease,
         };
-        self.leases.proceed(&self.database, renewal).into_iter().for_each(|channel| self.keep(channel));
+        for channel in self.leases.proceed(&self.database, renewal) {
+            self.keep(channel);
+        }
     }
 
     /// Drops the channels that a child of `fork` has inherited from its parent.

@@ -70,7 +70,9 @@ pub fn after_fork_in_child(mut close: impl FnMut(RawFd, Inode)) {
     resolver::after_fork();
     FORKS.fetch_add(1, Ordering::Relaxed);
     let Ok(Some(mut locks)) = HELD.try_with(RefCell::take) else { return };
-    locks.sockets.drain(..).for_each(|(descriptor, inode)| close(descriptor, inode));
+    for (descriptor, inode) in locks.sockets.drain(..) {
+        close(descriptor, inode);
+    }
     locks.slots.forget_parent();
     locks.registry.forget_parent(&mut locks.caches);
 }

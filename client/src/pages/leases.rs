@@ -209,7 +209,9 @@ impl Leases {
         if self.has_wanted_channel() {
             self.stop_using(database);
         }
-        self.watches.iter_mut().for_each(|watch| watch.is_wanted = false);
+        for watch in &mut self.watches {
+            watch.is_wanted = false;
+        }
         self.end_pause(database);
     }
 
@@ -225,7 +227,10 @@ impl Leases {
     pub(super) fn take_idle_lock(&mut self, digest: u64) -> Option<(Channel, IdleLock)> {
         let position = self.holder()?;
         let Awaited::Recall(Some(lock)) = self.watches[position].awaited else { return None };
-        (lock.version.digest == digest && now() < lock.end).then(|| (self.take_channel(position), lock))
+        if lock.version.digest != digest || now() >= lock.end {
+            return None;
+        }
+        Some((self.take_channel(position), lock))
     }
 
     /// Stops using the lease, and takes its channel. The caller's next request on that channel returns the

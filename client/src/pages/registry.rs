@@ -118,7 +118,9 @@ impl Database {
         let mut registry = registry();
         let is_wanted = registry.entry(self).is_some_and(|entry| entry.leases.is_wanted_with_read());
         let asks = is_wanted && registry.start_lease_thread();
-        registry.entry(self).into_iter().for_each(|entry| entry.leases.is_asking |= asks);
+        if let Some(entry) = registry.entry(self) {
+            entry.leases.is_asking |= asks;
+        }
         asks
     }
 
@@ -134,7 +136,9 @@ impl Database {
             });
         } else if is_due {
             registry.hand_over(self, |entry| {
-                entry.idle.pop().into_iter().for_each(|channel| entry.leases.watch(channel))
+                if let Some(channel) = entry.idle.pop() {
+                    entry.leases.watch(channel);
+                }
             });
         }
     }
@@ -181,8 +185,12 @@ fn return_leases(is_chosen: impl Fn(&Database) -> bool) {
             if watched.peek().is_none() {
                 return;
             }
-            watched.for_each(|entry| entry.leases.give_up(&entry.database));
-            registry.lease_thread.iter().for_each(LeaseThread::wake);
+            for entry in watched {
+                entry.leases.give_up(&entry.database);
+            }
+            if let Some(thread) = &registry.lease_thread {
+                thread.wake();
+            }
         }
         std::thread::sleep(Duration::from_micros(100));
     }
@@ -197,7 +205,9 @@ fn proceed_with_leases(is_intact: bool) -> Option<Vec<Arc<Socket>>> {
     }
     if is_intact {
         let now = now();
-        registry.entries.values_mut().for_each(|entry| entry.proceed(now));
+        for entry in registry.entries.values_mut() {
+            entry.proceed(now);
+        }
     }
     let is_needed = registry.is_in_use() || registry.entries.values().any(Entry::has_channels);
     if !is_intact || !is_needed {
@@ -229,9 +239,10 @@ impl Registry {
         let mut evicted = Vec::new();
         for entry in closed.into_iter().rev().skip(CLOSED_DATABASES_MAX) {
             entry.stop_lingering();
-            match entry.has_channels() {
-                true => self.lease_thread.iter().for_each(LeaseThread::wake),
-                false => evicted.push(entry.database.id),
+            if !entry.has_channels() {
+                evicted.push(entry.database.id);
+            } else if let Some(thread) = &self.lease_thread {
+                thread.wake();
             }
         }
         for id in evicted {
@@ -258,7 +269,9 @@ impl Registry {
             Some(entry) => entry.leases.demand.note_answer(false, now()),
             None => {}
         }
-        self.lease_thread.iter().for_each(LeaseThread::wake);
+        if let Some(thread) = &self.lease_thread {
+            thread.wake();
+        }
     }
 
     /// Removes the handle of the lease thread, and closes the channels that the thread was responsible for.
@@ -286,7 +299,9 @@ impl Registry {
 
     /// In a child of `fork`, drops the channels, the leases and the thread that belong to the parent.
     pub(super) fn forget_parent(&mut self, caches: &mut Caches) {
-        self.lease_thread.take().into_iter().for_each(LeaseThread::forget);
+        if let Some(thread) = self.lease_thread.take() {
+            thread.forget();
+        }
         for entry in self.entries.values_mut() {
             entry.forget_parent();
             // With `max_age`, the cache's "lease" is only the accepted staleness and no promise of the

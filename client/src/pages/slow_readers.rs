@@ -155,7 +155,9 @@ impl Slots {
     /// do not exist in the child.
     pub(super) fn forget_parent(&mut self) {
         IS_WATCHED.store(false, Ordering::SeqCst);
-        self.by_id.values().for_each(|(slot, _)| slot.transaction.store(0, Ordering::Relaxed));
+        for (slot, _) in self.by_id.values() {
+            slot.transaction.store(0, Ordering::Relaxed);
+        }
     }
 
     /// Starts the thread unless it is running. Without the thread, long transactions depend on the limited
@@ -271,7 +273,9 @@ impl Announcer {
             }
             match self.tell(told, &address, &known) {
                 Some(told) => self.told.push(told),
-                None => _ = failed.insert(address, now()),
+                None => {
+                    failed.insert(address, now());
+                }
             }
         }
         std::mem::take(&mut self.needs) != Needs::default()

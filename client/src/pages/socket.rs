@@ -192,9 +192,11 @@ impl Drop for Socket {
         if let Some(sockets) = &mut sockets {
             sockets.retain(|open| *open != (self.as_fd().as_raw_fd(), self.inode));
         }
-        match self.descriptor.take() {
-            Some(descriptor) if !is_ours => std::mem::forget(descriptor),
-            descriptor => drop(descriptor),
+        let descriptor = self.descriptor.take();
+        if is_ours {
+            drop(descriptor);
+        } else {
+            std::mem::forget(descriptor);
         }
     }
 }

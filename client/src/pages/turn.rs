@@ -100,7 +100,9 @@ mod tests {
     fn a_session_starves_after_a_second_of_refusals_without_a_pause() {
         for (gap_ms, is_starving) in [(100, true), (300, false)] {
             let mut refusals = Refusals::default();
-            (0..=12).for_each(|count| refusals.note(Duration::from_millis(count * gap_ms)));
+            for count in 0..=12 {
+                refusals.note(Duration::from_millis(count * gap_ms));
+            }
             assert_eq!(refusals.is_starving(Duration::from_millis(12 * gap_ms)), is_starving);
         }
     }

@@ -123,8 +123,10 @@ impl Followers {
         let period = Duration::from_millis(SERVER_REFRESH_PERIOD_MS);
         if self.choice.lock().listed_at.take_if(|at| at.elapsed() >= period).is_some() {
             let listing = Box::pin(listing_of(connection)).await.map_err(CallError::before_execution)?;
-            let met = locator.meet(&connection.address, &listing);
-            met.inspect_err(|_| _ = connection.give_up())?;
+            if let Err(error) = locator.meet(&connection.address, &listing) {
+                connection.give_up();
+                return Err(error);
+            }
             self.note_servers(listing.servers);
         }
         Ok(())

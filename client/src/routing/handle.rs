@@ -46,6 +46,9 @@ impl Database {
     /// an older state. `None` means that the index is unknown.
     pub(crate) fn note_seen(&self, index: Option<u64>) {
         let horizon = &self.pool.router.followers.horizon;
-        index.map_or_else(|| horizon.note_unknown(), |index| horizon.note(index));
+        match index {
+            Some(index) => horizon.note(index),
+            None => horizon.note_unknown(),
+        }
     }
 }

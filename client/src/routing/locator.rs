@@ -188,7 +188,9 @@ impl Locator {
     /// Aborts the task that refreshes the list of servers. That task may hold a reference that keeps the
     /// locator alive.
     pub(super) fn stop_refreshing(&self) {
-        self.refresher.get().inspect(|task| task.abort());
+        if let Some(task) = self.refresher.get() {
+            task.abort();
+        }
     }
 
     /// Sends one request to the server at `address`, on a new connection.
@@ -241,8 +243,10 @@ impl Locator {
         let refreshing = async {
             match listing_of(connection).await {
                 Ok(listing) => {
-                    let updated = self.update(&connection.address, listing).await;
-                    updated.inspect_err(|_| _ = connection.give_up())?;
+                    if let Err(error) = self.update(&connection.address, listing).await {
+                        connection.give_up();
+                        return Err(error);
+                    }
                 }
                 Err(error) if error.is_unknown_format() => {}
                 // Report the error to the caller, because it may say that the server has terminated the
@@ -414,7 +418,9 @@ struct Unconfirmed<'a> {
 
 impl Drop for Unconfirmed<'_> {
     fn drop(&mut self) {
-        self.address.inspect(|address| self.locator.forget_leader(address));
+        if let Some(address) = self.address {
+            self.locator.forget_leader(address);
+        }
     }
 }
 

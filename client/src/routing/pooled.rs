@@ -256,8 +256,9 @@ impl Drop for PooledConnection {
         let places = self.pool.places(self.peer.is_follower);
         let mut idle = places.idle.lock();
         if self.changes_rows {
-            let others = idle.iter_mut().filter(|idle| idle.database == self.database);
-            others.for_each(|other| other.has_latest_change = false);
+            for other in idle.iter_mut().filter(|idle| idle.database == self.database) {
+                other.has_latest_change = false;
+            }
             places.writers.fetch_add(1, Ordering::Relaxed);
         }
         if connection.is_ready() && !self.keeps_state {

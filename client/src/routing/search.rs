@@ -130,7 +130,9 @@ impl Search {
         let all = addresses(|server| server.role != Role::Spare);
         let electorate = Electorate { named: named.to_vec(), all, followed, cluster };
         let mut search = Search { electorate, ..Search::default() };
-        addresses(|_| true).into_iter().for_each(|address| search.add(address));
+        for address in addresses(|_| true) {
+            search.add(address);
+        }
         search
     }
 
@@ -269,7 +271,9 @@ impl Search {
             (Ok((claim, found)), Ok(())) => {
                 match &claim.leader {
                     Some(_) if claim.leads() => {
-                        witnesses(&claim).for_each(|address| self.add(address.clone()))
+                        for address in witnesses(&claim) {
+                            self.add(address.clone());
+                        }
                     }
                     Some(leader) => self.add(leader.clone()),
                     None if claim.servers.is_empty() => {
@@ -292,7 +296,9 @@ impl Search {
             let mut listed: Vec<&Server> = self.claims.iter().flat_map(|claim| &claim.servers).collect();
             listed.sort_by_key(|server| server.role as u8);
             let listed: Vec<String> = listed.into_iter().map(|server| server.address.clone()).collect();
-            listed.into_iter().for_each(|address| self.add(address));
+            for address in listed {
+                self.add(address);
+            }
         }
     }
 

@@ -297,8 +297,10 @@ impl ServerConnection {
     /// state it may read. Only limits that have changed are sent.
     pub(crate) fn set_limits(&mut self, deadline: Instant) -> Result<(), CallError> {
         self.limit_wait(deadline);
-        let news = self.sight.take_news();
-        news.map_or(Ok(()), |freshness| self.push(&Request::Reads(ReadRequest::Age(freshness))))
+        if let Some(freshness) = self.sight.take_news() {
+            self.push(&Request::Reads(ReadRequest::Age(freshness)))?;
+        }
+        Ok(())
     }
 
     /// Limits how long the next statement may wait for other writers, so that the server's refusal arrives
@@ -530,7 +532,9 @@ impl ServerConnection {
     async fn prepare_new(&mut self, sql: &str) -> Result<Prepared, CallError> {
         refuse_nul(sql)?;
         if self.statements.len() >= CACHED_STATEMENTS_MAX {
-            self.unneeded.extend(self.statements.pop().map(|(_, statement)| statement.id));
+            if let Some((_, oldest)) = self.statements.pop() {
+                self.unneeded.push(oldest.id);
+            }
         }
         let finalized = std::mem::take(&mut self.unneeded);
         for statement in &finalized {

@@ -109,8 +109,12 @@ impl Sight {
         let max_staleness_ms = self.max_staleness_ms?;
         let mark = self.horizon.as_ref()?.mark();
         let seen = if let Mark::Index(index) = mark { index } else { u64::MAX };
-        (self.sent.replace((max_staleness_ms, mark)) != self.sent)
-            .then_some(Freshness { max_age_ms: max_staleness_ms, seen })
+        let required = Some((max_staleness_ms, mark));
+        if self.sent == required {
+            return None;
+        }
+        self.sent = required;
+        Some(Freshness { max_age_ms: max_staleness_ms, seen })
     }
 
     /// Records the log index that the server has reported with a response.
@@ -125,7 +129,9 @@ impl Sight {
 
     /// See [`Horizon::note_unknown`].
     pub(crate) fn note_unknown(&self) {
-        self.horizon.iter().for_each(|horizon| horizon.note_unknown());
+        if let Some(horizon) = &self.horizon {
+            horizon.note_unknown();
+        }
     }
 }
 

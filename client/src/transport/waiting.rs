@@ -94,12 +94,11 @@ impl AsyncRead for WaitingStream {
     ) -> Poll<io::Result<()>> {
         let WaitingStream { stream, awaits_answer, was_quick, answer } = self.get_mut();
         let answer = &mut answer[..buffer.remaining().min(ANSWER_SIZE)];
-        let direct = std::mem::take(awaits_answer)
-            .then(|| await_answer(stream, answer, was_quick))
-            .filter(|read| !matches!(read, Err(Errno::AGAIN | Errno::INTR)));
+        let direct =
+            if std::mem::take(awaits_answer) { Some(await_answer(stream, answer, was_quick)) } else { None };
         let size = match direct {
+            None | Some(Err(Errno::AGAIN | Errno::INTR)) => ready!(stream.poll_receive(context, answer))?,
             Some(read) => read?,
-            None => ready!(stream.poll_receive(context, answer))?,
         };
         buffer.put_slice(&answer[..size]);
         Poll::Ready(Ok(()))

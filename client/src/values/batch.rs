@@ -101,7 +101,9 @@ impl Batch {
     ) -> &mut Batch {
         match Entry::new(sql, params, expected_changes) {
             Ok(entry) => self.entries.push(entry),
-            Err(error) => drop(self.mistake.get_or_insert((self.entries.len(), error.to_string()))),
+            Err(error) => {
+                self.mistake.get_or_insert((self.entries.len(), error.to_string()));
+            }
         }
         self
     }

@@ -221,7 +221,9 @@ impl Changes {
         wait: Duration,
         all_databases: bool,
     ) -> Result<changes::Changes, CallError> {
-        self.spool.iter_mut().for_each(|spool| spool.file = None);
+        if let Some(spool) = &mut self.spool {
+            spool.file = None;
+        }
         let Database { pool, name, timeout, .. } = &self.database;
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
@@ -251,7 +253,10 @@ impl Changes {
         let changes = match pool.router.supervise_after(wait, &peer, deadline, receiving).await? {
             Some(changes) => changes,
             None => {
-                let spool = |page: &[u8]| self.spool.iter_mut().try_for_each(|spool| spool.write(page));
+                let spool = |page: &[u8]| match &mut self.spool {
+                    Some(spool) => spool.write(page),
+                    None => Ok(()),
+                };
                 connection.spool_changes(*timeout, spool).await?
             }
         };

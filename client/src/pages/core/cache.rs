@@ -162,11 +162,9 @@ impl Cache {
                     self.forget_changes();
                 }
                 let kept = usize::from(self.has(ClientDefect::CacheKeepsChangedPage));
-                numbers
-                    .iter()
-                    .rev()
-                    .skip(kept)
-                    .for_each(|number| self.note_change(self.current.stamp + 1, *number));
+                for number in numbers.iter().rev().skip(kept) {
+                    self.note_change(self.current.stamp + 1, *number);
+                }
             }
             _ => {
                 self.shrink_to(0);
@@ -176,7 +174,9 @@ impl Cache {
         }
         self.advance(version, answer.size, answer.exists);
         let snapshot = self.current;
-        answer.pages().for_each(|(number, page)| self.insert(&snapshot, number, page));
+        for (number, page) in answer.pages() {
+            self.insert(&snapshot, number, page);
+        }
         Some(self.current)
     }
 

@@ -226,7 +226,9 @@ mod tests {
         {
             let wait = Duration::from_micros(wait_us);
             let mut demand = Demand::default();
-            (1..=ANSWERS_MIN).for_each(|factor| demand.note_round_trip(wait * factor));
+            for factor in 1..=ANSWERS_MIN {
+                demand.note_round_trip(wait * factor);
+            }
             let mut now = Duration::ZERO;
             for commits in 0..1000 {
                 assert_eq!(demand.needs_firm_lock(now), commits >= commits_without, "{wait:?} {commits}");

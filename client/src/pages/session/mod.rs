@@ -171,7 +171,9 @@ impl Session {
         if !needs_leader && Call::new(&self.database, None, self.options.timeout).reaches_stand_in() {
             return Ok(());
         }
-        self.begin_read().map(|_| self.open_view.end())
+        self.begin_read()?;
+        self.open_view.end();
+        Ok(())
     }
 
     /// Returns whether the client's certificate has the right to write pages. This takes no lock, and does

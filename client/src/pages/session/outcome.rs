@@ -92,7 +92,9 @@ impl Session {
                 Ok(None) if self.failures.is_lasting && now() < end => {
                     needs_fence = false;
                     let cause = self.error(UNKNOWN, format_args!("{FORGOTTEN}. {ASKS_LATER_LEADERS}"));
-                    self.while_unknown.iter_mut().for_each(|hook| hook(&cause));
+                    if let Some(hook) = &mut self.while_unknown {
+                        hook(&cause);
+                    }
                     std::thread::sleep(FORGOTTEN_BACKOFF);
                     call.prolong(&CallError::NotSent(Cause::Timeout), end);
                 }

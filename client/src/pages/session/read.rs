@@ -28,10 +28,12 @@ impl Session {
     /// Panics if the requested part extends beyond the end of the page.
     pub fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error> {
         let part = offset..offset + buffer.len();
-        let copy = |cache: &Cache| {
-            cache.get(&self.snapshot, number).map(|page| buffer.copy_from_slice(&page[part.clone()]))
+        let copy_if_cached = |cache: &Cache| {
+            let Some(page) = cache.get(&self.snapshot, number) else { return false };
+            buffer.copy_from_slice(&page[part.clone()]);
+            true
         };
-        if self.database.with_cache(copy).is_some() {
+        if self.database.with_cache(copy_if_cached) {
             return Ok(());
         }
         if self.fetched.page(number).is_none() {
@@ -77,8 +79,11 @@ impl Session {
     }
 
     fn add_to_cache(&self, snapshot: &Snapshot, fetched: &Fetched) {
-        let add = |cache: &mut Cache| fetched.pages().for_each(|(at, page)| cache.insert(snapshot, at, page));
-        self.database.change_cache(add);
+        self.database.change_cache(|cache| {
+            for (number, page) in fetched.pages() {
+                cache.insert(snapshot, number, page);
+            }
+        });
     }
 
     /// Waits for the pages of the pending read-ahead, if there is one. Returns them if they include the page

@@ -61,6 +61,8 @@ fn send_images(
     pages: &[(u32, &Page)],
     wait: Wait<'_>,
 ) -> Result<(), CallError> {
-    pages.iter().for_each(|(_, page)| checksum.add(page));
+    for (_, page) in pages {
+        checksum.add(page);
+    }
     channel.send_pages(pages, &checksum.finish(), wait)
 }

@@ -148,7 +148,10 @@ impl Session {
     /// Returns the name of the [`MachineMark`] for a transaction on the state with this `digest`. Returns
     /// `None` if the session uses no marks or does not know the cluster id.
     fn mark_name(&self, digest: u64) -> Option<String> {
-        let cluster = self.lock.uses_marks.then(|| self.cluster())??;
+        if !self.lock.uses_marks {
+            return None;
+        }
+        let cluster = self.cluster()?;
         let mut hasher = DefaultHasher::new();
         self.database.name().hash(&mut hasher);
         // Include the holder from the fencing token, so that a frozen former holder of a `dqlite run` lock
@@ -201,7 +204,9 @@ impl Session {
             // No other session needs the read lease. So make its channel available for the LOCK, which then
             // returns the lease, and the leader need not recall it.
             if idle_lock.is_none() && entry.has_one_session() {
-                entry.leases.take_holder(database).into_iter().for_each(|channel| entry.keep(channel));
+                if let Some(channel) = entry.leases.take_holder(database) {
+                    entry.keep(channel);
+                }
             }
             idle_lock
         })?;
@@ -359,7 +364,9 @@ impl Session {
         }
         let view = answer.map(|(committed, lease)| {
             let view = self.continue_after(&committed, size, pages);
-            lease.into_iter().for_each(|(channel, grant)| self.database.adopt_lease(channel, &grant));
+            if let Some((channel, grant)) = lease {
+                self.database.adopt_lease(channel, &grant);
+            }
             view
         });
         drop(turn);
@@ -449,7 +456,9 @@ impl Session {
         mut copies: CommitRetry,
     ) -> Result<Option<Stored>, Error> {
         let ticket = CommitTicket::of(commit);
-        self.before_commit.iter_mut().for_each(|hook| hook(ticket));
+        if let Some(hook) = &mut self.before_commit {
+            hook(ticket);
+        }
         // Do not use a channel that is known to be broken. A copy sent on it would needlessly put the commit
         // in doubt.
         let channel =

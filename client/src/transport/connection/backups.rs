@@ -95,7 +95,9 @@ impl ServerConnection {
     /// Sends all requests before it reads any response, and fails if one of them is refused. The responses
     /// must be small enough to fit into the socket buffers together.
     pub(crate) async fn call_all(&mut self, requests: &[Request]) -> Result<(), CallError> {
-        requests.iter().try_for_each(|request| self.push(request))?;
+        for request in requests {
+            self.push(request)?;
+        }
         self.send(false).await?;
         for _ in requests {
             self.response().await?;

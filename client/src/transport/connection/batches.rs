@@ -35,7 +35,9 @@ impl ServerConnection {
         let wanted = results.into_iter().zip(parts).filter(|(_, part)| part.want.has_rows());
         let received = wanted.map(|(StatementResult { rows: frames, counters }, _)| {
             let mut rows = RowBatch::default();
-            frames.into_iter().for_each(|frame| rows.push(frame));
+            for frame in frames {
+                rows.push(frame);
+            }
             Received { rows, counters }
         });
         self.batch_results = Some(received.collect());

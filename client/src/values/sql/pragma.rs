@@ -55,7 +55,10 @@ impl<'a> Pragma<'a> {
         let mut text = sql.as_bytes();
         let first =
             std::iter::from_fn(|| next_token(&mut text)).find(|token| !matches!(token, Token::Semicolon));
-        is_one_of(first?.name(), &["PRAGMA"]).then(|| Pragma::after_keyword(text))?
+        if !is_one_of(first?.name(), &["PRAGMA"]) {
+            return None;
+        }
+        Pragma::after_keyword(text)
     }
 
     /// Parses the text that follows the keyword PRAGMA.
@@ -156,9 +159,12 @@ impl<'a> Pragma<'a> {
             return None;
         }
         let mode = self.argument?;
-        Some(
-            i64::from(is_one_of(mode, &["1", "full"]))
-                + 2 * i64::from(is_one_of(mode, &["2", "incremental"])),
-        )
+        if is_one_of(mode, &["1", "full"]) {
+            Some(1)
+        } else if is_one_of(mode, &["2", "incremental"]) {
+            Some(2)
+        } else {
+            Some(0)
+        }
     }
 }

@@ -121,7 +121,9 @@ fn parse_servers(text: &str) -> Result<Vec<Server>, Problem> {
 /// Parses a list strictly, as the configuration of a cluster.
 fn parse_configuration(text: &str) -> Result<Vec<Server>, Problem> {
     let document = syntax::parse(text)?;
-    document.doubt.map_or(Ok(()), Err)?;
+    if let Some(problem) = document.doubt {
+        return Err(problem);
+    }
     let has_roles = document.entries.iter().any(|entry| field(entry, "Role").is_some());
     let member = |entry: &Entry| {
         let server = identified(entry)?;
