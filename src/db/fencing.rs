@@ -123,7 +123,9 @@ impl Registry {
         let mut ends = Vec::new();
         for admission in admitted.iter().filter_map(Weak::upgrade) {
             if self.is_fenced(&admission.token)? {
-                admission.client.upgrade().inspect(|client| client.dismiss());
+                if let Some(client) = admission.client.upgrade() {
+                    client.dismiss();
+                }
                 ends.push(admission.ended.subscribe());
             }
         }
@@ -144,7 +146,9 @@ impl Registry {
 fn read_verdict(lock: &sqlite::Connection, holder: i64) -> Result<bool, sqlite::Error> {
     let ask = |sql: &str, values: &[Value<'_>]| {
         let Some(mut statement) = lock.prepare(sql.as_bytes())?.statement else { return Ok(false) };
-        (1..).zip(values).try_for_each(|(number, value)| statement.bind(number, *value))?;
+        for (number, value) in (1..).zip(values) {
+            statement.bind(number, *value)?;
+        }
         Ok(statement.step()? == Step::Row)
     };
     // First check that both tables have the expected definitions. A client can create anything under their

@@ -372,7 +372,9 @@ impl LaneState {
     /// waiting sessions, because their usual time limits apply again.
     fn end_keeping(&mut self) {
         if self.is_kept() {
-            self.waiters().for_each(|waiter| waiter.signal.notify_one());
+            for waiter in self.waiters() {
+                waiter.signal.notify_one();
+            }
         }
     }
 
@@ -445,7 +447,9 @@ impl LaneState {
             _ => None,
         };
         if is_first && pause_ends_at.is_some_and(|at| at <= now) {
-            self.waiters().skip(1).for_each(Waiter::give_notice);
+            for waiter in self.waiters().skip(1) {
+                waiter.give_notice();
+            }
         }
         let (until, busy) = match self.holder {
             // Do not give up at `end`. If the node's threads were delayed, the idle lock is taken away long

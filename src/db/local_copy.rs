@@ -341,7 +341,9 @@ impl LocalCopy {
             let due_in_ms = self.state.lock().due_in_ms(self.now_ms());
             match due_in_ms {
                 Some(0) => return,
-                Some(ms) => drop(timeout(Duration::from_millis(ms), self.urged.notified()).await),
+                Some(ms) => {
+                    let _ = timeout(Duration::from_millis(ms), self.urged.notified()).await;
+                }
                 None => self.urged.notified().await,
             }
         }

@@ -212,7 +212,11 @@ impl ReadLeases {
     /// not before.
     pub(super) fn recall(&self) {
         if self.has_holders() {
-            self.update(|holders, _| holders.all.iter().for_each(|holder| holder.recall.notify_one()));
+            self.update(|holders, _| {
+                for holder in &holders.all {
+                    holder.recall.notify_one();
+                }
+            });
         }
     }
 
@@ -244,7 +248,9 @@ impl ReplicatedDatabase {
     /// delay is measured from then on, and the last holder that returns its lease wakes the Raft thread.
     pub fn is_leased(&self, has_quorum: bool) -> bool {
         let note_delay = |holders: &mut Holders, now| {
-            holders.all.iter_mut().for_each(|holder| _ = holder.delays_since.get_or_insert(now));
+            for holder in &mut holders.all {
+                holder.delays_since.get_or_insert(now);
+            }
             !holders.all.is_empty()
         };
         self.leases.has_holders() && (!has_quorum || self.leases.update(note_delay))
@@ -456,8 +462,9 @@ impl Drop for ReadLease {
             return;
         }
         tenure.database.leases.update(|holders, _| {
-            let own = holders.all.iter_mut().filter(|holder| holder.number == tenure.number);
-            own.for_each(|holder| holder.is_lost = true);
+            if let Some(own) = holders.all.iter_mut().find(|holder| holder.number == tenure.number) {
+                own.is_lost = true;
+            }
         });
         self.runtime.spawn(async move {
             sleep_until(end).await;

@@ -106,7 +106,10 @@ impl Resources {
 
     /// Adds the status tables to a SQLite connection.
     pub(super) fn add_tables(&self, connection: &Connection) -> Result<(), sqlite::Error> {
-        self.tables().iter().try_for_each(|table| connection.add_table(table))
+        for table in self.tables() {
+            connection.add_table(table)?;
+        }
+        Ok(())
     }
 
     /// Sends a request to the Raft thread. If the node has stopped, the request is dropped, which its sender

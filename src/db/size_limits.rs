@@ -114,8 +114,9 @@ fn read_sizes(connection: &sqlite::Connection, sizes: &mut Sizes) -> Result<(), 
         let Value::Integer(size @ 0..) = statement.value(1)? else { continue };
         if let Value::Text(name) | Value::Blob(name) = statement.value(0)? {
             let starred = std::str::from_utf8(name).ok().filter(|name| name.contains('*'));
-            let pattern = starred.and_then(|name| Pattern::parse(name).ok());
-            sizes.by_pattern.extend(pattern.map(|pattern| (pattern, size.unsigned_abs())));
+            if let Some(pattern) = starred.and_then(|name| Pattern::parse(name).ok()) {
+                sizes.by_pattern.push((pattern, size.unsigned_abs()));
+            }
             sizes.by_name.insert(name.to_vec(), size.unsigned_abs());
         }
     }

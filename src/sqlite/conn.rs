@@ -244,13 +244,16 @@ impl Inner {
     /// the lock.
     pub(super) fn forget_schema(&self) -> Result<(), Error> {
         if version_number() < RESET_VERSION_NUMBER {
-            return self.fail_to_attach().inspect(|()| self.load_guard.forget());
+            self.fail_to_attach()?;
+            self.load_guard.forget();
+            return Ok(());
         }
         // RESET also turns `writable_schema` off, so save and restore that setting.
         let is_writable = self.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, -1)?;
         self.check(self.execute_own(c"PRAGMA writable_schema=RESET"))?;
         self.load_guard.forget();
-        self.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, is_writable).map(drop)
+        self.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, is_writable)?;
+        Ok(())
     }
 
     /// Tries to attach a file that cannot be opened, because SQLite discards all cached schemas after a

@@ -339,7 +339,10 @@ impl DatabaseConnection {
         let wait = WaitPragma::first_in(sql).transpose()?;
         let (statement, tail_offset) =
             self.compile_or_confirm(if wait.is_some() { STAND_IN } else { sql }).await?;
-        let (wait, tail_offset) = wait.map_or((None, tail_offset), |(wait, tail)| (Some(wait), tail));
+        let (wait, tail_offset) = match wait {
+            Some((wait, tail)) => (Some(wait), tail),
+            None => (None, tail_offset),
+        };
         drop(place);
         let statement = statement.ok_or(failure::EMPTY_STATEMENT)?;
         if !allow_tail && sqlite::has_statement(&sql[tail_offset..]) {
@@ -368,7 +371,8 @@ impl DatabaseConnection {
 
     /// Executes FINALIZE: frees the prepared statement with this id.
     pub fn finalize(&mut self, id: u32) -> Result<(), Failure> {
-        self.take_statement(id).map(drop)
+        self.take_statement(id)?;
+        Ok(())
     }
 
     /// Executes EXEC: runs a prepared statement that returns no rows, and waits for the commit of its writes.
@@ -527,8 +531,11 @@ impl DatabaseConnection {
         let ending = if has_failed { Ending::Failed } else { ending };
         query.statement.clear_bindings();
         self.progress.count_rows(query.rows);
-        let undo_point = query.undo_point.take();
-        (ending, undo_point.map_or(Ok(()), |undo_point| self.end_undo_point(undo_point, ending)))
+        let ended = match query.undo_point.take() {
+            Some(undo_point) => self.end_undo_point(undo_point, ending),
+            None => Ok(()),
+        };
+        (ending, ended)
     }
 
     /// Ends the savepoint of a statement that was reset.

@@ -304,7 +304,9 @@ impl Progress {
         self.set_text(&mut current, text);
         drop(current);
         let now = self.ns_at(now);
-        self.spent_ns.iter().for_each(|spent| spent.store(0, Relaxed));
+        for spent in &self.spent_ns {
+            spent.store(0, Relaxed);
+        }
         self.begun_ns.store(now, Relaxed);
         self.entered_ns.store(now, Relaxed);
         self.stage.store(Stage::Execution as usize, Relaxed);

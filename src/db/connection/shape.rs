@@ -105,7 +105,10 @@ fn before_comma(shape: &[u8]) -> Option<&[u8]> {
 fn push_value(shape: &mut Vec<u8>) {
     match before_comma(shape) {
         Some(list) if list.ends_with(LIST) => shape.truncate(list.len()),
-        Some([before @ .., b'?']) => drop(shape.splice(before.len().., LIST.iter().copied())),
+        Some([before @ .., b'?']) => {
+            shape.truncate(before.len());
+            shape.extend_from_slice(LIST);
+        }
         _ => shape.push(b'?'),
     }
 }

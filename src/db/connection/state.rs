@@ -24,7 +24,9 @@ impl DatabaseConnection {
 
     /// Frees the pages in SQLite's caches that can be read again when they are needed.
     pub fn shrink_caches(&self) {
-        self.sqlite.iter().for_each(|sqlite| sqlite.shrink_caches());
+        if let Some(sqlite) = &self.sqlite {
+            sqlite.shrink_caches();
+        }
     }
 
     /// Estimates the memory of the SQLite connection in bytes. See

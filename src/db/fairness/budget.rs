@@ -245,7 +245,9 @@ impl Budget {
         match *call {
             Call::New => *call = Call::Seen,
             Call::Seen if self.must_end() => {
-                self.interrupter.get().into_iter().for_each(Interrupter::interrupt)
+                if let Some(interrupter) = self.interrupter.get() {
+                    interrupter.interrupt();
+                }
             }
             Call::Seen | Call::None => {}
         }

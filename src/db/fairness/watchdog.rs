@@ -37,7 +37,9 @@ impl Watchdog {
         loop {
             tokio::time::sleep(LOOK_INTERVAL).await;
             let all = self.0.lock().clone();
-            all.iter().filter_map(Weak::upgrade).for_each(|budget| budget.interrupt_if_stuck());
+            for budget in all.iter().filter_map(Weak::upgrade) {
+                budget.interrupt_if_stuck();
+            }
         }
     }
 }

@@ -50,7 +50,9 @@ impl FailoverGrace {
 
     /// Ends the grace period for the rest of this leadership.
     pub(super) fn end(&self) {
-        self.0.lock().iter_mut().for_each(|first| first.grace_end = Instant::now());
+        if let Some(first) = &mut *self.0.lock() {
+            first.grace_end = Instant::now();
+        }
     }
 }
 

@@ -120,7 +120,12 @@ impl PageConnection {
             None => self.confirm().await?,
         }
         self.progress.enter(stage);
-        self.check_period().inspect_err(|_| read.take().into_iter().for_each(ReadLease::give_back))?;
+        if let Err(refused) = self.check_period() {
+            if let Some(read) = read {
+                read.give_back();
+            }
+            return Err(refused.into());
+        }
         let lease = read.map(|read| PageLease { read, idle_lock: None, firm_until: None });
         let lease_us = lease.as_ref().map_or(0, PageLease::duration_us);
         Ok((Current { lease_us, ..self.current(held) }, lease))
@@ -187,7 +192,9 @@ impl PageConnection {
     }
 
     pub(super) fn return_continued_lease(&mut self) {
-        self.continued.take().into_iter().for_each(ReadLease::give_back);
+        if let Some(lease) = self.continued.take() {
+            lease.give_back();
+        }
     }
 
     fn with_idle_lock(&self, read: ReadLease, wants: Wants) -> PageLease {

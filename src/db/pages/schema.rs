@@ -115,7 +115,8 @@ pub fn is_schema_loadable(mut read: impl FnMut(u32) -> Option<[u8; PAGE_SIZE]>) 
 /// Walks the table `sqlite_schema`, and calls `read` with the number of each of its pages.
 pub(super) fn read_schema(mut read: impl FnMut(u32) -> Option<[u8; PAGE_SIZE]>) {
     if let Some(first) = read(1) {
-        SchemaTable::new(&first, read).for_each(drop);
+        // Only the calls of `read` matter.
+        for _sql in SchemaTable::new(&first, read) {}
     }
 }
 

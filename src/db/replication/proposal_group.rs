@@ -77,7 +77,9 @@ impl ProposalGroup {
     /// Records that a client thread has run out of work and is about to park. Ends a group that was waiting
     /// only because all threads were busy.
     pub fn thread_sleeps(&self) {
-        self.idle_threads.iter().for_each(|idle| _ = idle.fetch_add(1, Ordering::Relaxed));
+        if let Some(idle) = &self.idle_threads {
+            idle.fetch_add(1, Ordering::Relaxed);
+        }
         if self.ends_when_idle.swap(false, Ordering::AcqRel) {
             *self.size.lock() = GroupSize::default();
             self.release();
@@ -86,7 +88,9 @@ impl ProposalGroup {
 
     /// Records that a parked client thread continues.
     pub fn thread_wakes(&self) {
-        self.idle_threads.iter().for_each(|idle| _ = idle.fetch_sub(1, Ordering::Relaxed));
+        if let Some(idle) = &self.idle_threads {
+            idle.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 
     /// Whether no client thread is idle.

@@ -98,12 +98,16 @@ fn depth(nodes: &mut [Node], start: usize) -> usize {
                     None => node.lowest = node.lowest.min(lowest),
                 }
             }
-            None if nodes[current].lowest < position => drop(path.pop()),
+            None if nodes[current].lowest < position => {
+                path.pop();
+            }
             None => {
                 let circle = open.split_off(position);
                 let below = circle.iter().map(|member| nodes[*member].below).max().unwrap_or(0);
                 let depth = circle.iter().fold(below, |sum, member| sum.saturating_add(nodes[*member].stack));
-                circle.iter().for_each(|member| nodes[*member].depth = Some(depth));
+                for member in circle {
+                    nodes[member].depth = Some(depth);
+                }
             }
         }
     }

@@ -181,7 +181,9 @@ impl Definitions {
                     }
                     levels.push(Level { part, first: None });
                 }
-                Token::Close if is_inner => drop(levels.pop()),
+                Token::Close if is_inner => {
+                    levels.pop();
+                }
                 Token::Comma => level.first = None,
                 _ if text.eq_ignore_ascii_case(b"WITH") => level.first = None,
                 _ if text.eq_ignore_ascii_case(b"RECURSIVE") => level.first = None,

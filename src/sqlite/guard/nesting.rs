@@ -198,8 +198,9 @@ impl<'a> Nesting<'a> {
         self.level.is_after_as =
             token == Token::As || is_after_as && matches!(token, Token::Not | Token::Materialized);
         // A name after AS is an alias or a type, and so refers to no definition.
-        if !is_after_as && token != Token::As {
-            name.into_iter().for_each(|name| self.note_name(name));
+        let may_refer = !is_after_as && token != Token::As;
+        if let Some(name) = name.filter(|_| may_refer) {
+            self.note_name(name);
         }
         let is_case = self.level.kind == Kind::Case;
         // END closes a CASE only after an operand. Where an operand is expected, END is the name of a column.
@@ -210,7 +211,9 @@ impl<'a> Nesting<'a> {
             Token::Open if self.expects_columns => self.open(Kind::Columns),
             Token::Open => self.open(Kind::Plain),
             Token::Case => self.open(Kind::Case),
-            Token::End if is_case && follows_operand => drop(self.close()),
+            Token::End if is_case && follows_operand => {
+                self.close();
+            }
             Token::Close => {
                 self.close_cases();
                 self.close();
