@@ -68,7 +68,7 @@
 //!    leader.
 //! 5. **Lost lock** (`failover`, and the client's `writer.rs`). A transaction that has lost the lock can
 //!    still commit if nobody else writes first. So a client that gets the lock releases it again if such a
-//!    transaction is open nearby. For a transaction of the same process, the client yields for up to 3 s.
+//!    transaction is still open. For a transaction of the same process, the client yields for up to 3 s.
 //!    With the SQLite extension, it also yields for up to 60 s to a transaction on the same machine that lost
 //!    the lock with the previous leader. On the FUSE file system, the transaction instead *renews* its lock
 //!    with another LOCK, which succeeds unless rule 7 has ended the transaction.

@@ -135,9 +135,7 @@ unsafe extern "C" fn call(
         Ok(count) if count > 0 => unsafe { slice::from_raw_parts(values, count) },
         _ => &[],
     };
-    // The paths are the arguments at odd positions.
-    //
-    // SAFETY: the values belong to this call.
+    // SAFETY: the values belong to this call. The paths are the arguments at odd positions.
     if values.iter().skip(1).step_by(2).any(|path| unsafe { steps(*path) } > JSON_PATH_STEPS_MAX) {
         let text = c"JSON path has too many steps";
         // SAFETY: the context is valid and the text static.
