@@ -40,7 +40,9 @@ pub(super) fn call(
 /// Creates the session for a new client. Any helper thread that the session starts blocks signals.
 fn new_session(database: Database) -> std::io::Result<CSession> {
     process::prepare();
-    CSession::new(database, || _ = process::block_signals())
+    CSession::new(database, || {
+        process::block_signals();
+    })
 }
 
 /// The common part of the open functions: builds the Rust client with `client`, creates a session for

@@ -88,7 +88,11 @@ pub unsafe extern "C" fn dqlite_set_log_func(level: c_int, f: LogFunction, arg: 
         let mut thread = THREAD.lock();
         if let Some((previous, process)) = thread.take() {
             trace::set_receiver(None);
-            if process == std::process::id() { drop(previous.join()) } else { std::mem::forget(previous) }
+            if process == std::process::id() {
+                let _ = previous.join();
+            } else {
+                std::mem::forget(previous);
+            }
         }
         if let (Some(level), Some(_)) = (level, f) {
             *thread = Some((LogCallback { function: f, arg }.start(level)?, std::process::id()));

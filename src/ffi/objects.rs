@@ -221,9 +221,10 @@ fn open(session: &mut Option<CSession>) -> Result<&mut CSession, Problem> {
 
 /// Returns the error message for a handle that is not an open client.
 pub(super) fn why_no_client<T>(handle: *const T) -> &'static CStr {
-    match (1..=LAST_INHERITED.load(Ordering::Relaxed)).contains(&handle.addr()) {
-        true => c"the client was opened by another process, of which this is a fork",
-        false => c"client is NULL, or was closed",
+    if (1..=LAST_INHERITED.load(Ordering::Relaxed)).contains(&handle.addr()) {
+        c"the client was opened by another process, of which this is a fork"
+    } else {
+        c"client is NULL, or was closed"
     }
 }
 

@@ -211,10 +211,12 @@ impl Contact {
         let wanted = self.voters.filter(|wanted| voters < *wanted as usize);
         if wanted.is_some() && servers.len() >= SERVERS_TO_REPLICATE && servers.iter().any(is_spare) {
             client.assign(self.own.id, Role::Voter).await?;
-            match servers.iter().find(|other| other.id != self.own.id && other.role != Role::Voter) {
+            if voters == 1 {
                 // Promote a third server too. With two voters, the loss of either would stop the cluster.
-                Some(other) if voters == 1 => client.assign(other.id, Role::Voter).await?,
-                _ => {}
+                let third = servers.iter().find(|other| other.id != self.own.id && other.role != Role::Voter);
+                if let Some(third) = third {
+                    client.assign(third.id, Role::Voter).await?;
+                }
             }
             servers = client.servers().await?;
         }

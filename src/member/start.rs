@@ -319,7 +319,10 @@ impl Setup {
         if others.is_empty() || !observer.has_started_alone() {
             return Ok(());
         }
-        founding::find_other_cluster(node, &others)?.map_or(Ok(()), |other| Err(Error::OtherCluster(other)))
+        match founding::find_other_cluster(node, &others)? {
+            Some(other) => Err(Error::OtherCluster(other)),
+            None => Ok(()),
+        }
     }
 }
 

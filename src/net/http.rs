@@ -97,7 +97,8 @@ fn answer(request: &[u8], respond: &Respond) -> Vec<u8> {
     let method = words.next();
     let target = words.next();
     let version = words.next();
-    let (Some(target), true) = (target, version.is_some_and(|version| version.starts_with("HTTP/1."))) else {
+    let is_http_1 = version.is_some_and(|version| version.starts_with("HTTP/1."));
+    let Some(target) = target.filter(|_| is_http_1) else {
         return encode(&Answer::line(400, "this is no request of HTTP/1.1"), true);
     };
     let path = target.split('?').next().unwrap_or_default();

@@ -275,7 +275,9 @@ impl Peers {
     /// Sets the address changes that the configuration does not reflect yet. Messages to such a server at the
     /// first address of its pair are sent to the second address instead. Returns whether the map has changed.
     pub fn set_moved(&mut self, moved: BTreeMap<ServerId, (String, String)>) -> bool {
-        std::mem::replace(&mut self.moved, moved) != self.moved
+        let has_changed = self.moved != moved;
+        self.moved = moved;
+        has_changed
     }
 
     /// Keeps a connection to `server` open even when there is nothing to send. Replaces the server from the
@@ -319,7 +321,9 @@ impl Peers {
             // single peer can connect under many different ids.
             let rank = |(id, peer): &(&ServerId, &Outgoing)| (self.members.contains(id), peer.last_send);
             let oldest = self.outgoing.iter().min_by_key(rank).map(|(id, _)| *id);
-            oldest.map(|id| self.outgoing.remove(&id));
+            if let Some(id) = oldest {
+                self.outgoing.remove(&id);
+            }
         }
         self.sends += 1;
         let peer = self.outgoing.entry(to).or_insert_with(|| {

@@ -217,7 +217,8 @@ async fn receive_snapshot(
             let silence = Duration::from_millis(SNAPSHOT_SILENCE_MS);
             match timeout(silence, read(stream, &mut (&mut piece).limit(room))).await {
                 Ok(Ok(0)) => return Err(Ended::ClosedInMessage),
-                Ok(read) => drop(read?),
+                Ok(Ok(_)) => {}
+                Ok(Err(error)) => return Err(error.into()),
                 Err(_) => return Err(not_stored(io::Error::other("the other server has stopped sending"))),
             }
         }

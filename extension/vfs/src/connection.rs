@@ -145,7 +145,10 @@ impl Connection {
             return Err(error);
         }
         if let Some(path) = &self.link_path {
-            check_not_moved_back(path).inspect_err(|_| self.main.source().unlock())?;
+            if let Err(error) = check_not_moved_back(path) {
+                self.main.source().unlock();
+                return Err(error);
+            }
         }
         // A checkpoint may have restarted the WAL.
         if self.index.frames() == 0 {
@@ -252,7 +255,10 @@ impl Connection {
         if self.phase == Phase::Idle {
             return self.read_placeholder(offset, buffer);
         }
-        memory::check(0).inspect_err(|error| self.main.fail(error))?;
+        if let Err(error) = memory::check(0) {
+            self.main.fail(&error);
+            return Err(error);
+        }
         self.main.read(offset, buffer)
     }
 

@@ -601,7 +601,8 @@ unsafe extern "C" fn control(file: *mut File, operation: c_int, argument: *mut c
     // SAFETY: no other method is running, and the reference is not used once the pragma can call a method.
     let database = unsafe { &mut *place };
     if std::mem::take(&mut database.must_read_first_page) {
-        if let (Some(owner), Some(name), routines) = (database.owner(), database.name(), database.routines) {
+        let routines = database.routines;
+        if let (Some(owner), Some(name)) = (database.owner(), database.name()) {
             // Reading the schema version makes SQLite read page 1.
             // SAFETY: the owner is open, because it is calling this method.
             unsafe { routines.pragma(owner, Some(&name), "schema_version") };

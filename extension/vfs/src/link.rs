@@ -156,12 +156,14 @@ impl Record {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 OpenOptions::new().write(true).open(link)?
             }
-            created => created.inspect(|file| {
+            created => {
+                let file = created?;
                 // Copy the record's owner and permissions. Only root can change the owner, but only a file
                 // created by root would take the right to write away from the original owner.
-                let _ = fchown(file, Some(record.uid()), Some(record.gid()));
+                let _ = fchown(&file, Some(record.uid()), Some(record.gid()));
                 let _ = file.set_permissions(record.permissions());
-            })?,
+                file
+            }
         };
         // Another process may have restored the link already. If two processes write at once, they write the
         // same bytes.

@@ -120,7 +120,9 @@ fn differences(id: u64, old: &Status, new: &Status) -> Vec<Event> {
         events.push(if new.is_space_low { Event::DiskSpaceLow } else { Event::DiskSpaceBack });
     }
     if old.fault.is_none() {
-        events.extend(new.fault.clone().map(Event::Fault));
+        if let Some(fault) = &new.fault {
+            events.push(Event::Fault(fault.clone()));
+        }
     }
     events
 }

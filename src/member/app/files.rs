@@ -121,9 +121,10 @@ impl Files {
     /// Writes all files for a new identity. `join` lists the servers through which this server joins, and is
     /// empty if this server has bootstrapped its cluster.
     pub fn write_identity(&self, identity: &Identity, join: &[String]) -> Result<(), FileError> {
-        match identity.must_join {
-            true => files::replace(&self.path(JOIN), "", 0o600)?,
-            false => self.note_joined()?,
+        if identity.must_join {
+            files::replace(&self.path(JOIN), "", 0o600)?;
+        } else {
+            self.note_joined()?;
         }
         self.write_info(&identity.own)?;
         let own = [identity.own.address.clone()];

@@ -233,7 +233,11 @@ impl Node {
     /// error.
     pub async fn stop(&self) -> Result<(), NodeError> {
         let running = self.running.clone();
-        on_thread("dqlite/stop", move || running.map_or(Ok(()), |running| running.stop())).await?
+        let stop = move || match running {
+            Some(running) => running.stop(),
+            None => Ok(()),
+        };
+        on_thread("dqlite/stop", stop).await?
     }
 
     /// Like [`Node::stop`], but blocks the calling thread.
@@ -245,10 +249,8 @@ impl Node {
 impl Running {
     fn servers(&self) -> Vec<Server> {
         let servers = self.observer.clone().status().servers;
-        match servers.iter().any(|own| own.id.0 == self.id && own.role != raft::Role::Spare) {
-            true => servers.into_iter().map(Server::from).collect(),
-            false => self.servers.servers(),
-        }
+        let receives_log = servers.iter().any(|own| own.id.0 == self.id && own.role != raft::Role::Spare);
+        if receives_log { servers.into_iter().map(Server::from).collect() } else { self.servers.servers() }
     }
 
     fn stop(&self) -> Result<(), NodeError> {
@@ -314,7 +316,9 @@ async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, NodeError> {
     let (done, result) = oneshot::channel();
-    let thread = std::thread::Builder::new().name(name.into()).spawn(move || drop(done.send(work())));
+    let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
+        let _ = done.send(work());
+    });
     thread.map_err(|error| NodeError::Node(format!("cannot start a thread: {error}")))?;
     result.await.map_err(|_| NodeError::Node("internal error: the thread has panicked".into()))
 }

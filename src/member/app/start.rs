@@ -135,10 +135,11 @@ impl NodeBuilder {
         // Refuse `join` only if this server bootstrapped a cluster that has never had another server. A
         // server that is alone because the others were removed, or after a forced recovery, may keep its old
         // `join` setting.
-        let is_founder = !is_new && started.observer.has_started_alone();
-        match others.first() {
-            Some(other) if is_founder && !self.join.is_empty() => return Err(has_own_cluster(other, "join")),
-            _ => {}
+        let has_bootstrapped_alone = !is_new && started.observer.has_started_alone();
+        if has_bootstrapped_alone && !self.join.is_empty() {
+            if let Some(other) = others.first() {
+                return Err(has_own_cluster(other, "join"));
+            }
         }
         let servers = ServerList::new(files, known.clone());
         let client = self.client(&started, &others, &servers);

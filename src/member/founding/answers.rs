@@ -87,12 +87,13 @@ pub async fn serve(listener: Listener, tls: Option<Arc<Tls>>, own: watch::Receiv
 /// Serves the requests of one connection. Returns `None` when the connection ends or must be closed.
 async fn converse(stream: Stream, own: watch::Receiver<Waiting>) -> Option<Infallible> {
     let mut received = ReadBuffer::new();
-    loop {
+    let version = loop {
         match received.next_version() {
-            Some(version) => break Protocol::decode(version).map(drop)?,
+            Some(version) => break version,
             None => fill(&stream, &mut received).await?,
         }
-    }
+    };
+    Protocol::decode(version)?;
     loop {
         if received.peek_header().is_some_and(|header| header.body_size() > REQUEST_SIZE_MAX) {
             return None;

@@ -251,8 +251,11 @@ impl Founding<'_> {
                 own.send_modify(|own| own.plan.clone_from(plan));
             }
             let waiting = own.borrow().clone();
-            alias_since =
-                is_alias(&listed, &waiting, &answers).then(|| alias_since.unwrap_or_else(Instant::now));
+            if !is_alias(&listed, &waiting, &answers) {
+                alias_since = None;
+            } else if alias_since.is_none() {
+                alias_since = Some(Instant::now());
+            }
             let may_grow = |since: Instant| {
                 self.voters.is_some() || since.elapsed() < ALIAS_WAIT && begin.elapsed() < self.timeout / 2
             };
