@@ -62,7 +62,9 @@ pub fn watch(
     let mut look = move || {
         let warning = tls.warning(SystemTime::now());
         if warning != told {
-            warning.iter().for_each(|text| records.journal.alert(text.clone()));
+            if let Some(text) = &warning {
+                records.journal.alert(text.clone());
+            }
         }
         told = warning;
     };

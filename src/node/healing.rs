@@ -181,7 +181,9 @@ impl Healing<'_> {
     fn other_servers(&self) -> Option<Vec<String>> {
         let node = self.0.node;
         let mut configurations = node.directory.readable_configurations();
-        configurations.iter_mut().for_each(|it| it.servers.sort_by_key(|server| server.role != Role::Voter));
+        for configuration in &mut configurations {
+            configuration.servers.sort_by_key(|server| server.role != Role::Voter);
+        }
         let listed = configurations.iter().rev().flat_map(|configuration| &configuration.servers);
         let listed = listed.filter(|server| server.id != node.id).map(|server| server.address.clone());
         let known = listed.chain(node.hints.all_addresses());
@@ -209,7 +211,9 @@ impl Healing<'_> {
         let mut progress_at = begin;
         let mut dialer = Dialer::default();
         dialer.known.insert(node.address.clone());
-        addresses.into_iter().for_each(|address| dialer.add(address));
+        for address in addresses {
+            dialer.add(address);
+        }
         let mut questions = JoinSet::new();
         let mut visitors = JoinSet::new();
         let mut handshakes = Handshakes::default();
@@ -238,13 +242,19 @@ impl Healing<'_> {
                         continue;
                     };
                     first_answer_at.get_or_insert_with(Instant::now);
-                    answer.servers.voters().for_each(|voter| dialer.prefer(&voter.address));
-                    answer.leader.iter().for_each(|leader| dialer.prefer(&leader.address));
+                    for voter in answer.servers.voters() {
+                        dialer.prefer(&voter.address);
+                    }
+                    if let Some(leader) = &answer.leader {
+                        dialer.prefer(&leader.address);
+                    }
                     answers.by_address.insert(address.clone(), answer);
                     questions.spawn(ask(address, Some(probe), ASK_INTERVAL));
                 }
                 stream = listener.accept(), if visitors.len() < SERVERS_MAX => match &settings.tls {
-                    None => drop(visitors.spawn(timeout(SILENT_WAIT, address_of_server(stream)))),
+                    None => {
+                        visitors.spawn(timeout(SILENT_WAIT, address_of_server(stream)));
+                    }
                     Some(tls) => {
                         let handshake = handshakes.add(stream, tls.clone());
                         let encrypted = async { address_of_server(handshake.complete().await?.0).await };
@@ -252,7 +262,9 @@ impl Healing<'_> {
                     }
                 },
                 Some(visitor) = visitors.join_next() => {
-                    visitor.ok().and_then(Result::ok).flatten().inspect(|address| dialer.prefer(address));
+                    if let Ok(Ok(Some(address))) = visitor {
+                        dialer.prefer(&address);
+                    }
                 }
             }
         }

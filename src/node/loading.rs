@@ -123,11 +123,15 @@ impl Loading<'_> {
             begin.elapsed().as_millis(),
             content(&loaded)
         ));
-        loaded.notes.iter().for_each(|note| records.journal.warn(format!("data directory repaired: {note}")));
+        for note in &loaded.notes {
+            records.journal.warn(format!("data directory repaired: {note}"));
+        }
         // If entries were lost but the server did not get amnesia, the server knows no other voter that could
         // send these entries again.
         let fate = if loaded.is_lossy && !loaded.has_amnesia { Fate::Missing } else { Fate::Replaced };
-        loaded.damage.iter().for_each(|damage| records.damage.note(damage.clone(), fate));
+        for damage in &loaded.damage {
+            records.damage.note(damage.clone(), fate);
+        }
         Ok(loaded)
     }
 }

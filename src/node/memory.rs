@@ -164,7 +164,8 @@ pub async fn watch_databases(vfs: Arc<Vfs>) {
         let databases = vfs.databases();
         let pages: u64 = databases.iter().map(|database| u64::from(database.committed_pages().0)).sum();
         if let Some(warning) = warning_of_size(pages * PAGE_SIZE as u64, memory) {
-            return tracing::warn!("{warning}");
+            tracing::warn!("{warning}");
+            return;
         }
         drop(databases);
         tokio::time::sleep(Duration::from_millis(DATABASES_CHECK_MS)).await;

@@ -54,8 +54,11 @@ pub async fn relieve(budget: Arc<MemoryBudget>, records: Arc<Records>) {
             budget.pressure().await;
         }
         if budget.used(Pool::Heap) > pressure_limit(budget.limit_of(Pool::Heap)) {
-            let large = budget.holders(Pool::Heap).into_iter().filter(|(_, size)| *size >= SHRUNK_BYTES_MIN);
-            large.for_each(|(account, _)| account.give_order(Order::ShrinkCaches));
+            for (account, size) in budget.holders(Pool::Heap) {
+                if size >= SHRUNK_BYTES_MIN {
+                    account.give_order(Order::ShrinkCaches);
+                }
+            }
         }
         tokio::time::sleep(LOOK_PERIOD).await;
         for (excess, pool) in excesses.iter_mut().zip(Pool::ALL) {
@@ -81,7 +84,9 @@ impl Excess {
             }
             self.holders.push((account, looks));
         }
-        earlier.iter().for_each(|(account, _)| account.cancel_eviction());
+        for (account, _) in &earlier {
+            account.cancel_eviction();
+        }
         self.looks = if self.holders.is_empty() { 0 } else { self.looks.saturating_add(1) };
         // Once a holder has gone, the refused client may have retried successfully. Its memory must not be
         // counted both as used and as unmet.
@@ -97,7 +102,9 @@ fn dismiss(account: &Arc<Account>, records: &Records) {
     for (_, activity) in records.sessions.all() {
         if activity.account.get().is_some_and(|found| Arc::ptr_eq(found, account)) {
             records.note_eviction(&activity);
-            activity.socket.get().and_then(Weak::upgrade).into_iter().for_each(|socket| socket.dismiss());
+            if let Some(socket) = activity.socket.get().and_then(Weak::upgrade) {
+                socket.dismiss();
+            }
         }
     }
 }

@@ -708,7 +708,11 @@ impl RawNode {
     pub fn set_id_record(&self, record: Option<&IdRecord>) -> Result<(), Error> {
         let directory = self.directory.lock()?;
         let file = directory.id_file();
-        record.map_or_else(|| file.remove(), |record| file.write(record)).map_err(Error::failed)
+        let result = match record {
+            Some(record) => file.write(record),
+            None => file.remove(),
+        };
+        result.map_err(Error::failed)
     }
 
     /// Returns the index and term of the last log entry on disk. Fails if the node has been started.
@@ -774,8 +778,11 @@ impl RawNode {
     /// for warnings, because the log already contains them.
     pub fn tell_urgent_warnings(&self) {
         if !tracing::enabled!(tracing::Level::WARN) {
-            let urgent = self.warnings().into_iter().filter(|warning| warning.is_urgent);
-            urgent.for_each(|warning| crate::trace::tell(&warning.text));
+            for warning in self.warnings() {
+                if warning.is_urgent {
+                    crate::trace::tell(&warning.text);
+                }
+            }
         }
     }
 

@@ -148,7 +148,9 @@ impl Running {
         let observer = Observer::new(&shared);
         let stored = stored.unwrap_or_else(|| shared.membership.configuration());
         let warnings: Vec<Warning> = shared.membership.warning(&stored).into_iter().chain(warning).collect();
-        warnings.iter().for_each(|warning| tracing::warn!("{}", warning.text));
+        for warning in &warnings {
+            tracing::warn!("{}", warning.text);
+        }
         clients.spawn(Asker { shared: shared.for_task() }.run());
         clients.spawn(
             IdTask { shared: shared.for_task(), file: id_file, scrub_period: settings.scrub_period }.run(),
@@ -233,7 +235,11 @@ fn check_threads(settings: &Settings) -> Result<(), Error> {
 fn membership(node: &RawNode, id_file: Option<&store::IdFile>) -> Result<Arc<Membership>, Error> {
     let own = Peer { id: node.id, address: node.address.clone() };
     let membership = Membership::new(own).with_hints(node.hints());
-    membership.set_record(id_file.map_or(Ok(None), store::IdFile::read).map_err(Error::failed)?);
+    let record = match id_file {
+        Some(file) => file.read().map_err(Error::failed)?,
+        None => None,
+    };
+    membership.set_record(record);
     Ok(Arc::new(membership))
 }
 
@@ -353,7 +359,9 @@ fn start_store(
     let runtime = clients.handle();
     let (peer_reports, peers) = mpsc::unbounded_channel();
     // Sending fails only after the Raft thread has exited, when the events would have no effect anyway.
-    let report_peer = Arc::new(move |event| peer_reports.send(event).unwrap_or(()));
+    let report_peer = Arc::new(move |event| {
+        let _ = peer_reports.send(event);
+    });
     let founder = FounderCheck::new(
         own.clone(),
         directory.path(),
@@ -438,7 +446,7 @@ fn store_reports(held: Arc<HeldMessages<Held>>) -> (store::OnEvent, mpsc::Unboun
     // outlives the store's threads.
     let report = Box::new(move |event: store::Event| {
         if held.report(&event, Held::send) {
-            drop(events.send(event));
+            let _ = events.send(event);
         }
     });
     (report, store_events)
@@ -529,7 +537,9 @@ fn client_runtime(threads: u32, group: &Arc<db::ProposalGroup>) -> std::io::Resu
 /// new thread, tokio panics unless the runtime already has a blocking thread.
 fn occupy_thread(clients: &Runtime) -> oneshot::Sender<()> {
     let (release, released) = oneshot::channel();
-    clients.spawn_blocking(move || drop(released.blocking_recv()));
+    clients.spawn_blocking(move || {
+        let _ = released.blocking_recv();
+    });
     release
 }
 

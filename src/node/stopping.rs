@@ -124,7 +124,10 @@ impl Shutdown {
                 return Err(format!("the node takes no part any more, but is not gone: {pending}"));
             }
         }
-        fence.reason().map_or(Ok(()), |reason| Err(format!("the node had stopped by itself: {reason}")))
+        match fence.reason() {
+            Some(reason) => Err(format!("the node had stopped by itself: {reason}")),
+            None => Ok(()),
+        }
     }
 
     /// Stops the parts one after the other. Waits at most `sessions_timeout` for the sessions, and then

@@ -166,7 +166,11 @@ pub fn run_with_timeout(
     let outcome = match spawned {
         Ok(thread) if end.wait(timeout) => thread.join(),
         Ok(_) => return ThreadOutcome::Running,
-        Err(_) => catch_unwind(AssertUnwindSafe(|| take(&body).map_or((), |run| run()))),
+        Err(_) => catch_unwind(AssertUnwindSafe(|| {
+            if let Some(run) = take(&body) {
+                run();
+            }
+        })),
     };
     if outcome.is_ok() { ThreadOutcome::Finished } else { ThreadOutcome::Panicked }
 }

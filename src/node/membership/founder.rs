@@ -157,7 +157,10 @@ impl FounderCheck {
     /// Fails with the text of the marker file if that file exists, that is, if another cluster has claimed
     /// this server. A forced recovery removes the file.
     pub fn check_mark(&self) -> Result<(), String> {
-        fs::read_to_string(self.directory.join(CLAIM_MARK)).map_or(Ok(()), |text| Err(text.trim_end().into()))
+        match fs::read_to_string(self.directory.join(CLAIM_MARK)) {
+            Ok(text) => Err(text.trim_end().into()),
+            Err(_) => Ok(()),
+        }
     }
 
     /// Starts the grace period. `has_written` says whether the log has any entry after the bootstrap

@@ -128,15 +128,23 @@ impl StateMachine for Applier {
 
     fn answer(&mut self, reply_to: ReplyTo, result: Result<(), Refusal>) {
         match reply_to {
-            ReplyTo::Read(done) => drop(done.send(result.map_err(refused))),
-            ReplyTo::ReadLease(done) => drop(done.send(result.map(|()| Duration::ZERO).map_err(refused))),
-            ReplyTo::Order(done) => drop(done.send(result)),
+            ReplyTo::Read(done) => {
+                let _ = done.send(result.map_err(refused));
+            }
+            ReplyTo::ReadLease(done) => {
+                let _ = done.send(result.map(|()| Duration::ZERO).map_err(refused));
+            }
+            ReplyTo::Order(done) => {
+                let _ = done.send(result);
+            }
         }
     }
 
     fn grant(&mut self, reply_to: ReplyTo, duration_ms: u64) {
         match reply_to {
-            ReplyTo::ReadLease(done) => drop(done.send(Ok(Duration::from_millis(duration_ms)))),
+            ReplyTo::ReadLease(done) => {
+                let _ = done.send(Ok(Duration::from_millis(duration_ms)));
+            }
             other => self.answer(other, Ok(())),
         }
     }
@@ -198,7 +206,9 @@ impl StateMachine for Applier {
         } else {
             Refused::LeadershipLost
         };
-        unfinished.for_each(|own| self.refuse(own, lost));
+        for proposal in unfinished {
+            self.refuse(proposal, lost);
+        }
         for database in self.registry.all() {
             database.void_speculation();
         }

@@ -80,7 +80,7 @@ impl ConnectionSpools {
             let (reply, base) = oneshot::channel();
             let offer = Offer { from: self.from, term, last_index, reply };
             // If the node is stopping, the offer is dropped, which has the same effect as a refusal.
-            drop(self.received_by.send(Received::Offer(offer)).await);
+            let _ = self.received_by.send(Received::Offer(offer)).await;
             let base = base.await.map_err(|_| io::Error::other("its sender is not the leader"))?;
             if std::mem::replace(&mut last_applied, base.applying) != base.applying {
                 applied_at = Instant::now();

@@ -189,7 +189,7 @@ impl Driver {
             let events = self.ports.reads.clone();
             runtime.spawn(async move {
                 tokio::time::sleep(Duration::from_millis(START_CAMPAIGN_DELAY_MS)).await;
-                drop(events.send(Event::Founded));
+                let _ = events.send(Event::Founded);
             });
         }
         if is_founded { self.handle(Event::Founded) } else { Ok(()) }
@@ -390,7 +390,9 @@ impl Driver {
             false if !self.replica.core().is_outsider(inbound.peer.id) => Some(inbound),
             is_alone => self.sources.founder.ask(inbound, !is_alone),
         };
-        free.into_iter().for_each(|inbound| self.add_inbound(inbound));
+        if let Some(inbound) = free {
+            self.add_inbound(inbound);
+        }
     }
 
     /// Starts to read a connection from another server, unless that server has a different cluster id. The
@@ -421,7 +423,9 @@ impl Driver {
     /// another server id, it halts.
     fn on_finding(&mut self, Finding { claim, held }: Finding) -> Result<(), Fault> {
         let Some(claim) = claim.filter(|claim| self.sources.founder.is_meant(claim)) else {
-            held.into_iter().for_each(|inbound| self.add_inbound(inbound));
+            if let Some(inbound) = held {
+                self.add_inbound(inbound);
+            }
             return Ok(());
         };
         let core = self.replica.core();
@@ -469,7 +473,7 @@ impl Driver {
         let applied = self.replica.applied();
         let applying = (applied < self.replica.core().status().commit_index).then_some(applied);
         // Sending fails if the connection has closed.
-        drop(offer.reply.send(Base { registry: self.registry.clone(), applying }));
+        let _ = offer.reply.send(Base { registry: self.registry.clone(), applying });
         Ok(())
     }
 

@@ -147,7 +147,9 @@ impl LargeMessages {
         let is_from_leader = |one: &LargeMessage| Some(one.from) == leader;
         let mut snapshots = self.0.lock();
         if is_from_leader(&new) {
-            snapshots.drain(..).for_each(|other| other.ending.notify_one());
+            for other in snapshots.drain(..) {
+                other.ending.notify_one();
+            }
         } else if snapshots.iter().any(is_from_leader) {
             return Err("the leader sends a snapshot at the same time".into());
         }
@@ -327,7 +329,9 @@ async fn receive_all(inbound: Inbound, connection: Connection) {
             sent.map_err(|_| NotTaken)
         };
         // If the channel is full, this report is dropped. The next part of the message causes another one.
-        let arriving = || drop(received_by.try_send(Received::Part(peer.id)));
+        let arriving = || {
+            let _ = received_by.try_send(Received::Part(peer.id));
+        };
         Ok::<_, std::io::Error>(receive(&stream, received, &spools, check, hold, arriving, deliver).await)
     };
     let ended = tokio::select! {

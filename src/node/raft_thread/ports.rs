@@ -111,7 +111,7 @@ impl NodePorts {
                 tracing::warn!(%to, %first, %error, "old entries of the log cannot be read");
                 Vec::new()
             });
-            drop(reads.send(Event::EntriesRead { to, entries }));
+            let _ = reads.send(Event::EntriesRead { to, entries });
         })
     }
 }
@@ -195,7 +195,7 @@ impl Ports<Applier> for NodePorts {
         let reply = move |opened: Result<StoredSnapshot, store::Error>| {
             let found = opened.map(|stored| (stored.point, SnapshotData::new(stored.content)));
             let found = found.map_err(|error| error.to_string());
-            drop(reads.send(Event::SnapshotOpened(SnapshotOpened { to, address, term, index, found })));
+            let _ = reads.send(Event::SnapshotOpened(SnapshotOpened { to, address, term, index, found }));
         };
         self.store.open_snapshot(index, Box::new(reply));
     }
@@ -217,7 +217,7 @@ impl Ports<Applier> for NodePorts {
         if let Some(assembled) = assembled {
             self.watcher.info(format!("caught up by difference: {}", assembled.figures));
             let snapshot = Ok(assembled.snapshot.clone());
-            drop(self.reads.send(Event::SnapshotRead(SnapshotRead { point, content, snapshot })));
+            let _ = self.reads.send(Event::SnapshotRead(SnapshotRead { point, content, snapshot }));
             return Ok(());
         }
         let reads = self.reads.clone();
@@ -233,7 +233,7 @@ impl Ports<Applier> for NodePorts {
             };
             let snapshot = catch_unwind(AssertUnwindSafe(read));
             let snapshot = snapshot.unwrap_or_else(|_| Err("the thread that read it panicked".into()));
-            drop(reads.send(Event::SnapshotRead(SnapshotRead { point, content, snapshot })));
+            let _ = reads.send(Event::SnapshotRead(SnapshotRead { point, content, snapshot }));
         });
         Ok(())
     }

@@ -382,7 +382,10 @@ impl<M: StateMachine> Replica<M> {
             self.settle(ports, now)?;
             self.proposals.refuse_rest(&mut self.machine);
         }
-        read.map_or(Ok(()), |read| self.handle_event(ports, now, Event::Request(read)))
+        match read {
+            Some(read) => self.handle_event(ports, now, Event::Request(read)),
+            None => Ok(()),
+        }
     }
 
     /// Finds the first pending proposal at or after `first` that must not be committed yet, because a client
@@ -421,7 +424,10 @@ impl<M: StateMachine> Replica<M> {
     }
 
     fn carry_out_all(&mut self, ports: &mut impl Ports<M>, outputs: Outputs) -> Result<(), Fault> {
-        outputs.into_iter().try_for_each(|output| self.carry_out(ports, output))
+        for output in outputs {
+            self.carry_out(ports, output)?;
+        }
+        Ok(())
     }
 
     /// Completes the handling of an event. Restores a snapshot whose installation has finished, applies
@@ -456,7 +462,10 @@ impl<M: StateMachine> Replica<M> {
             self.is_transferring = self.core.is_transferring();
             self.machine.set_transferring(self.is_transferring);
         }
-        self.machine.fault().map_or(Ok(()), |fault| Err(Fault(fault)))
+        match self.machine.fault() {
+            Some(fault) => Err(Fault(fault)),
+            None => Ok(()),
+        }
     }
 
     /// Reports the applied index to the Raft core if the index has changed, and returns whether it has.
@@ -482,8 +491,13 @@ impl<M: StateMachine> Replica<M> {
     /// Handles the disk writes that have become durable without waking the Raft thread.
     fn handle_durable(&mut self, ports: &mut impl Ports<M>, now: Time) -> Result<(), Fault> {
         let DiskReports { durable, undelivered } = self.reports(ports.held().take_reports());
-        undelivered.into_iter().for_each(|message| ports.send_again(message));
-        durable.map_or(Ok(()), |seq| self.persisted(ports, now, seq))
+        for message in undelivered {
+            ports.send_again(message);
+        }
+        match durable {
+            Some(seq) => self.persisted(ports, now, seq),
+            None => Ok(()),
+        }
     }
 
     /// Reports to the Raft core that the disk requests up to `seq` are durable, and carries out the outputs.

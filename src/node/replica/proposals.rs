@@ -125,15 +125,20 @@ impl<P> Proposals<P> {
     /// Calls the hook [`StateMachine::appended`], which only deliberate bugs use, for each gathered proposal.
     #[cfg(feature = "planted-bugs")]
     pub(super) fn appended<M: StateMachine<Proposal = P>>(&mut self, machine: &mut M) {
-        self.gathered.iter_mut().for_each(|proposal| machine.appended(proposal));
+        for proposal in &mut self.gathered {
+            machine.appended(proposal);
+        }
     }
 
     /// Calls the hook [`StateMachine::durable_here`], which only deliberate bugs use, for each pending
     /// proposal up to `up_to`. Correct code must wait for the commit instead.
     #[cfg(feature = "planted-bugs")]
     pub(super) fn durable_here<M: StateMachine<Proposal = P>>(&mut self, up_to: Index, machine: &mut M) {
-        let durable = self.pending.iter_mut().filter(|own| own.index <= up_to);
-        durable.for_each(|own| machine.durable_here(&mut own.proposal));
+        for own in &mut self.pending {
+            if own.index <= up_to {
+                machine.durable_here(&mut own.proposal);
+            }
+        }
     }
 
     /// Hands all pending proposals back to the state machine, because this server has stopped leading.

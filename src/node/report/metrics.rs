@@ -359,11 +359,14 @@ impl Content {
         for (row, labels) in self.rows.iter().zip(&self.labels) {
             match value {
                 Number(column) => {
-                    self.number(row, column).into_iter().for_each(|n| line(out, name, labels, n))
+                    if let Some(number) = self.number(row, column) {
+                        line(out, name, labels, number);
+                    }
                 }
                 Seconds(column) => {
-                    let seconds = self.number(row, column).map(|ms| ms / 1000.0);
-                    seconds.into_iter().for_each(|seconds| line(out, name, labels, seconds));
+                    if let Some(ms) = self.number(row, column) {
+                        line(out, name, labels, ms / 1000.0);
+                    }
                 }
                 IsSet(column) => line(out, name, labels, f64::from(*self.cell(row, column) != Cell::Null)),
                 Names(columns) if columns.iter().all(|column| *self.cell(row, column) != Cell::Null) => {

@@ -191,10 +191,9 @@ impl Activity {
     /// Records the program name and process id that the client has sent.
     pub fn set_program(&self, program: Program) {
         if self.program.lock().replace(program) != Some(program) {
-            self.progress
-                .lock()
-                .iter()
-                .for_each(|progress| progress.set_client(self.client(), &self.write_lock_ns));
+            if let Some(progress) = &*self.progress.lock() {
+                progress.set_client(self.client(), &self.write_lock_ns);
+            }
         }
     }
 

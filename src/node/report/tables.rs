@@ -614,7 +614,11 @@ pub fn answer(table: &Table, out: &mut BytesMut) -> Result<(), Failure> {
         let mut frame = RowsFrame::begin(std::mem::take(out), table.columns());
         while !frame.is_full() {
             let Some(row) = rows.next() else { break };
-            frame.row(|encoder| row.iter().for_each(|cell| encoder.push(value(cell))));
+            frame.row(|encoder| {
+                for cell in &row {
+                    encoder.push(value(cell));
+                }
+            });
         }
         let end = if rows.peek().is_some() { RowsEnd::Part } else { RowsEnd::Done };
         match frame.finish(end) {

@@ -77,7 +77,9 @@ impl Poller {
             }
             match checks.join_next().await {
                 None => break,
-                Some(Ok((id, Ok(metadata)))) => drop(answers.insert(id, metadata)),
+                Some(Ok((id, Ok(metadata)))) => {
+                    answers.insert(id, metadata);
+                }
                 Some(Ok((_, Err(error)))) if error.is_own_shortage() => return Err(Shortage(error)),
                 Some(Ok((id, Err(error)))) => tracing::debug!(%id, %error, "server does not answer"),
                 Some(Err(error)) => tracing::warn!(%error, "internal error while checking a server"),

@@ -124,7 +124,10 @@ impl RoleManagement {
         for _ in 0..self.shared.membership.servers().len() {
             let mut members = match self.poller.poll(&self.shared.membership.servers()).await {
                 Ok(members) => members,
-                Err(error) => return tracing::warn!(%error, "role management cannot check the servers"),
+                Err(error) => {
+                    tracing::warn!(%error, "role management cannot check the servers");
+                    return;
+                }
             };
             let now = self.shared.membership.servers();
             let unchanged = now.iter().map(|s| (s.id, s.role)).eq(members.iter().map(|m| (m.id, m.role)));

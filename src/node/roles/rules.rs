@@ -100,7 +100,11 @@ pub fn next_change(members: &[Member], targets: Targets, leader: ServerId) -> Op
 /// Returns the online servers that can take over `role` from the server `leaving`, best first.
 pub fn successors(members: &[Member], leaving: ServerId, role: Role) -> Vec<ServerId> {
     let mut plan = Plan::new(members);
-    plan.roles.iter_mut().zip(members).filter(|(_, m)| m.id == leaving).for_each(|(r, _)| *r = Role::Spare);
+    for (planned, member) in plan.roles.iter_mut().zip(members) {
+        if member.id == leaving {
+            *planned = Role::Spare;
+        }
+    }
     let mut successors: Vec<usize> =
         plan.candidates(role).filter(|&position| members[position].id != leaving).collect();
     successors.sort_by_key(|&position| plan.rank(position, role));

@@ -114,7 +114,11 @@ impl Cluster {
             next => self.offline.store(next, Ordering::Relaxed),
         }
         let mut servers = self.gateway.membership.servers();
-        servers.iter_mut().filter(|server| server.id == id).for_each(|server| server.role = role);
+        for server in &mut servers {
+            if server.id == id {
+                server.role = role;
+            }
+        }
         self.gateway.membership.set_configuration(Configuration { servers });
         self.record(format!("server {id}: {}", role.name()));
         Ok(())

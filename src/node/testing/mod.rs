@@ -157,7 +157,9 @@ impl TestClient {
     /// Sends requests without waiting for their responses.
     pub async fn send(&self, requests: impl IntoIterator<Item = Request>) {
         let mut out = BytesMut::new();
-        requests.into_iter().for_each(|request| request.encode(&mut out).unwrap());
+        for request in requests {
+            request.encode(&mut out).unwrap();
+        }
         timeout(max_wait(), self.stream.write_all(&out)).await.expect("the node reads").unwrap();
     }
 

@@ -65,7 +65,7 @@ pub fn raft_thread(path: &Path) -> (Driver, Loaded<Snapshot>, Controls) {
     let sender = store_events.clone();
     let report = move |event| {
         if reports.report(&event, Held::send) {
-            drop(sender.send(event));
+            let _ = sender.send(event);
         }
     };
     let options = store::Options { segment_size: SEGMENT_SIZE_MIN };

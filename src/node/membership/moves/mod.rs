@@ -137,7 +137,10 @@ pub async fn check_before_start(
             Err(occupied_at_start(directory, own, former))
         }
         _ if list.iter().any(is_unclear) => Ok(()),
-        _ => round.runs_outside(&list).map_or(Ok(()), |address| Err(outside(address))),
+        _ => match round.runs_outside(&list) {
+            Some(address) => Err(outside(address)),
+            None => Ok(()),
+        },
     }
 }
 
@@ -448,7 +451,9 @@ impl Moves {
             moved.into_iter().partition(|server| must_wait(server) && round.has_quorum());
         admissions.decide(|decisions| {
             decisions.barred = barred;
-            accepted.iter().for_each(|server| decisions.accept(server.clone(), Ground::Moved, configuration));
+            for server in &accepted {
+                decisions.accept(server.clone(), Ground::Moved, configuration);
+            }
         });
         for server in &accepted {
             admissions.settle(server);
@@ -469,7 +474,8 @@ impl Moves {
     /// Logs a warning, unless the same text was logged since the last successful address change.
     fn warn(&self, text: String, progress: &mut Progress) {
         if progress.warned.len() >= REMEMBERED_MAX {
-            return tracing::debug!("{text}");
+            tracing::debug!("{text}");
+            return;
         }
         if progress.warned.insert(text.clone()) {
             self.shared.records.journal.warn(text);

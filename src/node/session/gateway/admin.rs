@@ -50,7 +50,9 @@ impl Session {
             Err(Refusal::AlreadyInRole(_)) if known.as_ref().is_some_and(|(known, role)| *known != role) => {}
             result => result.map_err(refused)?,
         }
-        known.into_iter().for_each(|(known, role)| *known = role);
+        if let Some((known, role)) = known {
+            *known = role;
+        }
         response::empty(&mut self.out);
         Ok(())
     }

@@ -90,7 +90,9 @@ impl Databases {
 
     /// Releases the write lane if the page connection holds it.
     pub fn unlock_pages(&mut self) {
-        self.pages.iter_mut().for_each(PageConnection::unlock);
+        if let Some(pages) = &mut self.pages {
+            pages.unlock();
+        }
     }
 
     /// Whether either connection holds its database's write lane.

@@ -40,7 +40,9 @@ impl Session {
                     *current = freshness;
                 }
                 self.reported.seen.is_lowered = false;
-                self.databases.sql.iter_mut().for_each(|connection| connection.set_freshness(freshness));
+                if let Some(connection) = &mut self.databases.sql {
+                    connection.set_freshness(freshness);
+                }
             }
             ReadRequest::Index { asker, leader } => {
                 // The follower may have reached the wrong server, because another server may have taken over

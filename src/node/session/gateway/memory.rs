@@ -13,7 +13,7 @@
 use std::sync::{Arc, Weak};
 
 use super::Session;
-use crate::db::{DatabaseConnection, WatchedClient};
+use crate::db::WatchedClient;
 use crate::memory_budget::{Account, Order, Pool};
 use crate::wire::failure;
 
@@ -68,13 +68,19 @@ impl Session {
             Some(sql) => sql.estimate_memory(estimated_at, limit / ESTIMATE_STEP_DIVISOR),
             None => (std::mem::take(estimated_at) != 0).then_some(0),
         };
-        size.into_iter().for_each(|size| account.set_heap_size(size));
+        if let Some(size) = size {
+            account.set_heap_size(size);
+        }
     }
 
     /// Carries out the node's request to shrink the caches or to evict this session. No query may be open.
     pub(super) fn free_memory(&mut self, order: Order) {
         match order {
-            Order::ShrinkCaches => self.databases.sql.iter().for_each(DatabaseConnection::shrink_caches),
+            Order::ShrinkCaches => {
+                if let Some(connection) = &self.databases.sql {
+                    connection.shrink_caches();
+                }
+            }
             Order::Evict => {
                 self.gateway.records.note_eviction(&self.activity);
                 self.databases.close();

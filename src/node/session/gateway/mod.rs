@@ -401,7 +401,9 @@ impl Session {
     /// Records that the session executes nothing until its client has acted. If the session holds a write
     /// lane, also makes the connection fail sooner when the client is dead.
     fn suspend(&self) {
-        self.databases.sql.iter().for_each(DatabaseConnection::suspend);
+        if let Some(connection) = &self.databases.sql {
+            connection.suspend();
+        }
         self.client.set_urgent(self.databases.holds_lane());
     }
 
@@ -519,7 +521,9 @@ impl Session {
                     if self.databases.sql.take().is_some() {
                         self.rollback = Some(failure::TRANSACTION_ENDED);
                     }
-                    self.databases.pages.iter_mut().for_each(|pages| pages.time_out());
+                    if let Some(pages) = &mut self.databases.pages {
+                        pages.time_out();
+                    }
                 }
                 () = sql_order => self.end_if_ordered(),
                 () = pages_order => self.end_if_ordered(),
@@ -767,7 +771,9 @@ impl Session {
             }
             self.report_seen();
             query = self.send_rows(Some(query), &mut grace).await?.ok_or(Closed)?;
-            self.databases.sql.iter().for_each(DatabaseConnection::continue_query);
+            if let Some(connection) = &self.databases.sql {
+                connection.continue_query();
+            }
             if self.client.client_state() == ClientState::Stop {
                 break QueryEnd::Interrupted;
             }

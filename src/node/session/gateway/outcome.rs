@@ -14,7 +14,7 @@ use bytes::Bytes;
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::Session;
-use crate::db::{Command, DatabaseConnection, Failure, command_mark, decode_command};
+use crate::db::{Command, Failure, command_mark, decode_command};
 use crate::node::session::log_reader::Found;
 use crate::raft::EntryKind;
 use crate::wire::failure;
@@ -39,7 +39,9 @@ impl Session {
     /// cannot be decoded must be counted.
     pub(super) fn count_request(&mut self, header: Header) {
         if header.executes_sql() {
-            self.databases.sql.iter_mut().for_each(DatabaseConnection::count_request);
+            if let Some(connection) = &mut self.databases.sql {
+                connection.count_request();
+            }
         }
     }
 

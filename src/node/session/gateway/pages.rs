@@ -32,7 +32,9 @@ impl Session {
         let PageRequest { name, operation, wants, token } = request;
         match operation {
             Operation::Unlock => {
-                self.databases.pages.iter_mut().for_each(PageConnection::unlock_and_return_lease);
+                if let Some(pages) = &mut self.databases.pages {
+                    pages.unlock_and_return_lease();
+                }
                 response::empty(&mut self.out);
                 return Ok(());
             }
@@ -47,7 +49,9 @@ impl Session {
         let start = self.out.len();
         let is_lock = matches!(operation, Operation::Lock { .. });
         let answered = self.execute_pages(operation, wants, token).await;
-        self.databases.pages.iter().for_each(|pages| pages.progress().end());
+        if let Some(pages) = &self.databases.pages {
+            pages.progress().end();
+        }
         let budget = self.gateway.resources.registry.vfs().memory_budget();
         if self.out.len() > ANSWER_MEMORY_MAX && !budget.charge(&mut self.rows_charge, self.out.len()) {
             self.out = self.out[..start].into();

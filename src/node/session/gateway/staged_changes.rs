@@ -104,7 +104,9 @@ impl Session {
             if count > commit.pages {
                 break;
             }
-            pages.iter().for_each(|(number, _)| self.out.put_u64_le((*number).into()));
+            for (number, _) in &pages {
+                self.out.put_u64_le((*number).into());
+            }
             // Send the page numbers as they are found. The client would time out if it got nothing until
             // gigabytes of log have been read.
             self.send_promptly().await?;

@@ -108,7 +108,9 @@ impl Session {
 
     /// Returns a lease that was granted for a response which the client will never get.
     pub(super) fn cancel_lease(&mut self) {
-        self.lease.take().into_iter().for_each(PageLease::give_back);
+        if let Some(lease) = self.lease.take() {
+            lease.give_back();
+        }
     }
 
     /// Waits for the next request while the client holds a read lease, and sends the EMPTY that recalls the
@@ -136,7 +138,11 @@ impl Session {
         self.send_recall().await?;
         tokio::select! {
             biased;
-            frame = self.next_frame() => return frame.inspect(|frame| _ = self.end_lease(lease, frame)),
+            frame = self.next_frame() => {
+                let frame = frame?;
+                self.end_lease(lease, &frame);
+                return Ok(frame);
+            }
             () = lease.over() => drop(lease),
         }
         self.next_frame().await
