@@ -106,20 +106,25 @@
 //! ## Condition 2
 //!
 //! L and W are the only possible candidates. L was still in term T after W's start, so L had neither
-//! campaigned nor voted in a later term before W's start. Hence no forgotten vote can decide a later term. W
-//! also has the log of L up to e, and with it every entry that W may have acknowledged.
+//! campaigned nor voted in a later term before W's start. Hence no forgotten vote can decide a later term,
+//! and no later leader has received a forgotten acknowledgement. So every entry that was committed with such
+//! an acknowledgement is in the log of L up to e, and W has that entry again.
 //!
 //! ## Condition 3
 //!
-//! Condition 3 protects all entries. Before L counts W as a voter, L must append a later configuration. That
-//! configuration is committed without W, so no server that lacks the configuration can be elected. The
-//! configuration comes after e, so every later leader also has the entries up to e, which include all that W
-//! may have acknowledged.
+//! Let K be the configuration at e, and assume for now that L had not been replaced before W's start. We show
+//! that every later leader has all entries that were committed with a forgotten acknowledgement.
 //!
-//! For votes, one case remains: L may have been replaced before W's start without knowing it. Until L steps
-//! down for lack of a quorum, which takes less than an election timeout, W might vote in a term in which W
-//! had voted before. We accept this risk. A C dqlite leader sends nothing that would exclude the case, and a
-//! new server that waited for condition 1 would block a cluster of C dqlite servers that promotes it.
+//! 1. Before L counts W as a voter, L must append a configuration after e. W has acknowledged nothing after e
+//!    before the loss. So a forgotten acknowledgement can only have counted for an entry before K.
+//! 2. K is committed, and W is not a voter in K. So a quorum without W stores K and all entries before K.
+//! 3. A server that lacks K therefore cannot be elected, and every later leader has the entries before K.
+//!
+//! One case remains: L may have been replaced before W's start without knowing it. Until L steps down for
+//! lack of a quorum, which takes less than an election timeout, W might end its amnesia and then vote in a
+//! term in which W had voted before. We accept this risk. A C dqlite leader sends nothing that would exclude
+//! the case, and a new server that waited for condition 1 would block a cluster of C dqlite servers that
+//! promotes it.
 //!
 //! ## Leases
 //!

@@ -27,10 +27,10 @@
 //!
 //! # How much log is kept
 //!
-//! After a snapshot, the leader keeps some of the entries that the snapshot contains, for followers that are
-//! slightly behind. **These trailing entries take at most as much space as the databases**, or
-//! [`TRAILING_BYTES_MIN`] if that is more. For a follower that is further behind, a snapshot is cheaper than
-//! the log.
+//! After a snapshot, every server keeps some of the entries that the snapshot contains, so that as leader it
+//! can send them to followers that are slightly behind. **These trailing entries take at most as much space
+//! as the databases**, or [`TRAILING_BYTES_MIN`] if that is more. For a follower that is further behind, a
+//! snapshot is cheaper than the log.
 //!
 //! Active readers of the log get more: the entries that they have not read yet are kept up to
 //! [`READER_FACTOR`] times that limit. Active readers are followers that are replying, and clients, such as a

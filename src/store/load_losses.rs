@@ -6,10 +6,11 @@
 //! committed entries. So after a start has read the snapshot and the log, this module compares them with the
 //! other files in the directory. There are three kinds of loss:
 //!
-//! * **A snapshot is lost** if its content file is empty or lacks the accompanying `.meta` file. A crash
-//!   cannot cause this, because a content file gets its name only when the snapshot is complete. If the log
-//!   does not reach that snapshot's index, the start is refused, because the databases would revert to an
-//!   earlier state.
+//! * **A snapshot is lost** if its content file is empty or lacks the accompanying `.meta` file. Such a
+//!   snapshot was complete once, because a content file gets its name only then. If the log does not reach
+//!   that snapshot's index, the start is refused, because the databases would revert to an earlier state. (A
+//!   crash during the removal of an old snapshot also leaves a content file without its `.meta` file, but a
+//!   newer snapshot exists in that case.)
 //! * **The end of the log is lost** if the file `committed`, in which a running node records a recent commit
 //!   index, names an entry after the end of the log. With the setting `AutoRecovery::On`, the server starts
 //!   without the missing entries; otherwise the start is refused. The file may be up to a second out of date,
@@ -20,8 +21,8 @@
 //!
 //! A server that starts despite a loss gets [`amnesia`](crate::raft::amnesia), unless it is the only voter:
 //! it does not vote until a leader has brought it up to date. For example, `committed` on the voter S1 names
-//! entry 250, but the log file with the entries 201 to 300 is gone. S1 starts with the entries up to 200, and
-//! votes again only after it has caught up.
+//! entry 250, but the last log file, with the entries 201 to 300, is gone. S1 starts with the entries up to
+//! 200, and votes again only after it has caught up.
 //!
 //! # Directories that legitimately have no term file
 //!
