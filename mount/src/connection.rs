@@ -790,7 +790,10 @@ impl Connection {
     /// error it would hide.
     fn write_frame(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         let Some(commit) = self.store_frame(offset, bytes)? else { return Ok(()) };
-        self.write_failure.clone().map_or_else(|| self.commit(&commit), Err)
+        if let Some(failure) = &self.write_failure {
+            return Err(failure.clone());
+        }
+        self.commit(&commit)
     }
 
     fn store_frame(&mut self, offset: u64, bytes: &[u8]) -> Result<Option<Commit>, Error> {

@@ -300,7 +300,8 @@ impl Directory {
         }
         let handle = Handle::new(request, Part::Main);
         let find = || self.connections().into_iter().find(|open| open.files.has(handle));
-        let open = match request.is_replayed.then(find).flatten() {
+        let already_open = if request.is_replayed { find() } else { None };
+        let open = match already_open {
             Some(open) => open,
             None => {
                 let (_, status) = self.ask(&name.database, Duration::ZERO)?;
@@ -362,7 +363,7 @@ impl Directory {
         let own_rights = Rights { user: request.header.user, group: request.header.group, mode: 0o600 };
         let writer = may_write.then(|| Caller::of(&request.header).process());
         let token = writer.map_or(Ok(None), Caller::token);
-        let announced = token.is_err().then(|| self.announcements.newest(&database.name)).flatten();
+        let announced = if token.is_err() { self.announcements.newest(&database.name) } else { None };
         let identity = Identity {
             serial,
             device: request.device.id,
@@ -373,14 +374,17 @@ impl Directory {
             companion_rights: if may_write { self.rights } else { own_rights },
             writer,
         };
-        identity.writer.inspect(|writer| database.note_open(*writer));
+        if let Some(writer) = identity.writer {
+            database.note_open(writer);
+        }
         let handle = Handle::new(request, Part::Main);
         let caller = Caller::of(&request.header);
-        let mut shown = None;
-        match may_be_sqlite {
-            true => self.shown_sizes.forget(&database.name, caller),
-            false => shown = self.shown_sizes.take(&database.name, caller, serial, offer.is_snapshot),
-        }
+        let shown = if may_be_sqlite {
+            self.shown_sizes.forget(&database.name, caller);
+            None
+        } else {
+            self.shown_sizes.take(&database.name, caller, serial, offer.is_snapshot)
+        };
         if let Some(shown) = shown.filter(|_| offer.is_snapshot) {
             database.note_copy(shown.status);
         }

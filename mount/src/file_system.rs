@@ -133,7 +133,7 @@ impl FileSystem {
             }
             opcode::READDIR => self.read_directory(request, body)?,
             opcode::RELEASEDIR => {
-                drop(self.listings.lock().remove(&(request.device.id, request.arguments()?)))
+                self.listings.lock().remove(&(request.device.id, request.arguments()?));
             }
             opcode::UNLINK => self.unlink(request)?,
             opcode::STATFS => append(body, free_space()),
@@ -360,7 +360,10 @@ impl FileSystem {
         // SQLite opens the directory only to sync it. So the list is fetched from the cluster at the first
         // read, not at the open.
         let kept = self.listings.lock().remove(&key).filter(|_| read.offset > 0);
-        let listing = kept.map_or_else(|| self.list(request.header.inode), Ok)?;
+        let listing = match kept {
+            Some(listing) => listing,
+            None => self.list(request.header.inode)?,
+        };
         for (&next_offset, (name, inode, kind)) in listing.range(read.offset.saturating_add(1)..) {
             let end = body.len() + size_of::<DirectoryEntry>() + name.len().next_multiple_of(8);
             if end > read.length as usize {

@@ -171,7 +171,9 @@ impl Index {
         let mut bytes = vec![0; self.size.saturating_sub(offset).min(length as u64) as usize];
         self.stream.read(offset, &mut bytes);
         let start = self.start.get(offset.min(self.size) as usize..).unwrap_or_default();
-        bytes.iter_mut().zip(start).for_each(|(place, byte)| *place = *byte);
+        for (place, byte) in bytes.iter_mut().zip(start) {
+            *place = *byte;
+        }
         bytes
     }
 

@@ -279,8 +279,13 @@ impl OpenDatabase {
     /// Returns whether `result` is a failure due to an unreachable cluster. If so, logs that the application
     /// waits.
     fn must_wait<T>(&self, result: &Result<T, Error>) -> bool {
-        let outage = result.as_ref().err().filter(|error| error.code == BUSY_RECOVERY);
-        outage.inspect(|error| log::waits(&self.database.name, &error.message)).is_some()
+        match result {
+            Err(error) if error.code == BUSY_RECOVERY => {
+                log::waits(&self.database.name, &error.message);
+                true
+            }
+            _ => false,
+        }
     }
 
     /// Replies to a close request in advance if the connection is busy. The application would otherwise block
@@ -390,10 +395,14 @@ impl OpenDatabase {
             let state = &mut *self.state_for(request)?;
             self.is_committing.store(true, Ordering::SeqCst);
             let is_refused = gate.position() == Position::Ended && !state.connection.has_committed(offset);
-            let result = match (!is_refused).then(|| self.write_frame(state, process, offset, bytes)) {
-                None => Err(Errno::NOTCONN),
-                Some(written) if self.must_wait(&written) => Ok(None),
-                Some(written) => written.map(Some).map_err(|error| self.fail_commit(request, &error)),
+            let result = if is_refused {
+                Err(Errno::NOTCONN)
+            } else {
+                match self.write_frame(state, process, offset, bytes) {
+                    written if self.must_wait(&written) => Ok(None),
+                    Ok(has_committed) => Ok(Some(has_committed)),
+                    Err(error) => Err(self.fail_commit(request, &error)),
+                }
             };
             self.is_committing.store(false, Ordering::SeqCst);
             result

@@ -53,8 +53,8 @@ impl WatchedLink {
     /// Creates the link unless it exists already. Fails if anything else is at its path.
     pub(crate) fn create(&self, mount_point: &Path, owner: Rights) -> Result<(), String> {
         let shown = self.path.display();
-        let folder = self.path.ancestors().skip(1).find_map(|folder| folder.canonicalize().ok());
-        if folder.is_some_and(|folder| folder.starts_with(mount_point)) {
+        let directory = self.path.ancestors().skip(1).find_map(|ancestor| ancestor.canonicalize().ok());
+        if directory.is_some_and(|directory| directory.starts_with(mount_point)) {
             return Err(format!("the link {shown} would be inside the mount: name the program's own path"));
         }
         match symlink(self.target(mount_point), &self.path) {

@@ -134,7 +134,8 @@ impl Connection {
         let mut digest = base.version.digest;
         for (number, mut page) in changed.into_iter().map(|(number, page)| (number, *page)) {
             if number == 1 {
-                { *self.main.cookie() }.store(&mut page);
+                let mut cookie = *self.main.cookie();
+                cookie.store(&mut page);
                 set_wal_mode(&mut page);
             }
             if (1..=commit.size).contains(&number) {

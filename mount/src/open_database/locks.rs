@@ -183,13 +183,17 @@ impl OpenDatabase {
         let is_exempt = lock.kind == LockKind::Unlock || lock.bytes.contains(&IN_USE_BYTE);
         loop {
             let state = self.state_for(request)?;
-            match gate.position() {
-                _ if is_exempt => return Ok(state),
+            let is_held_back = match gate.position() {
+                _ if is_exempt => false,
+                Position::Open => false,
+                Position::ClosedForWriters => lock.bytes.contains(&WRITE_BYTE),
+                Position::Closed => state.connection.is_idle(),
                 Position::Ended => return Err(Errno::NOTCONN),
-                Position::Closed if state.connection.is_idle() => drop(state),
-                Position::ClosedForWriters if lock.bytes.contains(&WRITE_BYTE) => drop(state),
-                _ => return Ok(state),
+            };
+            if !is_held_back {
+                return Ok(state);
             }
+            drop(state);
             gate.wait(WAIT_PERIOD);
         }
     }

@@ -48,10 +48,7 @@ pub struct Description {
 pub enum Message {
     /// Command: check the settings, and check that records of `version` can be read. With `asks_cluster`,
     /// also check that the cluster replies.
-    Prepare {
-        version: u32,
-        asks_cluster: bool,
-    },
+    Prepare { version: u32, asks_cluster: bool },
     /// Report: the checks have passed, and the worker will use this cluster.
     Prepared(ClusterName),
     /// Report: the worker cannot serve, for this reason.
@@ -66,9 +63,7 @@ pub enum Message {
     Leave,
     /// Command: wait for the next supervisor, after unmounting if `unmounts` is set. A worker that has
     /// nothing to hand over exits instead.
-    Linger {
-        unmounts: bool,
-    },
+    Linger { unmounts: bool },
     /// Report: the worker is waiting for the next supervisor.
     Lingering,
     /// First message of a waiting worker to the next supervisor. The message carries the descriptors of the

@@ -16,7 +16,11 @@ use signal_hook::iterator::Signals;
 pub fn watch_signals<E: Send + 'static>(sender: Sender<E>, event: fn(i32) -> E) -> Result<(), String> {
     let signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGUSR2]);
     let mut signals = signals.map_err(|error| format!("cannot wait for signals: {error}"))?;
-    spawn("dqlite/signals", move || signals.forever().for_each(|signal| drop(sender.send(event(signal)))))
+    spawn("dqlite/signals", move || {
+        for signal in signals.forever() {
+            let _ = sender.send(event(signal));
+        }
+    })
 }
 
 /// Starts a detached thread with the given name.

@@ -68,8 +68,10 @@ impl Listener {
 pub fn connect(mount_point: &Path) -> io::Result<Option<Channel>> {
     let prefix = prefix(mount_point)?;
     for entry in places().iter().flat_map(fs::read_dir).flatten().flatten() {
-        let is_candidate = entry.file_name().as_bytes().starts_with(prefix.as_bytes());
-        let Some(found) = is_candidate.then(|| entry.metadata().ok()).flatten() else { continue };
+        if !entry.file_name().as_bytes().starts_with(prefix.as_bytes()) {
+            continue;
+        }
+        let Ok(found) = entry.metadata() else { continue };
         if !found.is_dir() || found.uid() != geteuid().as_raw() || found.mode() & 0o777 != PRIVATE_MODE {
             continue;
         }

@@ -140,7 +140,8 @@ fn installed_program() -> PathBuf {
     let running = env::current_exe().unwrap_or_else(|_| RUNNING_PROGRAM.into());
     let typed = PathBuf::from(env::args_os().next().unwrap_or_default());
     let search_path = env::var_os("PATH").unwrap_or_default();
-    let mut paths = env::split_paths(&search_path).chain([".".into()]).map(|folder| folder.join(&typed));
+    let mut paths =
+        env::split_paths(&search_path).chain([".".into()]).map(|directory| directory.join(&typed));
     paths.find(|path| path.canonicalize().is_ok_and(|path| path == running)).unwrap_or(running)
 }
 
@@ -166,8 +167,13 @@ impl Keeper<'_> {
         let mut holdings = match earlier {
             Some(same) if same.attached().is_some_and(|mount| mount.allows_other == allows_other) => same,
             earlier => {
-                earlier.as_ref().map_or(Ok(()), Holdings::unmount)?;
-                let beneath = beneath.map_or_else(|| mount_point::prepare(&path), Ok)?;
+                if let Some(earlier) = &earlier {
+                    earlier.unmount()?;
+                }
+                let beneath = match beneath {
+                    Some(prepared) => prepared,
+                    None => mount_point::prepare(&path)?,
+                };
                 Holdings::mount(&path, beneath, allows_other, earlier)?
             }
         };
@@ -271,7 +277,9 @@ impl Keeper<'_> {
         self.last_number += 1;
         let number = self.last_number;
         let sender = self.sender.clone();
-        channel.forward(move |received| drop(sender.send(Event::Worker(number, received))))?;
+        channel.forward(move |received| {
+            let _ = sender.send(Event::Worker(number, received));
+        })?;
         Ok(Worker { number, channel, child, started_at: Instant::now() })
     }
 
@@ -342,7 +350,9 @@ impl Keeper<'_> {
                 }
                 Event::Worker(number, _) if number != worker.number => {}
                 Event::Worker(_, Some((Message::Serving, _))) => {
-                    news.drain(..).for_each(|line| log::say(&line));
+                    for line in news.drain(..) {
+                        log::say(&line);
+                    }
                     (self.notify)("READY=1");
                 }
                 Event::Worker(_, Some((Message::Unmounted, _))) => {
@@ -355,7 +365,13 @@ impl Keeper<'_> {
                 Event::Worker(_, Some((Message::Failed(problem), _))) => log::say(&problem),
                 Event::Worker(_, Some(_)) => {}
                 Event::Worker(_, None) => {
-                    worker = self.replace(worker).inspect_err(|_| drop(holdings.end_unserved()))?;
+                    worker = match self.replace(worker) {
+                        Ok(successor) => successor,
+                        Err(problem) => {
+                            let _ = holdings.end_unserved();
+                            return Err(problem);
+                        }
+                    };
                     news.push("a new worker serves".into());
                     news.dedup();
                 }
@@ -366,7 +382,9 @@ impl Keeper<'_> {
     /// Creates the missing symbolic links of `--link`, and prepares a worker from the installed executable.
     fn prepare_reload(&mut self, path: &Path) -> Result<(Worker, ClusterName), String> {
         for link in &self.settings.links {
-            link.create(path, self.settings.rights).unwrap_or_else(|problem| log::say(&problem));
+            if let Err(problem) = link.create(path, self.settings.rights) {
+                log::say(&problem);
+            }
         }
         self.prepare(&self.installed_program.clone(), true)
     }

@@ -118,7 +118,9 @@ fn start(settings: &Settings, catalog: Box<dyn Catalog>, keeper: &Channel) -> Re
     spawn("dqlite/relock", move || renew_locks(&watched))?;
     for device in &holdings.devices {
         let sender = sender.clone();
-        let at_end = move || drop(sender.send(Event::DeviceEnded));
+        let at_end = move || {
+            let _ = sender.send(Event::DeviceEnded);
+        };
         fuse::serve(device.clone(), file_system.clone(), at_end).map_err(failed)?;
     }
     keeper.send(&Message::Serving);
@@ -137,9 +139,13 @@ fn renew_locks(file_system: &FileSystem) {
         thread::scope(|scope| {
             for open in writers.iter().skip(1) {
                 let renewing = thread::Builder::new().spawn_scoped(scope, || open.renew_lock());
-                renewing.map(drop).unwrap_or_else(|_| open.renew_lock());
+                if renewing.is_err() {
+                    open.renew_lock();
+                }
             }
-            writers.first().into_iter().for_each(|open| open.renew_lock());
+            if let Some(first) = writers.first() {
+                first.renew_lock();
+            }
         });
         drop(writers);
         thread::sleep(RENEWAL_PERIOD);
@@ -148,7 +154,9 @@ fn renew_locks(file_system: &FileSystem) {
 
 fn follow(keeper: &Channel, sender: &Sender<Event>) -> Result<(), String> {
     let sender = sender.clone();
-    keeper.forward(move |received| drop(sender.send(Event::Keeper(received))))
+    keeper.forward(move |received| {
+        let _ = sender.send(Event::Keeper(received));
+    })
 }
 
 impl Worker {

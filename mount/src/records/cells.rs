@@ -126,9 +126,10 @@ impl Records {
     pub fn own(self: &Arc<Self>) {
         self.space.lock().is_owned = true;
         let abandoned = std::mem::take(&mut self.space.lock().abandoned);
-        abandoned
-            .into_iter()
-            .for_each(|number| drop(Cell { records: self.clone(), kind: Kind::Piece, number }));
+        for number in abandoned {
+            // Dropping the cell erases its record and frees its data.
+            drop(Cell { records: self.clone(), kind: Kind::Piece, number });
+        }
     }
 
     /// Allocates a cell. The file has no record in the cell until [`Cell::store`] is called.
