@@ -83,7 +83,9 @@ impl WalIndex {
     pub fn restart(&self, pages: u32, log_index: u64) {
         let Some(words) = self.regions.first() else { return };
         write_header(words, empty_header(pages, log_index, NEXT_SALT.fetch_add(1, Relaxed)));
-        words[CHECKPOINTED..WORDS_BEFORE_FRAMES].iter().for_each(|word| word.store(0, Relaxed));
+        for word in &words[CHECKPOINTED..WORDS_BEFORE_FRAMES] {
+            word.store(0, Relaxed);
+        }
     }
 
     /// Changes the header, so that SQLite drops its page cache and gets the size from the main file. Unlike

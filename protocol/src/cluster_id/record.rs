@@ -91,7 +91,9 @@ impl IdRecord {
     /// Marks the id as agreed. `unheard` lists the servers that have not been seen with the id.
     pub fn settle<'a>(&mut self, unheard: impl IntoIterator<Item = (u64, &'a str)>) {
         self.is_settled = true;
-        unheard.into_iter().for_each(|server| self.add_unheard(server));
+        for server in unheard {
+            self.add_unheard(server);
+        }
     }
 
     fn add_unheard(&mut self, (id, address): (u64, &str)) {

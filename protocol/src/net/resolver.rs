@@ -227,7 +227,9 @@ impl Resolver {
             let outcome = (self.ask)(&host);
             let ended = self.lock().end(&host, outcome);
             self.ended.notify_all();
-            ended.inspect(|ended| ended.notify_waiters());
+            if let Some(ended) = ended {
+                ended.notify_waiters();
+            }
             names = self.lock();
         }
         names.threads -= 1;
@@ -244,7 +246,9 @@ impl Names {
             self.threads = 0;
             // Leak the lookups instead of dropping them, because tasks of the parent may be registered as
             // their waiters.
-            self.by_host.values_mut().for_each(|name| std::mem::forget(name.lookup.take()));
+            for name in self.by_host.values_mut() {
+                std::mem::forget(name.lookup.take());
+            }
         }
     }
 
@@ -300,7 +304,9 @@ impl Names {
         match self.by_host.get(host).and_then(|name| name.outcome.as_ref()) {
             Some(Ok(found)) => {
                 let mut found = found.clone();
-                found.iter_mut().for_each(|address| address.set_port(port));
+                for address in &mut found {
+                    address.set_port(port);
+                }
                 Ok(found)
             }
             Some(Err(Failure { text, .. })) => {

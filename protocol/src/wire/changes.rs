@@ -189,7 +189,9 @@ pub fn change_head(
     numbers: impl ExactSizeIterator<Item = u32>,
 ) {
     change_start(out, position, time, numbers.len());
-    numbers.for_each(|number| out.put_u64_le(number.into()));
+    for number in numbers {
+        out.put_u64_le(number.into());
+    }
 }
 
 /// Appends the fields of a change that precede its page numbers.
@@ -204,7 +206,9 @@ pub fn change_start(out: &mut BytesMut, position: Position, time: SystemTime, pa
 pub fn changes_trailer<'a>(databases: impl ExactSizeIterator<Item = &'a Bytes>) -> BytesMut {
     let mut out = BytesMut::new();
     out.put_u64_le(databases.len() as u64);
-    databases.for_each(|name| out.put_text(name));
+    for name in databases {
+        out.put_text(name);
+    }
     out
 }
 
@@ -223,7 +227,8 @@ pub(super) fn decode(body: &mut Reader) -> Result<Changes, Truncated> {
     let changes: Vec<_> =
         (0..decode_count(32, body)?).map(|_| decode_change(body)).collect::<Result<_, _>>()?;
     let has_trailer = body.u64().is_ok();
-    let databases = has_trailer.then(|| changes.iter().map(|_| body.text()).collect()).transpose()?;
+    let databases =
+        if has_trailer { Some(changes.iter().map(|_| body.text()).collect::<Result<_, _>>()?) } else { None };
     let has_backlog = changes.is_empty() && matches!(body.u64(), Ok(1));
     Ok(Changes { position, changes, databases, has_backlog })
 }
@@ -287,7 +292,9 @@ mod tests {
                 change.time,
                 change.pages.iter().map(|(number, _)| *number),
             );
-            change.pages.iter().for_each(|(_, content)| out.extend_from_slice(content));
+            for (_, content) in &change.pages {
+                out.extend_from_slice(content);
+            }
         }
         out
     }

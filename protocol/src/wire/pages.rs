@@ -632,7 +632,9 @@ pub(super) fn decode_pages(body: &mut Reader) -> Result<Bytes, Truncated> {
 
 fn encode_numbers(numbers: &[u32], out: &mut BytesMut) {
     out.put_u32_le(numbers.len() as u32);
-    numbers.iter().for_each(|number| out.put_u32_le(*number));
+    for number in numbers {
+        out.put_u32_le(*number);
+    }
     out.put_bytes(0, numbers.len() % 2 * 4);
 }
 
@@ -721,7 +723,9 @@ mod tests {
     fn with_checksum(commit: &Commit) -> BytesMut {
         let mut out = BytesMut::new();
         let mut checksum = commit.encode_head(b"app", None, &mut out).unwrap();
-        commit.pages().for_each(|(_, image)| checksum.add(image.try_into().unwrap()));
+        for (_, image) in commit.pages() {
+            checksum.add(image.try_into().unwrap());
+        }
         out.put_slice(&commit.images);
         out.put_slice(&checksum.finish());
         out

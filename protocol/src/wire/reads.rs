@@ -87,7 +87,9 @@ impl ReadRequest {
             ReadRequest::Age(Freshness { max_age_ms, seen }) => [AGE_FORMAT, max_age_ms, seen],
             ReadRequest::Index { asker, leader } => [INDEX_FORMAT, asker, leader],
         };
-        words.into_iter().for_each(|word| out.put_u64_le(word));
+        for word in words {
+            out.put_u64_le(word);
+        }
         if let ReadRequest::Local { name, .. } = self {
             out.put_text(name);
         }

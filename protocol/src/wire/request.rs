@@ -561,11 +561,13 @@ impl Request {
             Request::ConnectWithId(server, record) => encode_connect(server, record, out),
             Request::Assign { id, role } => {
                 out.put_u64_le(*id);
-                role.iter().for_each(|role| out.put_u64_le(*role));
+                if let Some(role) = role {
+                    out.put_u64_le(*role);
+                }
             }
             Request::Dump { name } => out.put_text(name),
             Request::Cluster { format } | Request::Describe { format } => out.put_u64_le(*format),
-            Request::Members => [1, MEMBERS_WORD].into_iter().for_each(|word| out.put_u64_le(word)),
+            Request::Members => encode_members(out),
             Request::Weight { weight } => out.put_u64_le(*weight),
             Request::Digest { index, name } => {
                 out.put_u64_le(DIGEST_FORMAT);
@@ -708,6 +710,11 @@ fn decode_sql(
     let db = body.u64()?;
     let sql = text(body)?;
     Ok(Sql { db, sql, schema, params: Params::decode(schema, body)? })
+}
+
+fn encode_members(out: &mut BytesMut) {
+    out.put_u64_le(1);
+    out.put_u64_le(MEMBERS_WORD);
 }
 
 fn encode_connect(server: &Server, record: &IdRecord, out: &mut BytesMut) {

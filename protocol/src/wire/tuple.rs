@@ -213,7 +213,9 @@ impl Params {
     pub fn from_values<B: AsRef<[u8]>>(values: impl Iterator<Item = Value<B>> + Clone) -> Params {
         let mut types: Vec<u8> = values.clone().map(|value| value.code()).collect();
         let count = types.len();
-        values.for_each(|value| value.encode(&mut types));
+        for value in values {
+            value.encode(&mut types);
+        }
         let values = types.split_off(count);
         Params { types: Reader::new(types.into()), values: Reader::new(values.into()), is_exact: false }
     }
@@ -251,9 +253,13 @@ pub(super) fn encode_params<B: AsRef<[u8]>>(
     let count = params.len();
     if count > 0 {
         put_count(schema, count, out)?;
-        params.clone().for_each(|value| out.put_u8(value.code()));
+        for value in params.clone() {
+            out.put_u8(value.code());
+        }
         out.put_padding(schema.count_size() + count);
-        params.for_each(|value| value.encode(out));
+        for value in params {
+            value.encode(out);
+        }
     }
     Ok(())
 }
@@ -361,7 +367,10 @@ impl<'a> RowEncoder<'a> {
 
     pub(super) fn finish(self) -> Result<(), Unfit> {
         assert_eq!(self.filled, self.columns, "a row has fewer values than columns");
-        self.unfit.map_or(Ok(()), Err)
+        match self.unfit {
+            Some(unfit) => Err(unfit),
+            None => Ok(()),
+        }
     }
 }
 

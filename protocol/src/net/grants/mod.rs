@@ -257,7 +257,9 @@ mod tests {
     fn the_lines_of_a_name_add_up_and_replace_what_the_program_has_given() {
         let (_directory, _, grants) = with_file("# all\r\nA = dump:x # why\r\n\r\na=read-only:y#z\nb=none");
         let grants = grants.unwrap();
-        ["a", "b", "c"].into_iter().for_each(|name| grants.give(name, Access::Admin.into()));
+        for name in ["a", "b", "c"] {
+            grants.give(name, Access::Admin.into());
+        }
         let found = ["a", "b", "C", "d"].map(|name| grant(&grants, name).rights.to_string());
         assert_eq!(found, ["dump:x read-only:y#z", "none", "admin", "none"]);
     }
