@@ -1,6 +1,6 @@
 //! Rules for the source that no compiler checks: layers, sizes, documentation, the homes of `unsafe`, banned
-//! words. docs/ARCHITECTURE.md, section 3, has the layers; CONTRIBUTING.md has the rest. [`documents`] has
-//! the rules for documents and for files as a whole; the other modules check generated files and that the
+//! words. docs/ARCHITECTURE.md has the layers; CONTRIBUTING.md has the rest. [`documents`] has the
+//! rules for documents and for files as a whole; the other modules check generated files and that the
 //! manual is complete.
 
 mod comments;
@@ -16,9 +16,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 const LINE_WIDTH_MAX: usize = 110;
+/// Maximum length of a file. Comments and tests do not count, so that the limit never discourages either.
 const FILE_LINES_MAX: usize = 850;
+/// Maximum length of a function, without its comments.
 const FUNCTION_LINES_MAX: usize = 85;
-/// A safety comment stands at most this many lines above its block, for statements over several lines.
+/// Maximum number of lines of code between a `SAFETY:` comment and its `unsafe` block. The distance is not
+/// zero because the block may be part of a statement that spans several lines.
 const SAFETY_DISTANCE_MAX: usize = 5;
 
 /// Which modules a module may name, beside itself. `a::b` allows only that part of `a`.
@@ -131,18 +134,19 @@ const LIBRARIES: [&str; 4] = ["src", "client", "extension", "protocol"];
 /// Paths that the Raft core must not use, because it has no clock, no I/O and no threads.
 const NOT_IN_RAFT: [&str; 6] = ["std::time", "std::fs", "std::net", "std::thread", "tokio::", "rustix::"];
 
-/// Words that say nothing or that stand for work not done. Split, so that this file does not find itself.
-const BANNED: [&str; 9] = [
+/// Words that must not be part of a name, because they do not say what the item does. Comments may use them.
+/// Each word is split, so that the rule does not report this file.
+const BANNED: [&str; 5] = [
     concat!("ut", "il"),
     concat!("ut", "ils"),
     concat!("hel", "per"),
     concat!("hel", "pers"),
     concat!("m", "gr"),
-    concat!("TO", "DO"),
-    concat!("FIX", "ME"),
-    concat!("HA", "CK"),
-    concat!("X", "XX"),
 ];
+
+/// Markers of unfinished work, which are not allowed in comments either.
+const UNFINISHED: [&str; 4] =
+    [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("HA", "CK"), concat!("X", "XX")];
 
 struct Source {
     /// From the root of the repository, as in "src/raft/mod.rs".
@@ -171,6 +175,11 @@ impl Source {
     /// The lines with their numbers, without tests.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         without_tests(if self.is_test() { "" } else { &self.text })
+    }
+
+    /// Returns the numbered lines that count toward the limits on length: neither tests nor comments.
+    fn counted_lines(&self) -> Vec<(usize, &str)> {
+        self.code().filter(|(_, line)| !is_comment(line)).collect()
     }
 }
 
@@ -221,7 +230,13 @@ fn read(root: &Path, path: &Path) -> Source {
     Source { path: path.strip_prefix(root).expect("found below the root").to_owned(), text }
 }
 
-/// Without its comment. A `//` inside a text also ends it, which loses nothing that is looked for here.
+/// Whether the line holds nothing but a comment.
+fn is_comment(line: &str) -> bool {
+    line.trim_start().starts_with("//")
+}
+
+/// Returns the line without its comment. A `//` inside a string literal also ends the line, which hides
+/// nothing that these rules look for.
 fn without_comment(line: &str) -> &str {
     line.split("//").next().unwrap_or(line)
 }
@@ -321,7 +336,7 @@ fn modules_use_only_the_layers_below_them() {
             }
         }
     }
-    report("Layers (docs/ARCHITECTURE.md, section 3)", &findings);
+    report("Layers (docs/ARCHITECTURE.md)", &findings);
 }
 
 /// Returns the subject of a file of the program: its folder, or its own name beside `main.rs`.
@@ -401,9 +416,9 @@ fn files_functions_and_lines_are_not_too_long() {
                 findings.push(format!("{path}:{number}: {width} columns, at most {LINE_WIDTH_MAX}"));
             }
         }
-        let lines = source.code().count();
+        let lines = source.counted_lines().len();
         if lines > FILE_LINES_MAX {
-            findings.push(format!("{path}: {lines} lines without tests, at most {FILE_LINES_MAX}"));
+            findings.push(format!("{path}: {lines} lines of code, at most {FILE_LINES_MAX}"));
         }
         for (number, name, lines) in functions(&source) {
             if lines > FUNCTION_LINES_MAX {
@@ -417,7 +432,7 @@ fn files_functions_and_lines_are_not_too_long() {
 
 /// First line, name and number of lines of each function, found by rustfmt's indentation.
 fn functions(source: &Source) -> Vec<(usize, String, usize)> {
-    let lines: Vec<(usize, &str)> = source.code().collect();
+    let lines = source.counted_lines();
     let mut functions = Vec::new();
     for (position, (number, line)) in lines.iter().enumerate() {
         let code = without_comment(line);
@@ -445,6 +460,14 @@ fn functions(source: &Source) -> Vec<(usize, String, usize)> {
 }
 
 #[test]
+fn comments_do_not_count_toward_the_length_of_a_function() {
+    let text = "//! Header.\nfn short() {\n    // One.\n    // Two.\n    work(); // Three.\n}\n";
+    let source = Source { path: "src/example.rs".into(), text: text.to_owned() };
+    assert_eq!(source.counted_lines().len(), 3);
+    assert_eq!(functions(&source), [(2, "short".to_owned(), 3)]);
+}
+
+#[test]
 fn every_file_opens_with_what_it_is_for() {
     let findings: Vec<String> = sources()
         .iter()
@@ -460,7 +483,9 @@ fn unsafe_stays_in_its_homes_and_says_why() {
     let mut findings = Vec::new();
     for source in sources() {
         let module = source.module().to_owned();
-        let lines: Vec<(usize, &str)> = source.code().collect();
+        // Only the first line of a safety comment is kept, so that such a comment may have any length.
+        let lines: Vec<(usize, &str)> =
+            source.code().filter(|(_, line)| !is_comment(line) || line.contains("SAFETY:")).collect();
         for (position, (number, line)) in lines.iter().enumerate() {
             let code = without_comment(line);
             if !has_word(code, "unsafe") || code.trim_start().starts_with("#!") {
@@ -487,7 +512,9 @@ fn no_word_stands_for_nothing_or_for_work_not_done() {
         for (number, line) in (1..).zip(source.text.lines()) {
             // rustyline has given this name.
             let line = line.replace(".set_helper(", "");
-            for word in BANNED.iter().filter(|word| has_word(&line, word)) {
+            let vague = BANNED.iter().filter(|word| has_word(without_comment(&line), word));
+            let unfinished = UNFINISHED.iter().filter(|word| has_word(&line, word));
+            for word in vague.chain(unfinished) {
                 findings.push(format!("{}:{number}: {word}", source.path.display()));
             }
         }
