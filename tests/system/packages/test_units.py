@@ -33,7 +33,10 @@ class Machine:
         (self.settings / name).write_text(text)
 
     def start(self, unit, instance="", enter=(), **environment):
-        text = (self.units / unit).read_text().replace("%i", instance).replace("=/var/", f"={self.root}/var/")
+        text = (self.units / unit).read_text().replace("%i", instance)
+        # Move the unit's own directories below the root. Paths that `make install-systemd` filled in must
+        # stay as they are, and they start with /var too if the checkout is there.
+        text = re.sub(r"=(/var/(?:lib|cache)/dqlite(?:-backup)?)(?=\s)", rf"={self.root}\1", text)
         entries = re.findall(r"(?m)^(\w+)=(.*)", text)
         for key, value in entries:
             if key == "Environment":
