@@ -24,46 +24,16 @@
 //!
 //! 1. S3 finds the addresses of S1 and S2 in the readable part of its log, and polls both every 200 ms.
 //! 2. S1 replies that it leads, and its configuration has S3 at S3's address. S2 replies that it follows S1.
-//!    Neither has amnesia, so S1 and S2 are a quorum that can commit without S3.
+//!    Neither S1 nor S2 has amnesia, so they are a quorum that can commit without S3.
 //! 3. S3 keeps the entries 1 to 700, moves the damaged files into a subdirectory, marks itself as having
 //!    amnesia, and loads its directory again.
-//! 4. S1 sends the entries from 701 on. S3 votes again once it has caught up and S1 and S2 have committed a
-//!    new entry without it.
+//! 4. S1 sends the entries from 701 on. The amnesia ends, and S3 votes again, once S3 has caught up and S1
+//!    and S2 have committed a new entry without the help of S3.
 //!
-//! If S2 were down, S3 would wait for a few seconds and then fail to start, with its files untouched. Its
-//! amnesia could not end, because S1 alone cannot commit.
+//! If S2 were down, S1 alone could not commit that new entry, so the amnesia of S3 could not end. S3 would
+//! therefore not heal. It would wait for a few seconds and then fail to start, with its files untouched.
 //!
-//! # Healing must never make things worse
-//!
-//! A second failure must not have a worse outcome than it would have had after a failed start. These rules
-//! ensure that:
-//!
-//! 1. A voter accepts amnesia only if the cluster can commit without it ([`Answers::can_spare`]). If too many
-//!    voters get amnesia nevertheless, they end it with a *roll call*: a poll of all voters that finds the
-//!    most complete log (`src/raft/roll_call.rs`).
-//! 2. If all voters were restored from backups, a roll call lets them elect the most complete log, with a
-//!    warning. If only one voter was restored, no roll call succeeds, so that voter never votes with its
-//!    outdated log.
-//! 3. The last good copy of the data is never deleted to free disk space (`src/store/snapshot_writer.rs`).
-//!    Healing deletes damaged files instead of moving them only if a leader exists and the files would leave
-//!    too little space for catching up. A read error does not count as damage, and moves no file
-//!    (`src/store/repair.rs`).
-//! 4. The start does not hang. The program that embeds the node may supply its own connect function, which
-//!    may dial one address at a time, take seconds for a machine that is off, or block until the start has
-//!    returned. So the likeliest leaders are dialed first, an open connection is reused, and every wait has a
-//!    time limit.
-//! 5. A healed server never leads alone, even if it is then started with C dqlite (Canonical's original
-//!    implementation), which knows nothing of amnesia. If the remaining log would end with an outdated set of
-//!    voters, none of the log is kept. And the directory keeps a Raft term, so that it does not look new and
-//!    is not used to bootstrap a cluster. Until the amnesia has ended, `dqlite check` warns against a
-//!    downgrade to C dqlite.
-//! 6. Entries never get wrong indexes: an unfinished segment is kept only if it still follows its predecessor
-//!    (`src/store/segment.rs`).
-//!
-//! # Finding the other servers
-//!
-//! The node polls the servers in every configuration that it can still read, the addresses that the embedding
-//! program has passed in, and each server that connects to it while it waits.
+//! [`Healing::run`] lists further rules, which ensure that healing does not make a second failure worse.
 
 use super::Error;
 use super::loading::{Loading, listen};
@@ -142,6 +112,39 @@ impl Healing<'_> {
     /// Heals the directory, records the damage for the status tables, and returns a description of what was
     /// done. `refusal` is the error with which loading has failed. If healing is not possible, returns that
     /// error, with advice where there is any.
+    ///
+    /// The node polls the servers in every configuration that it can still read, the addresses that the host
+    /// application has passed in, and each server that connects to it while it waits.
+    ///
+    /// # Healing must never make things worse
+    ///
+    /// A second failure must not have a worse outcome than it would have had after a failed start. These
+    /// rules ensure that:
+    ///
+    /// 1. A voter accepts amnesia only if the cluster can commit without it ([`Answers::can_spare`]). Further
+    ///    failures can still give amnesia to so many voters that the remaining voters are no quorum. The
+    ///    voters then end their amnesia with a *roll call*: a poll of all voters that finds the most complete
+    ///    log (`src/raft/roll_call.rs`).
+    /// 2. If all voters were restored from backups, a roll call lets them elect the server with the most
+    ///    complete log, with a warning. A roll call requires at least two voters with amnesia. So if only one
+    ///    voter was restored, no roll call succeeds, and that voter never votes with its outdated log.
+    /// 3. The last good copy of the data is never deleted to free disk space
+    ///    (`src/store/snapshot_writer.rs`). Healing deletes damaged files instead of moving them only if a
+    ///    leader exists and the files would leave too little space for catching up. A read error does not
+    ///    count as damage, and moves no file (`src/store/repair.rs`).
+    /// 4. The start does not hang. The host application may supply its own connect function, which may dial
+    ///    one address at a time, take seconds for a machine that is off, or block until the start has
+    ///    returned. So the likeliest leaders are dialed first, an open connection is reused, and every wait
+    ///    has a time limit.
+    /// 5. A healed server never leads alone, even if it is then started with C dqlite, which knows nothing of
+    ///    amnesia. There are two ways in which it could. First, the remaining log could end with an outdated
+    ///    set of voters, for example with this server as the only voter. None of the log is kept in that
+    ///    case. Second, a directory that looks new could be used to bootstrap a cluster, so the directory
+    ///    keeps a Raft term. Until the amnesia has ended, `dqlite check` also warns against a downgrade to C
+    ///    dqlite.
+    /// 6. Entries never get wrong indexes. An unfinished segment is kept only if it still follows its
+    ///    predecessor, because its entries are numbered from the end of that predecessor
+    ///    (`src/store/segment.rs`).
     pub fn run(&self, refusal: store::Error) -> Result<String, Error> {
         let Loading { node, clients, socket, .. } = *self.0;
         let Some(addresses) = self.other_servers() else { return Err(refusal.into()) };

@@ -1,13 +1,14 @@
 //! Locks and loads the data directory when a node starts.
 //!
 //! [`Loading::open`] takes the directory's lock, writes the first Raft configuration if this node bootstraps
-//! a new cluster, and reads the newest snapshot and the log. It refuses a directory that is marked as a
-//! duplicate of a running server's directory, because two nodes with one server id could vote twice.
+//! a new cluster, and reads the newest snapshot and the log. It refuses a directory that an earlier run has
+//! found to be a copy of another running server's directory, because two nodes with one server id could vote
+//! twice.
 //!
 //! If loading fails because files are damaged, and automatic recovery is enabled, [`healing`](super::healing)
 //! checks that the other servers have a leader and moves the damaged files aside. Loading is then tried a
-//! second time. If the load has dropped entries that the server may have acknowledged, the caller gets a
-//! warning for the operator.
+//! second time. A load may also succeed by dropping a damaged end of the log. The server may have
+//! acknowledged the dropped entries, so the caller then gets a warning for the operator.
 
 use super::healing::Healing;
 use super::membership::moves;

@@ -1,18 +1,20 @@
 //! Takes memory back from clients when they have nearly used up the node's memory budget.
 //!
 //! The budget limits the memory that clients can make a node allocate. It consists of two pools: SQLite's
-//! heap, and buffers for requests and results. When a pool is full, only its largest user is refused more
-//! memory, while other clients may exceed the limit by a margin. But a client can keep what it already has,
-//! for example in temporary tables, and so keep the pool full for everybody else.
+//! heap, and buffers for requests and results. When a pool is full, only the client that uses the most of it
+//! is refused more memory. Other clients may exceed the limit by a margin, so that they do not fail because
+//! of that client. But a refusal frees nothing. The client can keep what it already has, for example in
+//! temporary tables, and so keep the pool full.
 //!
-//! The background task in this module therefore checks a pool under pressure every 100 ms, and escalates in
+//! The background task in this module therefore checks a nearly full pool every 100 ms, and escalates in
 //! three steps:
 //!
 //! 1. The *sessions*, the tasks that serve the client connections, are told to empty their SQLite caches. No
 //!    client notices this.
 //! 2. If the pool is still over its limit after 0.5 s, its largest users are *evicted*: each of these
-//!    sessions closes its databases as soon as it waits for its next request.
-//! 3. A session may never reach that point, because it runs a long statement or its client sends or reads
+//!    sessions closes its databases, which rolls back its transaction and frees its memory. The session does
+//!    so as soon as it has finished its current request.
+//! 3. A session may never finish that request, because it runs a long statement or its client sends or reads
 //!    slowly. After 3 s, the connection of such a session is closed.
 
 use std::sync::{Arc, Weak};

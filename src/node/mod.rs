@@ -27,14 +27,15 @@
 //! | `follower_reads` | lets followers answer queries |
 //! | `membership` | decides which servers belong to this cluster, and at which addresses |
 //! | `roles` | decides which servers vote, and hands duties over before a stop |
-//! | `report`, `status` | describe the node to operators; to the program that embeds it |
+//! | `report`, `status` | describe the node to operators, and to the program that embeds it |
 //! | `exposure` | warns of problems with the node's address and TLS setup |
 //! | `memory`, `memory_pressure` | return freed memory to the system; enforce the limit on clients' memory |
 //! | `fault` | halts the node, but not the process, after a panic or a disk failure |
 //!
 //! # Threads
 //!
-//! These threads live as long as the node runs:
+//! The following threads live as long as the node runs. The documentation of [`RawNode`] gives more details,
+//! and lists the threads that are started only on demand.
 //!
 //! | thread | work | may wait for |
 //! |---|---|---|
@@ -46,37 +47,8 @@
 //! | `dqlite/restore` | moves received snapshots between socket, disk and memory | the disk |
 //! | `dqlite/client-N` | decode requests, run SQL, encode responses; dial peers | sockets, short SQL |
 //!
-//! `dqlite/read` reads old entries for followers that lag, for applying the log after a start, and for
-//! clients that stream the changes of a database. If a snapshot transfer sends only the pages that differ
-//! from the follower's, `dqlite/restore` also compares the pages, on both servers. The `dqlite/client-N`
-//! threads form a tokio runtime, called the *client runtime*, which also runs the node's background tasks. In
-//! disk mode, the setting for databases larger than memory, these threads also move pages to a temporary
-//! file, and so may wait for the disk.
-//!
-//! The library starts further threads when it needs them. In this table, a *page client* is a client that
-//! runs its own SQLite and exchanges database pages with the cluster, and a *read lease* is the leader's
-//! promise to such a client that a database will not change for a short time.
-//!
-//! | thread | work | may wait for |
-//! |---|---|---|
-//! | `dqlite/server` | joins the cluster, and updates the stored list of servers | peers, its files |
-//! | `dqlite/start` | starts a node without blocking the caller's async runtime | other threads, disk |
-//! | `dqlite/load` | checks one half of a long log at startup | the disk |
-//! | `dqlite/stop` | stops the other threads | other threads, disk |
-//! | `dqlite/free` | frees the pages of a large transaction | |
-//! | `dqlite/connect` | calls a connect function that the application has supplied | the network |
-//! | `dqlite/search` | finds the leader for a page client, whose own stack may be small | the network |
-//! | `dqlite/probe` | tests whether the system allows more threads | |
-//! | `dqlite/lookup` | resolves host names; at most 16 for each process | name servers |
-//! | `dqlite/leases` | renews read leases, and returns them when the leader asks | sockets |
-//! | `dqlite/readers` | asks the leader to retain the pages that long transactions read | sockets |
-//! | `dqlite/log` | passes log lines to the function set with `dqlite_set_log_func` | the application |
-//!
-//! `dqlite/server` exists only under the C API's `dqlite_server` and under the Rust API. `dqlite/start` also
-//! blocks signals, so that all threads of the node inherit that signal mask (`protocol/src/host.rs`).
-//! `dqlite/free`, `dqlite/connect`, `dqlite/search` and `dqlite/probe` exist only for a moment. A client of
-//! the C API also names its helper thread `dqlite/connect`. A process has at most one `dqlite/leases`,
-//! `dqlite/readers` and `dqlite/log`.
+//! The `dqlite/client-N` threads form a tokio runtime, called the *client runtime*, which also runs the
+//! node's background tasks.
 //!
 //! # Rules for the threads
 //!
@@ -88,13 +60,16 @@
 //! * **The disk thread** writes everything that is queued and then syncs once (group commit).
 //! * **Client threads** never touch the Raft state or the log. Each client connection is one task, and the
 //!   thread that reads a request also executes it. A write sends one message to the Raft thread and gets one
-//!   reply. A read sends no message while the leader holds its Raft lease, because the Raft thread publishes
-//!   the end of that lease in an atomic variable.
-//! * **Queues are bounded**, and a full queue blocks its producer. There are two exceptions. The queues to
-//!   other servers drop messages, because Raft sends them again. And the queue of transactions for the Raft
-//!   thread is unbounded: a client's task may be cancelled while it waits, and a transaction that was
-//!   executed but never proposed would block all later transactions of its database. Instead, each database
-//!   limits its uncommitted transactions to `PIPELINE_TRANSACTIONS_MAX`.
+//!   reply. A read normally sends no message. The leader may answer reads without asking its followers while
+//!   it holds a leader lease, and the Raft thread publishes the expiry time of that lease in an atomic
+//!   variable, which the client threads check.
+//! * **Queues of requests are bounded**, and a full queue blocks its producer. The queues to other servers
+//!   instead drop messages when they are full, because Raft sends the messages again.
+//! * **The queue of executed transactions for the Raft thread is an exception, and is unbounded.** If a
+//!   client's task had to wait for room in this queue, the task could be cancelled there. Its transaction
+//!   would then be executed but never proposed to Raft, and would block all later transactions of its
+//!   database. The queue still cannot grow indefinitely, because each database allows only
+//!   `PIPELINE_TRANSACTIONS_MAX` uncommitted transactions.
 //! * **Locks** are taken in the order that `src/lock_order.rs` defines.
 
 mod exposure;
@@ -254,6 +229,45 @@ pub struct Warning {
 ///
 /// This type is the `dqlite_node` of the C API, and does not join a cluster by itself. `app::Node` of the
 /// Rust API adds that step. All methods can be called from any thread.
+///
+/// # Details of the permanent threads
+///
+/// The module documentation lists the threads that live as long as the node runs. Three of them have duties
+/// that the list does not show:
+///
+/// * `dqlite/read` reads old entries for followers that lag, for applying the log after a start, and for
+///   clients that stream the changes of a database.
+/// * `dqlite/restore` compares the pages, on both servers, if a snapshot transfer sends only the pages that
+///   differ from the follower's.
+/// * In disk mode, the setting for databases larger than memory, the `dqlite/client-N` threads move pages to
+///   a temporary file, and so may wait for the disk.
+///
+/// # Threads that are started on demand
+///
+/// In this table, a *page client* is a client that runs its own SQLite and exchanges database pages with the
+/// cluster, and a *read lease* is the leader's promise to such a client that a database will not change for a
+/// short time.
+///
+/// | thread | work | may wait for |
+/// |---|---|---|
+/// | `dqlite/server` | joins the cluster, and updates the stored list of servers | peers, its files |
+/// | `dqlite/start` | starts a node without blocking the caller's async runtime | other threads, disk |
+/// | `dqlite/load` | checks one half of a long log at startup | the disk |
+/// | `dqlite/stop` | stops the other threads | other threads, disk |
+/// | `dqlite/free` | frees the pages of a large transaction | |
+/// | `dqlite/connect` | calls a connect function that the application has supplied | the network |
+/// | `dqlite/search` | finds the leader for a page client, whose own stack may be small | the network |
+/// | `dqlite/probe` | tests whether the system allows more threads | |
+/// | `dqlite/lookup` | resolves host names; at most 16 for each process | name servers |
+/// | `dqlite/leases` | renews read leases, and returns them when the leader asks | sockets |
+/// | `dqlite/readers` | asks the leader to retain the pages that long transactions read | sockets |
+/// | `dqlite/log` | passes log lines to the function set with `dqlite_set_log_func` | the application |
+///
+/// `dqlite/server` exists only under the C API's `dqlite_server` and under the Rust API. `dqlite/start` also
+/// blocks signals, so that all threads of the node inherit that signal mask (`protocol/src/host.rs`).
+/// `dqlite/free`, `dqlite/connect`, `dqlite/search` and `dqlite/probe` exist only for a moment. A client of
+/// the C API also names its helper thread `dqlite/connect`. A process has at most one `dqlite/leases`,
+/// `dqlite/readers` and `dqlite/log`.
 pub struct RawNode {
     id: ServerId,
     address: String,

@@ -11,7 +11,7 @@
 //! 6. It begins to accept connections.
 //!
 //! Accepting comes last, so that no client is served by a node whose start may still fail. The [parent
-//! module](super) describes every thread, and [`stopping`](super::stopping) stops them.
+//! module](super) describes the work of each of these threads, and [`stopping`](super::stopping) stops them.
 
 use super::exposure;
 use super::fault::Fence;

@@ -1,18 +1,20 @@
 //! Stops the threads of a running node in order, without letting the caller hang.
 //!
-//! A stop closes the client sessions, then lets the Raft thread close the log, and finally shuts down the
-//! tokio runtime that served the clients. Three kinds of operation cannot be interrupted and could delay
-//! these steps indefinitely: a connect function supplied by the program that embeds the node, a single
+//! A stop closes the connections of the clients, then lets the Raft thread close the log, and finally shuts
+//! down the tokio runtime that served the clients. Three kinds of operation cannot be interrupted and could
+//! delay these steps indefinitely: a connect function supplied by the program that embeds the node, a single
 //! instruction of SQLite's virtual machine, and a system call on a disk that does not respond. Also, tokio
 //! does not allow a caller inside another async runtime to block on ours.
 //!
 //! So the steps run on a thread of their own, `dqlite/stop`, and the caller waits for that thread with a
 //! timeout (10 s by default). After the timeout, the caller gets an error that says what is still running.
 //!
-//! It is safe to leave the thread behind, because it owns everything that the remaining operations need, and
-//! frees it when they finish. The data directory is unlocked as soon as the log is closed. A statement that
-//! never finishes does not delay the unlocking: the Raft thread accepts no more transactions, so the
-//! statement cannot reach the log.
+//! After such a timeout, `dqlite/stop` keeps running in the background. That is safe, because the thread owns
+//! everything that the unfinished operations need, and frees it when they finish.
+//!
+//! The data directory is unlocked as soon as the log is closed, even if an SQL statement is still running.
+//! Such a statement cannot write to the directory, because only the Raft thread appends transactions to the
+//! log, and that thread has stopped.
 
 use super::fault::Fence;
 use super::threads::{self, ThreadOutcome};

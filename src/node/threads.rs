@@ -10,7 +10,8 @@
 //! * [`run_with_timeout`] runs work on a new thread and waits for a limited time, using [`ThreadEnd`]. If the
 //!   thread is refused, the work runs on the caller's thread.
 //!
-//! The [parent module](super) lists all threads of a node.
+//! The documentation of the [parent module](super) and of [`RawNode`](super::RawNode) lists all threads of a
+//! node.
 
 use parking_lot::{Condvar, Mutex};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};

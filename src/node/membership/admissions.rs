@@ -7,18 +7,18 @@
 //!
 //! * **Refuse.** A connecting server sends its *cluster id*, the random number that identifies its cluster.
 //!   If the id differs from this node's, the connection is closed unread.
-//! * **Read.** The server has the id and address that the Raft configuration lists, or has passed a check
-//!   before.
-//! * **Check.** The server uses another address, or is not in the configuration. Its connection waits while a
-//!   background task ([`super::moves`]) contacts the addresses involved. The pending question is called an
-//!   *address claim*, and a positive result an *admission*.
+//! * **Read.** The connection is read at once if the server has the id and address that the Raft
+//!   configuration lists, or if the server has passed a check before.
+//! * **Check.** If the server uses another address, or is not in the configuration, its connection waits. A
+//!   background task ([`super::moves`]) meanwhile asks the node at the stated address who it is. For a
+//!   member, the task also asks whether another node still runs as that member at the listed address.
 //!
-//! A server outside the configuration may be a leader whose addition this node has missed, so a node without
-//! a leader usually reads its messages unchecked. If either side has no cluster id, a check compares the two
-//! servers' member lists instead. C dqlite, Canonical's original implementation, never has a cluster id.
+//! In the code, an *address claim* is a server's unconfirmed statement that it runs at an address. An
+//! *admission* is the permission to use that address, which a successful check grants.
 //!
-//! [`Decisions`] also says whether this node may take part in Raft at all, since it may be a clone itself.
-//! The tasks of [`super::id_task`] and [`super::moves`] make the decisions, and the Raft thread applies them.
+//! This node may also be a clone itself. So [`Decisions`] records whether this node may take part in Raft at
+//! all, besides the admissions of other servers. Background tasks update `Decisions`, and the thread that
+//! runs Raft enforces it.
 
 use std::time::Duration;
 
@@ -78,6 +78,8 @@ pub struct Admission {
 }
 
 /// Everything that determines whose messages a node reads.
+///
+/// The tasks of [`super::id_task`] and [`super::moves`] make the decisions, and the Raft thread applies them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Decisions {
     /// Whether this node may take part itself.
@@ -168,6 +170,10 @@ impl Decisions {
     /// cluster id but the ids do not show that the cluster is the same. A node whose configuration has at
     /// most one server skips this check, unless the node started as the last voter of its cluster. The last
     /// voter always checks, because the servers that a recovery has left out may return.
+    ///
+    /// So a node without a leader usually reads the messages of such a server unchecked, because the server
+    /// may be a leader whose addition this node has missed. If either side has no cluster id, a check
+    /// compares the two servers' member lists instead. C dqlite never has a cluster id.
     pub fn gate(
         &self,
         own: &Peer,

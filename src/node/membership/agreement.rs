@@ -41,25 +41,17 @@
 //!
 //! # Why a cluster never gets two ids
 //!
-//! A leader settles an id only if it still led after a majority had stored the proposal. So every later
-//! leader is elected after that majority had the id. The majority that a later leader polls includes one of
-//! these voters, so the later leader learns the id and proposes no other.
+//! Suppose that a leader settles the id X in term T.
 //!
-//! A server that runs C dqlite or 0.1.0 never counts towards a majority, because it may have a record on disk
-//! that it does not read. Until a majority of the voters runs 0.1.1 or later, the leader has only a proposal
-//! of term 0, which any other proposal replaces.
+//! 1. That leader still led after a majority had stored X. So every later leader is elected after that
+//!    majority had X.
+//! 2. A later leader polls a majority before it proposes an id. Any two majorities overlap, so at least one
+//!    reply contains a record of term T or later.
+//! 3. The first later leader that makes a proposal finds no proposal with a higher term than T, and so
+//!    proposes X. By induction, every later proposal is for X.
 //!
-//! # Why no server is refused by its own cluster
-//!
-//! The argument above needs majorities that overlap. They may not overlap if servers are replaced while the
-//! cluster runs 0.1.0, which does not pass the id on. A majority may then settle a second id while all
-//! servers with the first id are down or still run 0.1.0.
-//!
-//! So a settled record also lists the servers that have not yet been seen with its id (`IdRecord::unheard`).
-//! If a listed server has an older id, it is not refused but treated like a server without an id, and it
-//! adopts the newer id when it learns of it. A forced recovery from a lost quorum gives the cluster a new id,
-//! and lists the surviving servers in the same way. The list only shrinks. In a cluster that has just been
-//! bootstrapped, it is empty from the start.
+//! The documentation of [`Agreement`] covers clusters that contain older servers, which do not know cluster
+//! ids.
 
 use super::admissions::Decisions;
 use super::identity::Identity;
@@ -95,6 +87,25 @@ pub enum IdStep {
 }
 
 /// A node's own state, from which the rules decide whom it polls and what it stores.
+///
+/// # Servers that do not know cluster ids
+///
+/// A server that runs C dqlite or 0.1.0 never counts towards a majority. It may have run a newer release
+/// before, and so may have a record on disk that it does not report. Until a majority of the voters runs
+/// 0.1.1 or later, the leader has only a proposal of term 0, which any other proposal replaces.
+///
+/// # Why no server is refused by its own cluster
+///
+/// The proof in the module documentation needs majorities that overlap. They may not overlap if the cluster
+/// is downgraded to 0.1.0 and servers are then replaced, because 0.1.0 does not pass the id on to new
+/// servers. After an upgrade, a majority may then settle a second id while all servers with the first id are
+/// down or still run 0.1.0. These servers must not be refused when they return.
+///
+/// So a settled record also lists the servers that have not yet been seen with its id (`IdRecord::unheard`).
+/// If a listed server has an older id, it is not refused but treated like a server without an id, and it
+/// adopts the newer id when it learns of it. A forced recovery from a lost quorum gives the cluster a new id,
+/// and lists the surviving servers in the same way. The list only shrinks. In a cluster that has just been
+/// bootstrapped, it is empty from the start.
 pub struct Agreement<'a> {
     /// Identity of the node, including its record, taken before the round of polling.
     pub node: &'a Identity,

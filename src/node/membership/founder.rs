@@ -8,19 +8,24 @@
 //!
 //! The bootstrap node cannot find the other servers, so they must find it:
 //!
-//! * Every voter keeps a connection to the server with a bootstrap id, and reconnects as soon as that server
-//!   listens again ([`to_keep`]).
-//! * A bootstrap node that has never had another server in its cluster begins each start with a short *grace
-//!   period*. During that period, clients must wait before they open a database or change the configuration.
-//! * Whenever a server connects, such a bootstrap node connects back as a client and asks that server for its
-//!   configuration. An incoming message alone would prove nothing, because anybody can send one.
+//! 1. Every voter keeps a connection to the server with a reserved id, and reconnects as soon as that server
+//!    listens again ([`to_keep`]).
+//! 2. A bootstrap node whose log shows no other server begins each start with a short *grace period*, which
+//!    gives these voters time to reconnect. During that period, clients must wait before they open a database
+//!    or change the configuration.
+//! 3. When a server connects, the bootstrap node connects back as a client and asks that server for its Raft
+//!    configuration. The incoming connection alone would prove nothing, because anybody can open one.
 //!
-//! If that configuration contains the bootstrap node, the node stops serving its own cluster. If it has
-//! written nothing yet, it rejoins its real cluster, and does not vote until it has caught up (see
-//! [`amnesia`](crate::raft::amnesia)). Otherwise there are two histories, which only an operator can
-//! reconcile, so the node halts. It also writes the marker file [`CLAIM_MARK`], which makes further starts
-//! fail. Without that file, a service manager would restart the node, perhaps at a time when the other
-//! servers cannot reach it.
+//! If that configuration contains the bootstrap node, the node's real cluster still exists, and the node
+//! stops serving the cluster that it has just created. What follows depends on whether the new cluster has
+//! accepted a write:
+//!
+//! * If it has not, the node rejoins its real cluster. The node has forgotten its earlier votes and entries,
+//!   so it does not vote until it has caught up.
+//! * If it has, there are two histories, which only an operator can reconcile. The node halts, and writes the
+//!   marker file [`CLAIM_MARK`], which makes further starts fail. Without that file, a service manager would
+//!   restart the node, perhaps at a time when the other servers cannot reach it, and the node would serve
+//!   clients again.
 //!
 //! # Example
 //!
@@ -35,24 +40,6 @@
 //!
 //! If S2 and S3 are unreachable instead, the grace period ends, and S1 commits the client's write as entry 2.
 //! When S2 connects later, S1 halts and writes the marker file, so the split brain is at least detected.
-//!
-//! # Limits
-//!
-//! This protection relies on timing, and on the other voters being up. Servers that are given the addresses
-//! of all members bootstrap through `member::founding` instead, which relies on neither.
-//!
-//! The grace period lasts 400 ms while the node has written nothing (1.4 s with TLS), and 150 ms otherwise.
-//! Voters that run C dqlite (Canonical's original implementation) or an early 0.1.0 reconnect only once a
-//! second, so they may miss it.
-//!
-//! New servers may already have joined the wrong cluster. So a leader whose cluster has grown also asks each
-//! connecting server that it knows was never a member, and reads that server's messages only afterwards.
-//!
-//! The *cluster id*, the random number by which servers otherwise recognise a foreign cluster, does not help
-//! here, because it was lost with the directory. A bootstrap node makes its new cluster id final only after
-//! its first write, so that it can adopt the old id if it rejoins. Once its id is final, the node keeps
-//! running if it has merely inherited the address of a server of another cluster
-//! ([`FounderCheck::is_meant`]).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -127,6 +114,28 @@ pub struct Finding {
 
 /// Runs the grace period of a bootstrap node, and asks connecting servers for their configurations. The Raft
 /// thread owns this value.
+///
+/// # Limits
+///
+/// This protection relies on timing, and on the other voters being up. Servers that are given the addresses
+/// of all members bootstrap through `member::founding` instead, which relies on neither.
+///
+/// The grace period lasts 400 ms while the node has written nothing (1.4 s with TLS), and 150 ms otherwise.
+/// Voters that run C dqlite or an early 0.1.0 reconnect only once a second, so they may miss it.
+///
+/// By the time that a voter of the real cluster connects, new servers may already have joined the wrong
+/// cluster. So the check does not end when the cluster grows. A leader also asks each connecting server that
+/// it knows was never a member, and reads that server's messages only afterwards.
+///
+/// # Relation to the cluster id
+///
+/// The *cluster id*, the random number by which servers otherwise recognise another cluster, does not help
+/// here, because it was lost with the directory. A bootstrap node makes its new cluster id final only after
+/// its first write, so that it can adopt the old id if it rejoins. It does not vote after rejoining until it
+/// has caught up; see [`amnesia`](crate::raft::amnesia).
+///
+/// Once its cluster id is final, the node keeps running if it has merely inherited the address of a server of
+/// another cluster ([`FounderCheck::is_meant`]).
 pub struct FounderCheck {
     own: Peer,
     directory: PathBuf,

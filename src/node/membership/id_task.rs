@@ -4,13 +4,13 @@
 //! Servers and clients use the cluster id to refuse peers from other clusters, so all servers of a cluster
 //! need the same id. The id is not in the Raft log. Instead, the leader proposes an id and the other servers
 //! copy it from the leader, by the rules in [`super::agreement`]. The background task in this module does the
-//! I/O for these rules. In each round it polls the relevant servers, passes their replies to the rules, and
-//! writes the result to the file `cluster-id`. It publishes a result to the rest of the node only once the
-//! result is durable.
+//! I/O for these rules. In each round, a leader asks the other servers for their ids, and a follower asks its
+//! leader. The task passes the replies to the rules, and writes the result to the file `cluster-id`. It
+//! publishes a result to the rest of the node only once the result is durable.
 //!
-//! Rounds that change nothing are repeated with exponential backoff. They stop when every server is known to
-//! have the id, and resume if another server shows that it knows more. The task also rewrites the file if the
-//! file is lost or damaged while the node runs.
+//! Rounds that change nothing are repeated with exponential backoff. The rounds stop when every server is
+//! known to have the id. They resume when another server reports that its own stored id may have changed. The
+//! task also rewrites the file if the file is lost or damaged while the node runs.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

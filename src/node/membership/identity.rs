@@ -13,8 +13,9 @@
 //! ```text
 //! identity   u64 server id, u64 term, u64 flags, text address,
 //!            then the servers, encoded like a configuration in the log
-//! cluster    text: the node's record of the cluster id (only if the node has a record)
-//! room       u64 number of pages of the largest transaction that fits on the node's disk
+//! cluster    text: the cluster id, with the state of the servers' agreement on it
+//!            (only if the node has stored an id)
+//! room       u64 size in pages of the largest transaction that fits on the node's disk
 //!            (only if the node is running)
 //! ```
 //!
@@ -24,8 +25,10 @@
 //! | 2 | the node is the leader |
 //! | 4 | the node is the leader, or has recently heard from the leader |
 //! | 8 | the node's release supports cluster ids |
-//! | 16 | the node's release reports flag 32, and supports the recovery in `src/raft/roll_call.rs` |
+//! | 16 | the node's release can report flag 32, and can recover if most voters have that flag |
 //! | 32 | the node has *amnesia*: it may have forgotten votes or entries, and so does not vote |
+//!
+//! `src/raft/roll_call.rs` implements the recovery that flag 16 announces.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

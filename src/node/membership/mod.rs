@@ -10,7 +10,7 @@
 //! | [`agreement`], [`id_task`] | agree on the *cluster id*, a random number that identifies the cluster |
 //! | [`admissions`] | decides whether the messages of a connecting server may be read |
 //! | [`moves`] | tells a server that has changed its address from a clone of its disk |
-//! | [`founder`] | stops a server with an emptied disk from bootstrapping its cluster a second time |
+//! | [`founder`] | detects that a server with an emptied disk has created its cluster a second time |
 //! | [`lookout`] | finds the leader for a server that gets no Raft messages |
 //! | [`space`] | asks the voters whether their disks have room for a large transaction |
 //! | [`probe`], [`identity`] | ask the node at an address who it is, for all of the modules above |
@@ -21,11 +21,6 @@
 //!
 //! This file defines [`Membership`], the state that the submodules share. The thread that runs Raft publishes
 //! the current configuration and leader there, and the tasks that serve clients read both.
-//!
-//! After a server has changed its address, the configuration has the old address until a leader commits the
-//! change, but clients need the new address. A node knows two addresses to be current: its own, and the
-//! leader's, which the leader sends when it connects. [`Membership::servers`] substitutes these two for the
-//! addresses in the configuration.
 
 pub mod admissions;
 pub mod agreement;
@@ -353,6 +348,10 @@ impl Membership {
     /// Returns the servers of the current configuration, in its order, with their current addresses as far as
     /// this server knows them. Returns no servers while this node may be a clone that was made for another
     /// cluster: see [`Decisions::may_be_outside`].
+    ///
+    /// After a server has changed its address, the configuration has the old address until a leader commits
+    /// the change, but clients need the new address. A node knows two addresses to be current: its own, and
+    /// the leader's, which the leader sends when it connects.
     pub fn servers(&self) -> Vec<Server> {
         if self.admissions.decisions().may_be_outside {
             return Vec::new();

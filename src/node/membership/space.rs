@@ -2,8 +2,9 @@
 //!
 //! The leader knows only its own free disk space. If it appended a large transaction that no quorum can
 //! store, these entries could never be committed, and would block all later writes. They would also fill the
-//! followers' disks, on which only a later commit can free space. So the leader first asks each voter how
-//! many pages it can take, and refuses the transaction if too few voters have room.
+//! followers' disks for good, because a follower frees log space only by replacing committed entries with a
+//! snapshot. So the leader first asks each voter how many pages it can take, and refuses the transaction if
+//! too few voters have room.
 //!
 //! The check is advisory. The transaction is refused only if at least one voter has reported a lack of space,
 //! and never merely because voters do not reply within a second.

@@ -11,8 +11,8 @@
 //! * The transaction was executed elsewhere. The applier copies its pages from the entry into the database.
 //!
 //! When this server loses the leadership, the applier drops all speculative transactions, because they may
-//! never be committed. The applier also captures and restores snapshots, and tells the clients' tasks whether
-//! this node may execute writes. Only the Raft thread calls it.
+//! never be committed. The applier also captures and restores snapshots, and tells the tasks that serve
+//! clients whether this node leads and so may execute writes. Only the Raft thread calls it.
 
 use crate::config::PAGE_SIZE;
 use crate::db::{

@@ -3,8 +3,8 @@
 //!
 //! A follower that is far behind needs a snapshot, but usually still has most of its pages. In a *catch-up by
 //! difference*, leader and follower compare page hashes, and the leader sends only the pages that the
-//! follower lacks. `db::difference` has that algorithm, and `net::difference` carries its requests. Neither
-//! knows the other, so this module has the adapters between them.
+//! follower lacks. `db::difference` has that algorithm, and `net::difference` carries its requests. These two
+//! layers must not depend on each other, so this module has the adapters between them.
 //!
 //! On the follower, a transfer takes these steps:
 //!
@@ -13,10 +13,12 @@
 //!    follower's pages.
 //! 2. The task waits until the follower has applied the entries that it knows to be committed. Otherwise the
 //!    follower would fetch pages that are already in its own log.
-//! 3. The task builds the snapshot from local and received pages, both in memory and in a file. The hashes
-//!    use a fresh random key, so that no client can craft a page with a colliding hash.
-//! 4. The result ([`Assembled`]) is installed like any other snapshot, except that its file need not be read
-//!    again.
+//! 3. The task compares page hashes with the leader. The hashes use a fresh random key, so that no client can
+//!    craft a page with a colliding hash.
+//! 4. The task builds the snapshot from local and received pages. It keeps the snapshot in memory and also
+//!    writes it to a file, so that the snapshot survives a restart.
+//! 5. The result ([`Assembled`]) is installed like any other snapshot. Its pages are already in memory, so
+//!    the file need not be read back.
 
 use super::inbound::Received;
 use crate::db::difference::{Assembly, Figures, Key, Source};

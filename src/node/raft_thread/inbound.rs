@@ -4,34 +4,28 @@
 //! connection is handed to [`Receivers`], which reads it in a task on the Raft thread, so that no other
 //! thread has to wake the Raft thread for each message.
 //!
-//! Without TLS, servers do not authenticate each other, just as in C dqlite, Canonical's original
-//! implementation. With TLS, only a peer whose certificate has all access rights may send Raft messages. The
-//! checks below therefore protect against mistakes, such as a misconfigured server of another cluster. Only
-//! TLS or a firewall protects against attackers.
+//! A single bad message can do lasting damage. For example, an invalid log entry would be stored, and would
+//! then make every later start of this node fail. So this module checks each sender and each message first.
+//! The checks protect against mistakes, such as a misconfigured server of another cluster. Only TLS or a
+//! firewall protects against attackers, because without TLS servers do not authenticate each other.
 //!
 //! # Checks
 //!
 //! No message is read until [`admissions`](crate::node::membership::admissions) has accepted the sender's
-//! address and its *cluster id*, the random but not secret number that identifies its cluster. A sender that
-//! is not in this node's configuration can be accepted, because a lagging follower may not know its leader
-//! yet.
-//!
-//! Each message is then checked before anything is stored. The connection is closed if the message:
+//! address and its *cluster id*, the random but not secret number that identifies its cluster. After that,
+//! the connection is closed if a message:
 //!
 //! * comes from a server with this server's own id;
-//! * is a snapshot of another cluster, because a snapshot replaces even applied entries, which nothing else
-//!   does;
-//! * contains an invalid command or configuration, which would make every later start of this node fail.
-//!
-//! The node also refuses terms and indexes near the end of their range.
+//! * is a snapshot of another cluster, whose installation would replace all data of this node;
+//! * contains a log entry with an invalid command or configuration.
 //!
 //! # Memory
 //!
 //! A sender can begin a large message and never finish it. So all incomplete large messages share one memory
-//! limit. When a new message needs more memory, the oldest incomplete message is dropped and its connection
-//! is closed. Messages from servers outside the configuration are dropped first, so they cannot displace the
-//! messages of members. No connection ever waits for memory, because a leader's heartbeats would then wait
-//! too.
+//! limit. If a new message would exceed the limit, its connection does not wait for memory, because the
+//! leader's heartbeats on that connection would wait too. Instead, the oldest incomplete message is dropped
+//! and its connection is closed. Messages from servers outside the Raft configuration are dropped first, so
+//! that such servers cannot displace the messages of members.
 
 use super::differences::{ConnectionSpools, Offer};
 use crate::cluster_id::record::IdRecord;
@@ -164,6 +158,10 @@ impl LargeMessages {
 }
 
 /// The connections from other servers, with the tasks that read them.
+///
+/// As in C dqlite, a connection without TLS is not authenticated. With TLS, only a peer whose certificate has
+/// all access rights may send Raft messages. A sender that is not in this node's configuration can be
+/// accepted, because a lagging follower may not know its leader yet.
 pub struct Receivers {
     membership: Arc<Membership>,
     open: BTreeMap<ConnectionNumber, Open>,
@@ -358,6 +356,10 @@ fn check_entry(entry: &Entry) -> Result<(), String> {
 }
 
 /// Checks whether a decoded message may be passed to the Raft core. The error says why not.
+///
+/// Snapshots need a check of their own because a snapshot replaces even applied entries, which no other
+/// message does. Apart from this function, the node also refuses terms and indexes near the end of their
+/// range; see [`PEER_TERM_MAX`](crate::config::PEER_TERM_MAX).
 fn check(membership: &Membership, from: &Peer, message: &Message) -> Result<(), String> {
     if from.id == membership.own_id() {
         return Err(

@@ -3,19 +3,19 @@
 //!
 //! This library can *stage* a large transaction: it replicates the pages as several log entries, followed by
 //! a final entry that applies them. The older implementations can neither apply that final entry nor pass it
-//! on to their followers. So a downgrade is unsafe as long as the log on disk contains such an entry.
-//! Snapshots are not affected.
+//! on to their followers. So a downgrade is unsafe as long as the log on disk contains such an entry. A
+//! snapshot that includes the transaction is no problem, because a snapshot contains only the resulting
+//! pages.
 //!
 //! The Raft thread calls [`WayBack::review`] after each event. That method alerts the operator when the log
 //! gets such an entry, and again when the last one is gone.
 //!
-//! If staging is turned off, the node also removes the entry as soon as it can, by
-//! [replacing](crate::store::Store::remove_log_through) that part of the log with a snapshot. Such a node can
-//! still get a staged transaction in three ways: from a transaction that C dqlite could not have committed at
-//! all, from a leader with an older release, or from an earlier run with staging on.
+//! An operator who plans a downgrade restarts the node with staging turned off. The node then removes such
+//! entries as soon as it can, by [replacing](crate::store::Store::remove_log_through) that part of the log
+//! with a snapshot.
 //!
-//! When a node stops, [`store_last_snapshot`] writes a final snapshot if C dqlite could otherwise not start
-//! from the log, or only slowly.
+//! When a node stops, [`store_last_snapshot`] writes a final snapshot if a staged transaction follows the
+//! last snapshot. It also does so if the log is very long, because C dqlite would replay that log slowly.
 
 use super::applier::Applier;
 use super::ports::NodePorts;
@@ -48,6 +48,10 @@ pub(super) struct WayBack {
 impl WayBack {
     /// Alerts the operator if a downgrade has become impossible or possible again, and requests the removal
     /// of a staged transaction when that is due. Must be called after each event.
+    ///
+    /// Even with staging turned off, a node can get a staged transaction in three ways: from an earlier run
+    /// with staging on, from a leader with an older release, or from a transaction that is too large for a
+    /// single entry, which C dqlite could not have committed at all.
     pub(super) fn review(&mut self, core: &Raft, ports: &NodePorts, now: Time) {
         let staged = core.last_staged_commit();
         self.is_waiting = false;

@@ -6,18 +6,14 @@
 //! adds latency to a commit.
 //!
 //! So the Raft thread prepares the message in advance, and adds it to [`HeldMessages`] with the sequence
-//! number of the write. The disk thread itself sends the message after the sync. It wakes the Raft thread
-//! only if the Raft thread has asked for that. Otherwise the Raft thread learns of the durable write before
-//! it handles its next event.
+//! number of the write. The disk thread itself sends the message after the sync. The disk thread wakes the
+//! Raft thread only if the Raft thread has said that it is waiting for the disk. Otherwise the Raft thread
+//! sleeps on, and learns of the durable write before it handles its next event.
 //!
 //! For example, a follower receives entry 42 and queues it as disk request 7. Its Raft thread calls `keep`
 //! with the number 7 and the acknowledgement, and goes to sleep. After the sync, the disk thread calls
 //! `report`, which sends the acknowledgement. When entry 43 arrives, the Raft thread calls `take_reports` and
 //! learns that request 7 is durable.
-//!
-//! Each method that may send messages takes a function `send`. Both threads call `send` while they hold the
-//! lock, which keeps the messages in order, so `send` must not block. If the message's connection has been
-//! removed, `send` returns the message, and the Raft thread later sends it over a new connection.
 
 use crate::lock_order::{HELD_MESSAGES, Ordered};
 use crate::raft::Seq;
@@ -36,6 +32,10 @@ pub struct DiskReports<M> {
 
 /// Queue of the messages that wait for disk requests, in the order of these requests. The Raft thread and the
 /// disk thread share it.
+///
+/// Each method that may send messages takes a function `send`. Both threads call `send` while they hold the
+/// queue's lock, which keeps the messages in order, so `send` must not block. If the message's connection has
+/// been removed, `send` returns the message, and the Raft thread later sends it over a new connection.
 pub struct HeldMessages<M>(Ordered<Mutex<HeldState<M>>, HELD_MESSAGES>);
 
 #[derive(Clone)]

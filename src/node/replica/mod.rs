@@ -15,15 +15,16 @@
 //! * **Durability comes before messages.** A message that depends on a disk write, such as a vote or an
 //!   acknowledgement, waits in [`HeldMessages`] until that write is durable.
 //! * **Commands are applied in log order**, each exactly once, and never while a snapshot from the leader is
-//!   being installed. The leader executes a command before it proposes it, so on the leader, applying only
-//!   makes the result visible to readers.
-//! * **The Raft thread is not woken for every finished write.** The disk thread records which writes are
-//!   durable, and the replica reads that record before it handles its next event. The disk thread wakes the
-//!   Raft thread only if the replica is waiting for the disk.
-//! * **Every request from a client gets exactly one reply**, unless the node stops. Requests wait while the
-//!   disk has a backlog or a leadership transfer is in progress; see [`Awaited`].
-//! * **A received snapshot replaces the state** only once the snapshot is on disk and no open transaction
-//!   blocks it.
+//!   being installed. On a real node, a command is an SQLite transaction. The leader executes the transaction
+//!   before it appends the command to the log, so on the leader, applying the command only makes its result
+//!   visible to readers.
+//! * **The replica's thread is not woken for every finished write.** The thread that writes the log records
+//!   which writes are durable, and the replica reads that record before it handles its next event. The
+//!   replica is woken for a write only if it is waiting for the disk.
+//! * **Every request from a client gets exactly one reply**, unless the node stops. While the disk has a
+//!   backlog or a leadership transfer is in progress, the replica leaves new requests in their queue.
+//! * **A received snapshot replaces the data** only once the snapshot is on disk and no open transaction
+//!   holds a lock that prevents the replacement.
 //! * **A fatal error is final.** After a [`Fault`], all events return the same fault and have no effect.
 //!
 //! # Submodules

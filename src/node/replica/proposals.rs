@@ -2,18 +2,18 @@
 //!
 //! The leader executes a transaction first, and then proposes the changed pages as a log entry. It does not
 //! wait for the commit before it executes the next transaction. So each such *proposal* builds on the
-//! uncommitted results of earlier proposals, and all of them must be resolved in the order of their
-//! execution.
+//! uncommitted results of earlier proposals for the same database, and the proposals must be committed or
+//! refused in the order of their execution.
 //!
 //! [`Proposals`] gathers new proposals so that Raft can append them as one batch, and then remembers the
-//! index and term of each. When an entry with that index and term is committed, the proposal is handed back
-//! to be *published*, that is, made visible to readers. If Raft refuses a proposal, every proposal that
-//! builds on it is refused too.
+//! index and term of each. When an entry with that index and term is committed, `Proposals` returns the
+//! proposal to its caller, which *publishes* it, that is, makes its changes visible to readers. If Raft
+//! refuses a proposal, every proposal that builds on it is refused too.
 //!
 //! For example, T1, T2 and T3 write to one database. T1 and T2 are appended as entries 10 and 11, and entry
 //! 10 is committed, so T1 is published. Then entry 11 is dropped because the disk is full, so T2 is refused.
-//! T3 was executed on top of T2 and is still in the queue. When T3 arrives, it is refused for the same
-//! reason.
+//! T3 was executed on top of T2, but is still on its way from the client's task to the Raft thread. When T3
+//! reaches `Proposals`, it is refused with the same "disk full" error.
 
 use super::StateMachine;
 use crate::config::IDLE_PROPOSALS_CAPACITY;

@@ -5,9 +5,9 @@
 //! so it requests these entries asynchronously, one log segment file at a time. While it applies one segment,
 //! the next segment is already being read.
 //!
-//! Entries that come back are checked against Raft's own record of the log before they are applied. A failed
-//! read is retried every 50 ms. After about a minute of failures the node halts, because it must not skip a
-//! committed entry.
+//! Raft still knows the term, kind and size of each entry that is only on disk. An entry that comes back from
+//! the disk is applied only if it matches these values. A failed read is retried every 50 ms. After about a
+//! minute of failures the node halts, because it must not skip a committed entry.
 
 use super::{Fault, Ports, Replica, ReplicaDefect, StateMachine};
 use crate::config::{APPLY_READ_ATTEMPTS_MAX, APPLY_READ_RETRY_MS};

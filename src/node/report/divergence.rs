@@ -2,12 +2,11 @@
 //!
 //! A bug or faulty memory can make one server's databases differ from those of the other servers, and Raft
 //! would not notice. So a background task fetches the database checksums (*digests*) of every server that
-//! replicates the log, and [compares](super::comparison) them. It does so twice in each period of the node's
-//! background check of its files, which is every 12 hours by default. Each of these servers runs the check,
-//! so the alarm does not depend on the faulty server.
+//! replicates the log, and [compares](super::comparison) them. By default, it does so every 12 hours. Each of
+//! these servers runs the check, so the alarm does not depend on the faulty server.
 //!
 //! The alarm appears in the log, in the status tables and in the metrics. It ends once each server that
-//! differed has been found equal again, or has stopped being a replicating member.
+//! differed has been found equal again, or no longer replicates the log.
 
 use super::comparison::{Period, Periods, compare_all};
 use super::names::distinct;
@@ -30,6 +29,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Compares the digests of all voters and stand-bys twice in each `period`, until the node stops. A zero
 /// `period` disables the check.
+///
+/// `period` is the period of the node's background check of its files, which is 24 hours by default.
 pub async fn compare_replicas(shared: Shared, period: Duration) {
     let own = shared.membership.own();
     let mut wrong: Vec<String> = Vec::new();

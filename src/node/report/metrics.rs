@@ -1,7 +1,7 @@
 //! Answers a node's HTTP requests for monitoring: `/metrics`, `/healthz` and `/readyz`.
 //!
 //! `/metrics` returns metrics in the text format of Prometheus. `/healthz` fails if the node has halted after
-//! a fatal error. `/readyz` also fails if the node has no leader or is not up to date.
+//! a fatal error. `/readyz` also fails if the node has no leader, or has not caught up with its leader.
 //!
 //! A node already describes itself in status tables, such as `dqlite_status`, which clients read with SQL.
 //! Nearly every metric is computed from a column of these tables at the time of the request, so the metrics

@@ -1,9 +1,9 @@
 //! Decides whether a node is ready, for the HTTP check `/readyz` and for the status tables.
 //!
 //! A load balancer needs to know whether a node can serve clients. A rolling restart needs to know whether it
-//! may stop the next node without losing the quorum. A process that merely runs satisfies neither. So a node
-//! is ready only if it has recently heard from a leader, has applied nearly all committed entries, and does
-//! not withhold its vote, as it does after losing its data directory.
+//! may stop the next node without losing the quorum. That the process runs answers neither question. So a
+//! node is ready only if it has recently heard from a leader, has applied nearly all committed entries, and
+//! may vote. A node may not vote after it has lost its data directory, until it has caught up again.
 //!
 //! A *spare* is a member that neither votes nor replicates the log, and only redirects clients. It is ready
 //! if it has recently found a leader by polling the other servers.

@@ -15,19 +15,12 @@
 //! voting. S1 transfers the leadership to S2. Then S1 asks S2 to make S4 a voter, and finally to make S1 a
 //! spare. When S1 stops, the cluster still has three running voters.
 //!
-//! The leadership is transferred first, so that clients need not wait for the other steps. If no successor is
-//! available, the server keeps its role, because it would not get the role back after a restart.
+//! The leadership is transferred first, so that clients need not wait for the other steps. If no other server
+//! can take over the role, the server keeps its role. If it became a spare anyway, it would still be a spare
+//! after its restart, and the cluster would have lost a voter or stand-by.
 //!
 //! The handover runs as an async task. While this server leads, the task sends its changes to the local Raft
 //! thread. Afterwards it sends them to the new leader, as a client does.
-//!
-//! # Clusters with two voters
-//!
-//! If one of two voters stops, the other voter cannot commit anything. So if automatic role management is
-//! enabled, which will restore the role after the restart, such a voter becomes a stand-by even without a
-//! successor. From the start of its handover, the server refuses the leader's health checks, so that the
-//! leader does not promote it again before it has stopped. If both voters hand over at the same time, each
-//! sees the other as offline, and both remain voters.
 
 use super::health::{Poller, server};
 use super::manager::RoleSettings;
@@ -76,6 +69,16 @@ use AttemptError::{Permanent, Temporary};
 impl Handover {
     /// Runs the handover, for at most [`HANDOVER_TIMEOUT_MS`]. An error says what this server has kept: its
     /// leadership or its role.
+    ///
+    /// # Clusters with two voters
+    ///
+    /// If one of two voters stops, the other voter cannot commit anything. So such a voter becomes a stand-by
+    /// even without a successor, which lets the other voter continue alone. This requires automatic role
+    /// management, because only role management makes the server a voter again after its restart.
+    ///
+    /// From the start of its handover, such a server refuses the leader's health checks, so that the leader
+    /// does not promote it again before it has stopped. If both voters hand over at the same time, each sees
+    /// the other as offline, and both remain voters.
     pub async fn run(&self) -> Result<(), String> {
         let Ok(_guard) = self.running.try_lock() else {
             return Err("a handover is already running".into());

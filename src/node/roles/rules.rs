@@ -9,21 +9,24 @@
 //!
 //! # Planning the roles
 //!
-//! 1. An offline server becomes a spare, with one exception that is described below.
+//! The plan gives each server the role that it should finally have:
+//!
+//! 1. An offline server becomes a spare, unless the section "Keeping an offline voter" applies.
 //! 2. If there are too few voters, the best online server that is not a voter becomes a voter.
 //! 3. If there are too many voters, the worst voter becomes a spare, or a stand-by if there are too few
 //!    stand-bys. The leader always remains a voter.
 //! 4. The number of stand-bys is adjusted in the same way, by promoting spares and demoting to spares.
 //!
-//! Servers are ranked for a role by these criteria, in this order:
+//! "Best" and "worst" refer to these criteria, of which the first is the most important:
 //!
 //! 1. fewer servers with that role in the same *failure domain*, a number shared by servers that are likely
 //!    to fail together;
 //! 2. a lower *weight*, a number by which the operator expresses a preference;
-//! 3. a higher current role, because a stand-by already has the log;
+//! 3. a higher current role (voter, then stand-by, then spare), because a spare must first receive the log;
 //! 4. an earlier position in the configuration.
 //!
-//! Of the planned changes, promotions to voter are made first, and demotions of offline voters next.
+//! The plan is carried out one change at a time. Promotions to voter come first, and demotions of offline
+//! voters next.
 //!
 //! For example, the target is three voters. S1, S2 and S3 are voters in the failure domains 1, 2 and 3, and
 //! S3 fails. S4 is a stand-by in domain 1, and S5 is a spare in domain 3. S5 is promoted although it lacks
@@ -31,16 +34,17 @@
 //!
 //! # Keeping an offline voter
 //!
-//! If the online voters are fewer than the target, cannot be supplemented, and are an even number, one
-//! offline voter keeps its role. For example, a cluster has only the voters S1, S2 and S3, and S3 fails.
-//! Demoting S3 would gain nothing, because two voters tolerate no failure either. But if S2 fails too, a
-//! cluster that has kept S3 works again as soon as either S2 or S3 returns.
+//! If too few servers are online to reach the target number of voters, the plan may be left with an even
+//! number of voters. One offline voter then keeps its role, which makes the number odd. For example, a
+//! cluster has only the voters S1, S2 and S3, and S3 fails. Demoting S3 would gain nothing, because two
+//! voters tolerate no failure either. But if S2 fails too, a cluster that has kept S3 works again as soon as
+//! either S2 or S3 returns.
 //!
 //! # Why the quorum is safe
 //!
-//! After each change, the online voters are still a majority of all voters. If they are no majority to begin
-//! with, nothing is changed. The leader is then about to lose its leadership, or is cut off itself, and could
-//! otherwise demote all other voters.
+//! After each change, the online voters are still a majority of all voters. If the health check finds no
+//! majority of the voters online, nothing is changed. In that case the fault may be the leader's own network
+//! connection, and the leader must not demote voters that are in fact running.
 
 use crate::raft::{Role, ServerId};
 

@@ -21,10 +21,6 @@
 //! If the median drops to 65 µs, the session polls for 64 windows, and then sleeps for one window to measure
 //! again. If the median is 95 µs instead, the session sleeps again at once. Each further failed trial doubles
 //! the pause before the next trial, up to 1024 windows.
-//!
-//! A session also polls while other writers wait for its open transaction, because its round trips then limit
-//! the throughput of the whole database. It suspends that polling if its client is too far away for a poll to
-//! succeed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -97,6 +93,11 @@ impl BusyPolling {
 
     /// Calls `poll` for a transaction that blocks other writers, unless recent polls have failed. `poll` must
     /// return whether the next request has arrived.
+    ///
+    /// A session polls in such a transaction whatever its measurements say, because its round trips then
+    /// limit the throughput of the whole database. But a poll is short, and always fails if the client's
+    /// round trip takes longer than the poll. So polling is suspended after `TRANSACTION_MISSES_MAX` failures
+    /// in a row.
     pub fn poll_in_transaction(&mut self, poll: impl FnOnce() -> bool) {
         let misses = self.transaction_misses;
         let polls = misses < TRANSACTION_MISSES_MAX || misses % TRANSACTION_PAUSE_REQUESTS == 0;

@@ -8,9 +8,6 @@
 //!
 //! The Raft thread keeps no cursor or buffer for a session. A slow client therefore costs only the one batch
 //! of entries that its session holds, and at most [`LOG_READERS_MAX`] sessions hold a batch at a time.
-//!
-//! The same queue carries three other requests that need the Raft thread: to copy a database together with
-//! its exact log position, to write a snapshot, and to apply an entry that is known to be committed.
 
 use crate::config::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, LOG_READERS_MAX, ORDERS_MAX};
 use crate::db::ReplicatedDatabase;
@@ -37,6 +34,10 @@ const COMMIT_TIMES_MAX: usize = 4096;
 const SNAPSHOT_POLL_PERIOD: Duration = Duration::from_millis(500);
 
 /// The sessions' end of the queue to the Raft thread.
+///
+/// Besides requests for entries, the queue carries three other requests that need the Raft thread: to copy a
+/// database together with its exact log position, to write a snapshot, and to apply an entry that is known to
+/// be committed.
 #[derive(Clone)]
 pub struct LogReader {
     questions: mpsc::Sender<Question>,

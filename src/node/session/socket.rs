@@ -6,18 +6,20 @@
 //! interrupted the statement or has gone.
 //!
 //! A client may stay silent between requests for as long as it likes. But a half-sent request or a very large
-//! response occupies memory, so both must make steady progress. Large requests also share one memory limit
-//! for the whole node ([`RequestMemory`]), and are not read until memory is available.
+//! response occupies memory, so the node closes the connection if either of them stops making progress. Large
+//! requests also share one memory limit for the whole node ([`RequestMemory`]), and are not read until memory
+//! is available.
 //!
 //! # End of file
 //!
 //! An end of file does not prove that the client has gone. After `shutdown(SHUT_WR)` the client still waits
 //! for its responses, and after `close` it does not. Over TCP, the node cannot tell the two apart until it
 //! sends something. So the node executes and answers all requests that it has received, as C dqlite
-//! (Canonical's original implementation) does. It adds two limits that C dqlite does not have:
+//! (Canonical's original implementation) does. So that a client that has really gone cannot keep the node
+//! busy, the node adds two limits that C dqlite does not have:
 //!
-//! * After the end of file, each response, or each part of a response, may take at most
-//!   [`HALF_CLOSED_TIMEOUT_MS`].
+//! * After the end of file, the connection is closed if the node neither starts a request nor sends part of a
+//!   response for 10 s ([`HALF_CLOSED_TIMEOUT_MS`]).
 //! * A long statement is interrupted as soon as the socket is known to be closed in both directions.
 
 use crate::config::{

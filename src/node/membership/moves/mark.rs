@@ -8,16 +8,6 @@
 //! So a detected clone writes the marker file `copied` into its directory, and every start checks for that
 //! file. The file's first line is the address of the original, and the rest explains the situation to the
 //! operator.
-//!
-//! # Clones that get no marker
-//!
-//! * A clone only waits if it cannot tell whether its original runs. That is the case if a paused process or
-//!   a node of C dqlite (Canonical's original implementation) has the old address, or if most voters are
-//!   unreachable.
-//! * A clone replaces an original that is down. When the original returns, the original gets the marker.
-//! * Three kinds of clone are not detected at all: a clone at the same address as its original, a clone of a
-//!   single-server cluster that uses the C API's `dqlite_node`, and clones of a cluster that is down as a
-//!   whole.
 
 use std::fs;
 use std::path::Path;
@@ -27,6 +17,16 @@ use crate::store::{COPY_MARK, write_mark};
 
 /// Writes the marker file into `directory`, stating that the server `id` runs at the address `original`.
 /// Returns the explanation for the operator. Blocks on the disk.
+///
+/// # Clones that get no marker
+///
+/// * If a clone cannot tell whether its original runs, it waits without writing a marker. That is the case if
+///   a paused process or a node of C dqlite has the old address, or if most voters are unreachable.
+/// * If the original is down, the clone takes its place. When the original returns, the original gets the
+///   marker.
+/// * Three kinds of clone are not detected at all: a clone at the same address as its original, a clone of a
+///   single-server cluster that uses the C API's `dqlite_node`, and clones of a cluster that is down as a
+///   whole.
 pub fn record(directory: &Path, id: ServerId, original: &str) -> String {
     let mark = directory.join(COPY_MARK);
     let original = original.escape_debug();

@@ -7,21 +7,19 @@
 //! clone has the same ids and the same log as its original, so the only way to tell is to ask who runs at the
 //! old address.
 //!
-//! Both sides ask:
+//! # Who checks
 //!
-//! ```text
-//! node at a new address   on hold ─▶ no original answers for 3 s ─▶ takes part, announces its address
-//! every other node        learns the address ─▶ asks at the old and new address ─▶ accepts, or waits
-//! the leader              also writes the new address into the Raft configuration
-//! ```
+//! The node at the new address first checks itself, because servers that run C dqlite (Canonical's original
+//! implementation) accept any sender. During that check the node is *on hold*: it neither reads Raft messages
+//! nor campaigns. If no original answers at the old address for 3 s, the node ends its hold and announces its
+//! new address.
 //!
-//! While a node is *on hold*, it neither reads Raft messages nor campaigns. The node must check itself,
-//! because servers that run C dqlite (Canonical's original implementation) accept any sender. The other
-//! servers must check too, because they may reach an original that the clone cannot reach. They accept only
-//! one address for each server id at a time.
+//! The other servers check too, because they may reach an original that the clone cannot reach. They ask who
+//! runs at the old and at the new address, and accept only one address for each server id at a time. Finally,
+//! the leader writes the new address into the Raft configuration.
 //!
-//! The background task [`Moves`] does the asking, and only while an address is in doubt. [`rules`] evaluates
-//! the replies, and [`mark`] keeps a detected clone from starting again.
+//! The background task [`Moves`] sends these requests, and only while some server runs at an unconfirmed
+//! address. [`rules`] evaluates the replies, and [`mark`] keeps a detected clone from starting again.
 //!
 //! # Example
 //!
@@ -32,8 +30,8 @@
 //! 2. No node answers at 10.0.0.3 for 3 s. S3 ends its hold, and announces its new address to S1 and S2.
 //! 3. S1 asks at both addresses, and finds S3 only at 10.0.0.9. S2 hears a leader, and so leaves the decision
 //!    to S1.
-//! 4. S1 and S2 commit a configuration with the new address, while S1 still ignores the messages of S3. Then
-//!    S1 replicates to 10.0.0.9.
+//! 4. S1 and S2 commit a configuration with the new address. Until then, S1 ignores the messages of S3, so
+//!    that S3 cannot help to commit its own change. Then S1 replicates to 10.0.0.9.
 //!
 //! Suppose instead that the node at 10.0.0.9 is a clone. In step 2, the original answers at 10.0.0.3, so the
 //! clone marks its directory and halts. If a network fault hides the original from the clone but not from S1,
@@ -41,21 +39,18 @@
 //!
 //! # Why this is safe
 //!
+//! The dangerous case is an outdated clone that replaces an original which no server can reach, because the
+//! clone lacks entries that the original has acknowledged.
+//!
 //! **With a leader**, only the leader accepts an address change. If the other voters are a majority, they
-//! commit the change without the voter that it concerns. That majority then has every committed entry that
-//! the original has acknowledged, and ignores the original from then on. So nothing is lost, even if an
-//! outdated clone replaces an original that is unreachable.
+//! commit the change by themselves, as in step 4. Committing the change makes that majority store all earlier
+//! entries, including every committed entry that the original has acknowledged. That majority also ignores
+//! the original from then on. So nothing is lost.
 //!
-//! **Without a leader**, for example after all servers have changed their addresses at once, each node
-//! accepts the changes by itself, in memory, until a leader is elected. This case relies on each directory
-//! being the newest one of its server.
-//!
-//! # Clones that are meant for another cluster
-//!
-//! An operator may clone a directory to build a separate cluster. If the original happens to be down, the
-//! clone looks exactly like an address change. The only difference is the list of server addresses that the
-//! operator gives the node at startup (`--cluster`). So a node at a new address stays on hold if its cluster
-//! is running, but none of the running servers is on that list.
+//! **Without a leader**, nobody can commit a change. This happens, for example, when all servers have changed
+//! their addresses at once. Each node then accepts the changes by itself, in memory, so that an election can
+//! take place. This case is safe only if the operator has started each server with its newest directory, and
+//! not with an outdated clone.
 
 pub mod mark;
 pub mod rules;
@@ -190,6 +185,13 @@ fn outside(address: &str) -> String {
 
 /// Background task that checks address changes, of this node and of other servers, and records them when this
 /// node leads.
+///
+/// # Clones that are meant for another cluster
+///
+/// An operator may clone a directory to build a separate cluster. If the original happens to be down, the
+/// clone looks exactly like an address change. The only difference is the list of server addresses that the
+/// operator gives the node at startup (`--cluster`). So a node at a new address stays on hold if its cluster
+/// is running, but none of the running servers is on that list.
 pub struct Moves {
     /// Handles to the rest of the node.
     pub shared: Shared,

@@ -4,8 +4,8 @@
 //! A *clone* runs on a copy of a server's data directory, and so has the same server id as its *original*.
 //! Accepting both would count one vote twice, while refusing every new address would make address changes
 //! impossible. The parent module therefore asks the nodes at the old address, at the new address and at the
-//! voters' addresses who they are. The rules here are pure functions of the replies to one such [`Round`], so
-//! that simulation tests can run them too.
+//! voters' addresses who they are. The rules here are pure functions of the replies to one such round of
+//! requests (a [`Round`]), so that simulation tests can run them too.
 //!
 //! * [`Round::check_self`] decides whether this node is a clone itself.
 //! * [`Round::judge`] decides whether another server is accepted at a new address.
@@ -17,13 +17,14 @@
 //!
 //! | at 10.0.0.3 | verdict |
 //! |---|---|
-//! | the same node replies | accept: the two addresses are aliases |
+//! | the node from 10.0.0.9 replies here too | accept: the two addresses are aliases |
 //! | another node replies as S3 | refuse: the node at 10.0.0.9 is a clone |
 //! | a process accepts the connection, but is silent | wait: the process may be the paused original |
 //! | nothing runs, or the address is unreachable | accept the address change |
 //!
-//! The last row has further conditions. The new node must have finished its own check. And there must be no
-//! majority of voters out of reach, because that majority could be working with the original.
+//! The last row has two further conditions. First, the node at 10.0.0.9 must itself have searched for its
+//! original and found none. Second, the unreachable voters must not be a majority, because such a majority
+//! could be working with the original on the other side of a network partition.
 
 use crate::cluster_id::Kinship;
 use crate::cluster_id::record::IdRecord;

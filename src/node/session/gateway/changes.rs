@@ -7,8 +7,8 @@
 //! waits for the next commit (long polling). Followers answer these requests too.
 //!
 //! The client sends its position each time, so the node keeps no state between requests, and a client that
-//! reads slowly delays only itself. If the log does not have the position, the request fails, and the client
-//! must fetch a new copy.
+//! reads slowly delays only itself. If the log does not have the position, for example because a snapshot has
+//! replaced that part of the log, the request fails, and the client must fetch a new copy.
 //!
 //! This file also handles two related requests. DIGEST returns the checksum that a database had at an earlier
 //! log index, with which a client verifies its copy. BACKUP_STORED reports a finished backup, for monitoring.

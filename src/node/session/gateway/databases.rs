@@ -7,8 +7,9 @@
 //! next leader's entries. So [`Databases`] watches the leadership, and closes both connections when the
 //! leadership ends.
 //!
-//! The exception is a client that has asked to read this node's copy of the data, whether the node leads or
-//! not ([`Mode::FollowerReads`]). Its connections survive a change of the leader.
+//! A client can also ask for *follower reads*, which read this node's copy of the data whether the node leads
+//! or not ([`Mode::FollowerReads`]). Such a client does not write, so its connections stay open when the
+//! leader changes.
 
 use crate::db::{DatabaseConnection, Failure, Leadership, LockClaim, PageConnection, ReplicatedDatabase};
 use crate::vfs::VersionClaim;

@@ -2,14 +2,13 @@
 //! long transactions.
 //!
 //! A *page client* runs its own SQLite, and fetches database pages from the cluster as it needs them. Each of
-//! its transactions reads one fixed version of the database. If other clients keep writing, a node eventually
-//! discards the pages of that version, and a slow transaction would fail. So the client lists the versions
-//! that it still reads in a KEEP request, and the node retains them until the next KEEP on that connection
-//! replaces the list.
+//! its transactions reads one fixed *version* of the database, that is, the database's state after one
+//! particular Raft log entry. If other clients keep writing, a node eventually discards the pages of that
+//! version, and a slow transaction would fail. So the client lists the versions that it still reads in a KEEP
+//! request, and the node retains them until the next KEEP on that connection replaces the list.
 //!
-//! Followers accept KEEP too, and the retained versions survive a change of the leader, so a slow transaction
-//! can continue on the next leader. With a flag, KEEP also reserves the database's write lock, so that a
-//! client which has lost that lock can take it again before another writer does.
+//! The client can send KEEP to followers too, and a node keeps the listed versions when the leader changes.
+//! So a slow transaction can continue on the next leader.
 
 use super::Session;
 use crate::db::{Failure, LockClaim};
@@ -19,6 +18,10 @@ use crate::wire::{failure, response};
 
 impl Session {
     /// Executes KEEP: replaces the versions and the lock reservation of this session's previous KEEP.
+    ///
+    /// With the flag `claims_lock`, KEEP also reserves the database's write lock. A client loses that lock
+    /// when its connection breaks or the leader changes. The reservation keeps other writers out for a short
+    /// time, so that the client can take the lock again first. See [`LockClaim`].
     pub(super) fn keep_versions(&mut self, request: &Keep) -> Result<(), Failure> {
         if self.is_brief {
             return Err(failure::TOO_MANY_CLIENTS.into());

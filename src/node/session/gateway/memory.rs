@@ -1,9 +1,10 @@
 //! Accounts for the memory that one client connection uses, and frees that memory when the node asks for it.
 //!
 //! A node has a budget for the memory that its clients can make it allocate. Each connection has an
-//! [`Account`] in that budget. Accounts are grouped into *tenants*, by database or by TLS certificate, so
-//! that a user gains nothing by spreading work over many connections. This file assigns the tenant, and keeps
-//! the account up to date.
+//! [`Account`] in that budget. When the budget is used up, the largest user is refused more memory. A user
+//! could avoid being the largest by spreading work over many connections. So connections that use the same
+//! database, or the same TLS certificate, are counted together as one *tenant*. This file assigns each
+//! connection to its tenant, and keeps the connection's account up to date.
 //!
 //! When memory runs short, the node tells a connection to empty its caches, or *evicts* it, which closes its
 //! databases and rolls back its transaction. An evicted client still believes that its transaction is open,

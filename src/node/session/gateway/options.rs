@@ -6,8 +6,9 @@
 //!
 //! * STATE reports the connection's last insert id, its number of changed rows, and whether a transaction is
 //!   open.
-//! * TRACKING reports a request id and a log index, with which the client can later ask whether a write was
-//!   committed if its response is lost.
+//! * TRACKING reports the id from which the connection's requests are numbered, and a Raft log index. If the
+//!   response to a write is lost, the client can use these numbers to ask the leader whether the write was
+//!   committed.
 //!
 //! Each message is sent only when its content has changed, and is placed before the normal response. This
 //! file also handles PATIENCE, the request that limits how long a statement waits for other writers.

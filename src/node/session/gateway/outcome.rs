@@ -1,14 +1,18 @@
 //! Handles OUTCOME, the request with which a client asks the leader whether a write was committed after the
 //! response to that write was lost.
 //!
-//! Without an answer, the client could not retry safely, because the write might then be executed twice. So
-//! each SQL request of such a client has an id, which is stored in the request's log entry. The id is never
-//! sent: the node draws a random first id for the connection, and both sides count the requests from there.
+//! Without an answer, the client could not retry safely, because the write might then be executed twice. So a
+//! client can ask the node to give each of its SQL requests an id, which is stored in the request's log
+//! entry. The requests do not carry these ids. The node draws a random first id and sends it to the client
+//! once, and from then on both sides count the requests.
 //!
-//! [`crate::db::Resources::outcome`] first makes sure that the write cannot be committed later, and then
-//! looks for its id among the recent ids that the node keeps in memory. These may not reach back far enough,
-//! for example after a restart. This file then adds a search of the Raft log. If the log does not reach back
-//! far enough either, the client is told that the outcome is unknown.
+//! [`crate::db::Resources::outcome`] answers the question in two steps. First, it makes sure that the write
+//! cannot still be committed later, for example by closing the client's old connection. Then it looks for the
+//! write's id among the ids of recent log entries, which the node keeps in memory.
+//!
+//! The ids in memory may not reach back to the time of the write, for example after a restart. This file then
+//! searches the Raft log for the id. If the log does not reach back far enough either, the client is told
+//! that the outcome is unknown.
 
 use bytes::Bytes;
 use rustix::rand::{GetRandomFlags, getrandom};

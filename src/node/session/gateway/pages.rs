@@ -1,11 +1,18 @@
 //! Handles the requests of *page clients*, which run their own SQLite and exchange database pages with the
 //! cluster instead of SQL.
 //!
-//! Such a client asks for the current version of a database (VERSION or WATCH), fetches pages of that version
-//! (READ), takes and releases the write lock (LOCK, UNLOCK), and sends the pages that it has changed (COMMIT,
-//! or several PART requests). [`PageConnection`] implements these operations. This file dispatches the
-//! requests to it, checks that this node leads where that is required, and charges large responses to the
-//! node's memory budget.
+//! Each transaction of such a client reads one *version* of a database, that is, the database's state after
+//! one particular Raft log entry. The client uses these requests:
+//!
+//! * VERSION returns the current version. WATCH does the same, and also asks to be notified before the
+//!   database changes.
+//! * READ fetches pages of a version.
+//! * LOCK and UNLOCK take and release the database's write lock.
+//! * COMMIT sends the pages that a transaction has changed. A large transaction is sent as several PART
+//!   requests.
+//!
+//! [`PageConnection`] implements these operations. This file dispatches the requests to it, checks that this
+//! node leads where that is required, and charges large responses to the node's memory budget.
 //!
 //! Page clients send no request to open a database. Each request names its database, and the first request
 //! opens it. The database is closed when a request names another database, or when this node loses the

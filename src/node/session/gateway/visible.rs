@@ -2,11 +2,11 @@
 //!
 //! Status tables such as `dqlite_databases` and `dqlite_connections` describe the whole node, including the
 //! names and activity of all databases. A client whose TLS certificate grants access to only some databases
-//! must not learn about the other databases. Depending on the table, such a client sees everything, only
-//! harmless columns, only the rows about its own databases, or an error. [`part_of`] says which rule applies
-//! to each table, and this file builds the filtered table.
+//! must not learn about the other databases. Depending on the table, such a client sees everything, only the
+//! columns that reveal nothing about other databases, only the rows about its own databases, or an error.
+//! [`part_of`] says which rule applies to each table, and this file builds the filtered table.
 //!
-//! A client that has any right on all databases sees the tables unfiltered.
+//! A client whose certificate covers all databases, even if only for reading, sees the tables unfiltered.
 
 use std::sync::Arc;
 

@@ -7,10 +7,10 @@
 //! `PRAGMA dqlite_wait='40,10000'`. When another client commits entry 45 to that database, the pragma returns
 //! 45, and the client reads again.
 //!
-//! A returned index promises that no later entry has changed the database. So if two results are equal,
-//! nothing was committed between them, even if different leaders returned them. The reverse does not hold. A
-//! server that has loaded a snapshot knows only the snapshot's index, and returns that index although nothing
-//! may have changed.
+//! If two results are equal, nothing was committed to the database between them, even if different leaders
+//! returned them. But different results do not prove a change. A server that has loaded a snapshot does not
+//! know which entry in that snapshot last changed the database, so it returns the snapshot's last index
+//! instead. The client then merely reads the database once more than necessary.
 //!
 //! A waiting client costs one timer, and holds neither a lock nor a thread.
 

@@ -6,25 +6,26 @@
 //! that the database will not change for a short time. A write must wait until all leases on its database are
 //! returned or have expired.
 //!
-//! The client asks for a lease with the request WATCH, and can also get one in the response to a version
-//! check or a commit. The node later sends one extra EMPTY response, which asks the client to return the
-//! lease. The client does so simply by sending its next request.
+//! The client asks for a lease with the request WATCH, whose response names the current state of the
+//! database. The responses to some other requests, such as a commit, can include a lease too. When a write
+//! arrives, the node *recalls* the lease by sending an unsolicited EMPTY response. It also does so when half
+//! of the lease's time has passed, so that the client can renew the lease before it expires. The client
+//! returns the lease simply by sending its next request.
 //!
 //! ```text
 //! client                              node
 //! WATCH ────────────────────────────▶
-//!       ◀──────────────────────────── VERSION, with a lease
+//!       ◀──────────────────────────── current state, with a lease
 //! (reads from its cache)              a write arrives, or half of the lease is over
 //!       ◀──────────────────────────── EMPTY
 //! any request ──────────────────────▶ the lease is returned
 //! ```
 //!
-//! Exactly one EMPTY follows each lease. If the client's next request arrives first, the node sends EMPTY
-//! before that request's response.
+//! Exactly one EMPTY follows each lease, so the client always knows which message to expect. If the client's
+//! next request arrives before any recall, the node sends the EMPTY before that request's response.
 //!
-//! Two events do not return the lease. One is the closing of the connection, because the client may not have
-//! noticed it and may still be reading its cache. The other is a request for the write lock, if the lease
-//! already included that lock ([`PageLease::end_by`]).
+//! Closing the connection does not return the lease, because the client may not have noticed the closing and
+//! may still be reading its cache. A write then waits until the lease has expired.
 
 use super::{Closed, Session};
 use crate::db::{Failure, PageLease};
@@ -150,6 +151,10 @@ impl Session {
 
     /// Ends `lease` because the client's next request has arrived. Returns whether that request is a page
     /// request.
+    ///
+    /// There is one exception. A lease can include the database's write lock, which the client then keeps
+    /// between its transactions. If the next request is LOCK, such a lease continues; see
+    /// [`PageLease::end_by`].
     fn end_lease(&mut self, lease: PageLease, (header, body): &(Header, Bytes)) -> bool {
         let Ok(Request::Pages(request)) = Request::decode(*header, body.clone()) else {
             lease.give_back();
