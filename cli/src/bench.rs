@@ -3,13 +3,16 @@
 
 use std::time::Duration;
 
+use anyhow::{Context, Result, bail};
 use dqlite::tooling::units;
 use dqlite::{Database, Error, params};
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::cluster::arguments::{ClusterArguments, explain, runtime};
+use crate::cluster::arguments::{ClusterArguments, explained, runtime};
+use crate::error::render;
+use crate::foreign_messages;
 use crate::halfway::Leftover;
 use crate::output::table::aligned;
 use crate::output::{Outcome, failed, print_json};
@@ -44,14 +47,14 @@ pub struct Arguments {
 }
 
 /// Parses the duration. The time of every request is kept, so it has a limit.
-fn duration(text: &str) -> Result<Duration, String> {
-    let duration = Some(units::positive_duration(text)?);
-    duration.filter(|duration| duration.as_secs_f64() <= 600.0).ok_or("it must be at most 10m".into())
+fn duration(text: &str) -> Result<Duration> {
+    let duration = Some(units::positive_duration(text).map_err(anyhow::Error::msg)?);
+    duration.filter(|duration| duration.as_secs_f64() <= 600.0).context("it must be at most 10m")
 }
 
-fn row_size(text: &str) -> Result<u64, String> {
-    let size = Some(units::size_in(text, 1)?);
-    size.filter(|size| (1..=1 << 20).contains(size)).ok_or("it must be from 1B to 1MiB".into())
+fn row_size(text: &str) -> Result<u64> {
+    let size = Some(units::size_in(text, 1).map_err(anyhow::Error::msg)?);
+    size.filter(|size| (1..=1 << 20).contains(size)).context("it must be from 1B to 1MiB")
 }
 
 /// Output of `--json`.
@@ -110,11 +113,11 @@ pub fn run(arguments: &Arguments) -> Outcome {
             print!("{}", aligned([heading, writes.row("writes"), reads.row("reads")]));
             Outcome::Good
         }
-        Err(problem) => failed(arguments.json, &problem),
+        Err(problem) => failed(arguments.json, &render(&problem)),
     }
 }
 
-async fn measure(arguments: &Arguments, database: &Database) -> Result<[Measurement; 2], String> {
+async fn measure(arguments: &Arguments, database: &Database) -> Result<[Measurement; 2]> {
     let name = database.name();
     let left = Leftover::new(format!(
         "The database {name} may still have the table {TABLE}. To remove it, enter in the shell: DROP TABLE \
@@ -122,13 +125,13 @@ async fn measure(arguments: &Arguments, database: &Database) -> Result<[Measurem
     ));
     let sql = format!("CREATE TABLE {TABLE} (id INTEGER PRIMARY KEY, value BLOB)");
     match database.execute(&sql, params![]).await {
-        Err(Error::Sql(refusal)) if refusal.message.contains("already exists") => {
+        Err(Error::Sql(refusal)) if foreign_messages::is_existing_table(&refusal.message) => {
             let text = "another benchmark runs in this database, or was interrupted. In the second case, \
                         enter in the shell";
-            return Err(format!("{text}: DROP TABLE {TABLE}"));
+            bail!("{text}: DROP TABLE {TABLE}");
         }
-        Err(error @ Error::Unknown(_)) => return Err(left.after(&explain(&error))),
-        created => created.map_err(|error| explain(&error))?,
+        Err(error @ Error::Unknown(_)) => return Err(left.after(explained(error))),
+        created => created.map_err(explained)?,
     };
     let measured = async {
         let writes = all_clients(arguments, database, Work::Write { size: arguments.size as i64 }).await?;
@@ -136,9 +139,9 @@ async fn measure(arguments: &Arguments, database: &Database) -> Result<[Measurem
         Ok::<_, Error>([writes, all_clients(arguments, database, Work::Read { last }).await?])
     };
     let sql = format!("DROP TABLE {TABLE}");
-    let undo = async { database.execute(&sql, params![]).await.map(drop).map_err(|error| explain(&error)) };
+    let undo = async { database.execute(&sql, params![]).await.map(drop).map_err(explained) };
     let (measured, dropped) = left.undone_after(measured, undo).await;
-    dropped.and(measured.map_err(|error| explain(&error)))
+    dropped.and(measured.map_err(explained))
 }
 
 /// Lets all clients work until the time is over. Ends at the first error.

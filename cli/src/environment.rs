@@ -91,10 +91,19 @@ pub fn unknown_variables(definition: &Command, command: Option<&str>) -> Vec<Str
     let set = env::vars_os().filter(|(_, value)| !value.is_empty());
     let doubts = set.filter_map(|(name, _)| doubt(&name.to_string_lossy(), &known, is_service));
     // The variables of `run` are for its program, but a lock must not be left out in silence.
-    doubts.filter(|doubt| command != Some("run") || doubt.contains("mean DQLITE_LOCK")).collect()
+    let doubts = doubts.filter(|doubt| command != Some("run") || doubt.is_about_lock);
+    doubts.map(|doubt| doubt.sentence).collect()
 }
 
-fn doubt(name: &str, known: &[String], is_service: bool) -> Option<String> {
+/// Warning about an unknown variable.
+#[derive(Debug, PartialEq)]
+struct Doubt {
+    sentence: String,
+    /// Whether the variable resembles `DQLITE_LOCK`, or another variable whose name begins so.
+    is_about_lock: bool,
+}
+
+fn doubt(name: &str, known: &[String], is_service: bool) -> Option<Doubt> {
     let upper = name.to_ascii_uppercase().replace('-', "_");
     // Kubernetes sets these for each Service whose name begins with dqlite.
     let is_of_kubernetes = upper.contains("_SERVICE_") || upper.split('_').any(|word| word == "PORT");
@@ -104,19 +113,31 @@ fn doubt(name: &str, known: &[String], is_service: bool) -> Option<String> {
     let distance = |known: &&String| strsim::osa_distance(&upper, known);
     let is_begun = |known: &&String| upper.starts_with(&format!("{known}_")) || known.ends_with(&upper);
     let meant = known.iter().min_by_key(distance).filter(|known| distance(known) <= 2);
-    let advice = match meant.or_else(|| known.iter().filter(is_begun).min_by_key(distance)) {
+    let meant = meant.or_else(|| known.iter().filter(is_begun).min_by_key(distance));
+    let advice = match meant {
         Some(meant) => format!("Did you mean {meant}?"),
         None if is_service && upper.starts_with("DQLITE_") => {
             "--help lists the options, and each has one.".into()
         }
         None => return None,
     };
-    Some(format!("the variable {} is unknown, and has no effect. {advice}", printable(name)))
+    Some(Doubt {
+        sentence: format!("the variable {} is unknown, and has no effect. {advice}", printable(name)),
+        is_about_lock: meant.is_some_and(|meant| meant.starts_with("DQLITE_LOCK")),
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_variable_that_resembles_one_of_the_lock_is_about_the_lock() {
+        let known = variable_names(&crate::definition());
+        let is_about_lock = |name| doubt(name, &known, false).unwrap().is_about_lock;
+        assert!(is_about_lock("DQLITE_LOKC") && is_about_lock("DQLITE_LOCK_TIMEOUTS"));
+        assert!(!is_about_lock("DQLITE_CERT_FILE"));
+    }
 
     #[test]
     fn a_misspelt_variable_is_named_with_the_one_that_was_meant() {
@@ -129,7 +150,7 @@ mod tests {
             ("dqlite_disk-mode", "DQLITE_DISK_MODE"),
             ("DQLITE_TRACE", "LIBDQLITE_TRACE"),
         ] {
-            assert!(doubt(name, &known, false).unwrap().ends_with(&format!("{meant}?")), "{name}");
+            assert!(doubt(name, &known, false).unwrap().sentence.ends_with(&format!("{meant}?")), "{name}");
         }
         for name in
             ["DQLITE_SERVERS", "DQLITE_VFS_QUIET", "DQLITE_PORT_9001_TCP", "DQLITE_SERVICE_HOST", "PATH"]

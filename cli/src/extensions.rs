@@ -2,8 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::extensions::load_extension;
 
+use crate::foreign_messages;
 use crate::output::printable;
 
 /// Extensions for all connections of this process.
@@ -17,19 +19,18 @@ pub struct ExtensionArguments {
 
 impl ExtensionArguments {
     /// Loads them in their order. Must be called before a connection is opened.
-    pub fn load(&self) -> Result<(), String> {
+    pub fn load(&self) -> Result<()> {
         if cfg!(target_feature = "crt-static") && !self.extensions.is_empty() {
-            return Err(
+            bail!(
                 "this program is linked statically, and so cannot load extensions: use the one of a \
                         package or of `make install`"
-                    .into(),
             );
         }
         for argument in &self.extensions {
             let (file, entry) = split(argument.trim());
             load_extension(&locate(file), entry).map_err(|problem| {
-                let hint = if problem.starts_with("it has no function") { ENTRY_HINT } else { "" };
-                printable(&format!("cannot load the extension {argument}: {problem}{hint}"))
+                let hint = if foreign_messages::is_missing_entry_point(&problem) { ENTRY_HINT } else { "" };
+                anyhow!(printable(&format!("cannot load the extension {argument}: {problem}{hint}")))
             })?;
         }
         Ok(())

@@ -6,6 +6,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Result, anyhow};
 use dqlite::tooling::link_files::{LINK_BYTES_MAX, Uri, is_link};
 
 use crate::output::print_warning;
@@ -57,9 +58,9 @@ pub fn link_uri(path: &Path) -> Option<Uri> {
 }
 
 /// Fails if a `name` that should be that of a database is the path of a link to another one.
-pub fn refuse_link_as_database(name: &str) -> Result<(), String> {
+pub fn refuse_link_as_database(name: &str) -> Result<()> {
     let Some(linked) = other_database_at(name) else { return Ok(()) };
-    Err(format!("{name} is a link to the database {linked}: name that. Nothing was changed"))
+    Err(anyhow!("{name} is a link to the database {linked}: name that. Nothing was changed"))
 }
 
 /// Warns of such a `name`, for the commands that accept it in 0.1.0.

@@ -12,12 +12,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow};
 use parking_lot::Mutex;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level::emulate_default_handler;
 use tokio::sync::oneshot;
 
+use crate::error::{followed_by, render};
 use crate::files::remove;
 use crate::output::{printable, program_name};
 
@@ -51,9 +53,9 @@ impl Leftover {
         Leftover(text)
     }
 
-    /// Returns the text of a failure, followed by these sentences.
-    pub fn after(&self, problem: &str) -> String {
-        format!("{}. {}", problem.trim_end_matches('.'), self.0)
+    /// Returns an error with the message of a failure, followed by these sentences.
+    pub fn after(&self, problem: impl Into<anyhow::Error>) -> anyhow::Error {
+        followed_by(problem, &self.0)
     }
 
     /// Returns the sentences.
@@ -66,8 +68,8 @@ impl Leftover {
     pub async fn undone_after<T>(
         self,
         work: impl Future<Output = T>,
-        undo: impl Future<Output = Result<(), String>>,
-    ) -> (T, Result<(), String>) {
+        undo: impl Future<Output = Result<()>>,
+    ) -> (T, Result<()>) {
         let (interrupt, interrupted) = oneshot::channel();
         let (undoing, undone) = mpsc::channel();
         LEFT.lock().undoing = Some((interrupt, undone));
@@ -77,7 +79,7 @@ impl Leftover {
             done = &mut work => Some(done),
             _ = interrupted => None,
         };
-        let undone = undo.await.map_err(|problem| self.after(&problem));
+        let undone = undo.await.map_err(|problem| self.after(problem));
         let _remaining = undone.is_err().then_some(self);
         drop(undoing);
         match done {
@@ -96,7 +98,7 @@ impl Drop for Leftover {
 }
 
 /// Makes a signal remove an incomplete file, or a temporary directory, before it ends the program.
-pub fn remove_at_the_end(path: PathBuf) -> Result<(), String> {
+pub fn remove_at_the_end(path: PathBuf) -> Result<()> {
     let mut left = LEFT.lock();
     left.files.retain(|path| path.exists());
     left.files.push(path);
@@ -116,9 +118,9 @@ pub fn survive_ctrl_c() {
     SURVIVES_CTRL_C.store(true, Ordering::Relaxed);
 }
 
-fn catch_signals() -> Result<(), String> {
-    static CAUGHT: OnceLock<Result<(), String>> = OnceLock::new();
-    CAUGHT.get_or_init(|| watch(end_halfway)).clone()
+fn catch_signals() -> Result<()> {
+    static CAUGHT: OnceLock<Result<()>> = OnceLock::new();
+    CAUGHT.get_or_init(|| watch(end_halfway)).as_ref().copied().map_err(|error| anyhow!(render(error)))
 }
 
 fn end_halfway(signal: c_int) {
@@ -149,7 +151,7 @@ fn end_halfway(signal: c_int) {
 }
 
 /// Calls a function in another thread for each signal.
-pub fn watch(mut on_signal: impl FnMut(c_int) + Send + 'static) -> Result<(), String> {
+pub fn watch(mut on_signal: impl FnMut(c_int) + Send + 'static) -> Result<()> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored =
         status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
@@ -159,7 +161,7 @@ pub fn watch(mut on_signal: impl FnMut(c_int) + Send + 'static) -> Result<(), St
     let thread = signals.and_then(|mut signals| {
         std::thread::Builder::new().spawn(move || signals.forever().for_each(&mut on_signal))
     });
-    thread.map(drop).map_err(|error| format!("cannot wait for signals: {error}"))
+    thread.map(drop).context("cannot wait for signals")
 }
 
 /// Ends the program as the signal itself would. A shell reports 128 and its number, and systemd a clean stop.

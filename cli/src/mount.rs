@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow, bail};
 use clap::parser::ValueSource;
 use dqlite::Client;
 use dqlite::tooling::census::ClusterId;
@@ -16,6 +17,7 @@ use tokio::runtime::Runtime;
 use crate::cluster::arguments::{ClusterArguments, explain_read, runtime};
 use crate::database::drop_database;
 use crate::database::list::databases;
+use crate::error::render;
 use crate::link::parameters::Parameters;
 use crate::output::{Outcome, failed, printable};
 use crate::serve::notify::notify;
@@ -88,13 +90,13 @@ pub fn run(arguments: &Arguments, timeout_source: Option<ValueSource>) -> Outcom
         return probe(arguments);
     }
     if arguments.worker {
-        dqlite_mount::run_worker(|| arguments.setup(limits_begin));
+        dqlite_mount::run_worker(|| arguments.setup(limits_begin).map_err(|error| render(&error)));
         return Outcome::Bad;
     }
     let settings = match arguments.validate().and_then(|()| arguments.setup(limits_begin)) {
         Ok((settings, _)) => settings,
         Err(problem) => {
-            failed(false, &printable(&problem));
+            failed(false, &printable(&render(&problem)));
             return Outcome::Unusable;
         }
     };
@@ -141,13 +143,13 @@ impl Catalog for SqlCatalog {
 
     fn delete(&self, cluster: Option<ClusterId>, name: &str) -> Result<(), String> {
         let client = self.client(cluster).map_err(|error| explain_read(&error))?;
-        self.runtime.block_on(drop_database(client, name))
+        self.runtime.block_on(drop_database(client, name)).map_err(|error| render(&error))
     }
 }
 
 impl Arguments {
     /// Returns what a worker needs. Connects later.
-    fn setup(&self, limits_begin: bool) -> Result<(Settings, Box<dyn Catalog>), String> {
+    fn setup(&self, limits_begin: bool) -> Result<(Settings, Box<dyn Catalog>)> {
         let settings = Settings {
             directory: self.directory.clone(),
             uri: self.parameters.uri(&self.cluster, "")?,
@@ -161,7 +163,7 @@ impl Arguments {
             removable: self.allow_remove.clone(),
             links: self.links.clone(),
         };
-        dqlite_mount::validate(&settings)?;
+        dqlite_mount::validate(&settings).map_err(anyhow::Error::msg)?;
         Ok((settings, Box::new(SqlCatalog { client: self.cluster.builder()?.build(), runtime: runtime()? })))
     }
 
@@ -172,22 +174,22 @@ impl Arguments {
     }
 
     /// Fails for an option that would have no effect.
-    fn validate(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<()> {
         if self.rights().user != geteuid().as_raw() && !self.allow_other {
-            return Err("--owner names another user, whom only --allow-other admits: add it".into());
+            bail!("--owner names another user, whom only --allow-other admits: add it");
         }
         for (position, link) in self.links.iter().enumerate() {
             if self.links[..position].iter().any(|other| other.path == link.path) {
-                return Err(format!("--link {} is given twice: remove one", link.path.display()));
+                bail!("--link {} is given twice: remove one", link.path.display());
             }
         }
         let names: Vec<&str> = self.parameters.names().collect();
         for (position, name) in names.iter().enumerate() {
             if !PARAMETERS.contains(name) {
-                return Err(format!("-p {name} is not for a mount, which takes {}", PARAMETERS.join(", ")));
+                bail!("-p {name} is not for a mount, which takes {}", PARAMETERS.join(", "));
             }
             if names[..position].contains(name) {
-                return Err(format!("-p {name} is given twice: remove one"));
+                bail!("-p {name} is given twice: remove one");
             }
         }
         Ok(())
@@ -195,7 +197,7 @@ impl Arguments {
 }
 
 /// Parses a user and a group. The default for the group is that of the user.
-fn owner(text: &str) -> Result<(u32, u32), String> {
+fn owner(text: &str) -> Result<(u32, u32)> {
     let (user, group) = text.split_once(':').map_or((text, None), |(user, group)| (user, Some(group)));
     let account = match user.parse() {
         Ok(number) => User::from_uid(Uid::from_raw(number)),
@@ -203,7 +205,7 @@ fn owner(text: &str) -> Result<(u32, u32), String> {
     };
     let account = account.ok().flatten();
     let user_id = user.parse().ok().or(account.as_ref().map(|account| account.uid.as_raw()));
-    let user_id = user_id.ok_or_else(|| format!("there is no user {user:?}: give its number"))?;
+    let user_id = user_id.with_context(|| format!("there is no user {user:?}: give its number"))?;
     let group_id = match group {
         // The user of a container often has no account here, and a group with the same number.
         None => account.map_or(user_id, |account| account.gid.as_raw()),
@@ -213,22 +215,22 @@ fn owner(text: &str) -> Result<(u32, u32), String> {
                 .parse()
                 .ok()
                 .or_else(by_name)
-                .ok_or_else(|| format!("there is no group {group:?}: give its number"))?
+                .with_context(|| format!("there is no group {group:?}: give its number"))?
         }
     };
     if user_id == u32::MAX || group_id == u32::MAX {
-        return Err(format!("{} is no valid number of a user or a group", u32::MAX));
+        bail!("{} is no valid number of a user or a group", u32::MAX);
     }
     Ok((user_id, group_id))
 }
 
-fn pattern(text: &str) -> Result<Pattern, String> {
-    Pattern::parse(text.trim())
+fn pattern(text: &str) -> Result<Pattern> {
+    Pattern::parse(text.trim()).map_err(anyhow::Error::msg)
 }
 
-fn mode(text: &str) -> Result<u16, String> {
+fn mode(text: &str) -> Result<u16> {
     match u16::from_str_radix(text, 8) {
         Ok(mode @ 0o400..=0o777) => Ok(mode),
-        _ => Err("expected three octal digits that let the owner read, as in 600 or 660".into()),
+        _ => Err(anyhow!("expected three octal digits that let the owner read, as in 600 or 660")),
     }
 }

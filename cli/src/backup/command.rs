@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use dqlite::tooling::units;
@@ -14,6 +15,7 @@ use crate::backup::inspect::{self, Depth};
 use crate::backup::storage::{PART_SIZE_MAX, PART_SIZE_MIN};
 use crate::backup::time::refuse_ambiguous_unit;
 use crate::cluster::arguments::{AgeArgument, ClusterArguments};
+use crate::error::{Reword, render};
 use crate::extensions::ExtensionArguments;
 use crate::output::{Outcome, failed, program_name};
 
@@ -86,14 +88,15 @@ pub struct Arguments {
     json: bool,
 }
 
-fn positive(text: &str, unit_s: u64) -> Result<Duration, String> {
-    let duration = units::duration_in(text, Duration::from_secs(unit_s))?;
-    if duration.is_zero() { Err("it must be more than 0".into()) } else { Ok(duration) }
+fn positive(text: &str, unit_s: u64) -> Result<Duration> {
+    let duration = units::duration_in(text, Duration::from_secs(unit_s)).map_err(anyhow::Error::msg)?;
+    if duration.is_zero() { Err(anyhow!("it must be more than 0")) } else { Ok(duration) }
 }
 
-fn part_size(text: &str) -> Result<u64, String> {
-    let size = Some(units::size_in(text, 1)?).filter(|size| (PART_SIZE_MIN..=PART_SIZE_MAX).contains(size));
-    size.ok_or("S3 takes parts from 5MiB to 5GiB".into())
+fn part_size(text: &str) -> Result<u64> {
+    let size = Some(units::size_in(text, 1).map_err(anyhow::Error::msg)?)
+        .filter(|size| (PART_SIZE_MIN..=PART_SIZE_MAX).contains(size));
+    size.context("S3 takes parts from 5MiB to 5GiB")
 }
 
 /// Arguments of a cluster, which `list` and `verify` do not need.
@@ -143,7 +146,8 @@ impl Arguments {
 pub fn run(arguments: &Arguments) -> Outcome {
     let Arguments { database, continuous, all, json, .. } = arguments;
     let has_events = (continuous.is_some() || *all) && arguments.inspection().is_none();
-    execute(arguments).unwrap_or_else(|problem| {
+    execute(arguments).unwrap_or_else(|error| {
+        let problem = render(&error);
         if !(*json && has_events) {
             return failed(*json, &problem);
         }
@@ -152,7 +156,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
     })
 }
 
-fn execute(arguments: &Arguments) -> Result<Outcome, String> {
+fn execute(arguments: &Arguments) -> Result<Outcome> {
     let Arguments { database, file, quick, json, .. } = arguments;
     let cluster = &arguments.cluster.arguments;
     arguments.extensions.load()?;
@@ -179,7 +183,7 @@ fn execute(arguments: &Arguments) -> Result<Outcome, String> {
         let copied = copy::run(&client, database, arguments.age.mode(), file, key, *quick, *json);
         let is_mistyped = ["list", "verify"].contains(&&**database) && !file.exists();
         let hint = format!(". If you mean the backup in {}: nothing is there", file.display());
-        copied.map_err(|problem| if is_mistyped { problem + &hint } else { problem })?;
+        copied.reword(|problem| if is_mistyped { format!("{problem}{hint}") } else { problem.into() })?;
         return Ok(Outcome::Good);
     }
     let Arguments { keep, copy_every, store_every, part_size, json, all, .. } = *arguments;

@@ -5,6 +5,7 @@ use std::io::{self, BufReader, Read};
 use std::path::Path;
 use std::time::Instant;
 
+use anyhow::{Context, Result, bail};
 use dqlite::{Client, Database, Dump, Error, Position, ReadMode};
 use serde::Serialize;
 use tokio::runtime::Handle;
@@ -12,7 +13,8 @@ use tokio::runtime::Handle;
 use crate::backup::encryption::{Key, describe};
 use crate::backup::partial::{JournalMode, Partial};
 use crate::backup::{notice, signals};
-use crate::cluster::arguments::{explain_read, runtime};
+use crate::cluster::arguments::{explain_read, explained_read, runtime};
+use crate::error::Reword;
 use crate::output::print_json;
 use crate::output::progress::{Progress, megabytes};
 use crate::sqlite_file::CheckedFile;
@@ -47,7 +49,7 @@ pub fn run(
     key: Option<&Key>,
     is_quick: bool,
     json: bool,
-) -> Result<(), String> {
+) -> Result<()> {
     let db = client.database(database);
     let begun = Instant::now();
     let partial = Partial::create(file)?;
@@ -91,9 +93,9 @@ fn complete_encrypted(
     key: &Key,
     mut partial: Partial,
     is_quick: bool,
-) -> Result<(u64, CheckedFile), String> {
+) -> Result<(u64, CheckedFile)> {
     let verdict =
-        plain.check(JournalMode::Delete, is_quick).map_err(|problem| format!("the copy {problem}"))?;
+        plain.check(JournalMode::Delete, is_quick).reword(|problem| format!("the copy {problem}"))?;
     let mut store = || {
         let mut from = BufReader::with_capacity(1 << 16, File::open(&plain.path)?);
         let mut out = key.encrypt(&partial.file)?;
@@ -103,12 +105,12 @@ fn complete_encrypted(
         out.finish()?;
         partial.rename()
     };
-    let size = store().map_err(|error| format!("cannot write {}: {error}", partial.path.display()))?;
+    let size = store().with_context(|| format!("cannot write {}", partial.path.display()))?;
     Ok((size, verdict))
 }
 
 /// Receives a database, and returns its position unless a C server has sent it.
-pub fn copy(db: &Database, partial: &Partial, shows_progress: bool) -> Result<Option<Position>, String> {
+pub fn copy(db: &Database, partial: &Partial, shows_progress: bool) -> Result<Option<Position>> {
     copy_on(runtime()?.handle(), db, partial, shows_progress, |_| true)
 }
 
@@ -119,7 +121,7 @@ pub fn copy_on(
     partial: &Partial,
     shows_progress: bool,
     mut begun: impl FnMut(&Dump) -> bool,
-) -> Result<Option<Position>, String> {
+) -> Result<Option<Position>> {
     // A node on this machine needs the processor more. If this is not allowed, the copy is still right.
     let _ = rustix::process::nice(NICENESS);
     let mut attempt = 1;
@@ -134,12 +136,12 @@ pub fn copy_on(
             // There is no such database.
             Err(Failure::Refused(error @ Error::Sql(_))) => {
                 let advice = "`database list` shows the names, unless the leader runs C dqlite";
-                return Err(format!("{}. {advice}", explain_read(&error)));
+                bail!("{}. {advice}", explain_read(&error));
             }
-            Err(Failure::Interrupted(error) | Failure::Refused(error)) => return Err(explain_read(&error)),
-            Err(Failure::Unwanted) => return Err("the copy was given up".into()),
+            Err(Failure::Interrupted(error) | Failure::Refused(error)) => return Err(explained_read(error)),
+            Err(Failure::Unwanted) => bail!("the copy was given up"),
             Err(Failure::File(error)) => {
-                return Err(format!("cannot write {}: {error}", partial.shown()));
+                return Err(error).with_context(|| format!("cannot write {}", partial.shown()));
             }
         }
     }

@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use age::armor::{ArmoredReader, ArmoredWriter, Format};
 use age::stream::{StreamReader, StreamWriter};
 use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, NoCallbacks};
+use anyhow::{Context, Result, anyhow, bail};
 use ring::hmac;
 use ring::rand::{SystemRandom, generate};
 
@@ -51,7 +52,7 @@ pub struct KeyArgument {
 
 impl KeyArgument {
     /// Reads the key, which lasts as long as the process.
-    pub fn load(&self) -> Result<Option<&'static Key>, String> {
+    pub fn load(&self) -> Result<Option<&'static Key>> {
         self.encryption_key.as_deref().map(Key::read).transpose()
     }
 }
@@ -72,8 +73,9 @@ pub type Plaintext = Box<dyn Read + Send>;
 pub type Mark = [u8; TAG_SIZE];
 
 /// Returns a random mark.
-pub fn new_mark() -> Result<Mark, String> {
-    let random = generate::<Mark>(&SystemRandom::new()).map_err(|_| "there are no random numbers")?;
+pub fn new_mark() -> Result<Mark> {
+    let random =
+        generate::<Mark>(&SystemRandom::new()).map_err(|_| anyhow!("there are no random numbers"))?;
     let mut mark = random.expose().map(|byte| b"0123456789abcdef"[usize::from(byte % 16)]);
     mark[0] = b'@';
     Ok(mark)
@@ -117,16 +119,16 @@ fn mistake(line: &str) -> &'static str {
 
 impl Key {
     /// Reads a file of identities, which may be a pipe.
-    pub fn read(path: &Path) -> Result<&'static Key, String> {
+    pub fn read(path: &Path) -> Result<&'static Key> {
         let name = path.display().to_string();
         if name.contains(SECRET) {
-            return Err("--encryption-key takes the name of a file, not the key itself".into());
+            bail!("--encryption-key takes the name of a file, not the key itself");
         }
         let mut bytes = Vec::new();
         let read = File::open(path).and_then(|file| file.take(KEY_FILE_SIZE_MAX).read_to_end(&mut bytes));
-        read.map_err(|error| format!("cannot read the encryption key {name}: {error}"))?;
+        read.with_context(|| format!("cannot read the encryption key {name}"))?;
         let refusal = |problem: &str| {
-            format!(
+            anyhow!(
                 "the encryption key {name} {problem}. An identity is a line that begins with {SECRET}, as \
                  `age-keygen -o FILE` writes it"
             )
@@ -148,8 +150,8 @@ impl Key {
             )));
         }
         let text = secrets.join("\n");
-        let parse = || IdentityFile::from_buffer(text.as_bytes()).map_err(|error| error.to_string());
-        let identities = parse()?.into_identities().map_err(|error| error.to_string())?;
+        let parse = || IdentityFile::from_buffer(text.as_bytes());
+        let identities = parse()?.into_identities()?;
         let seal_key = |secret: &&str| hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
         let seal_keys = secrets.iter().map(seal_key).collect();
         Ok(Box::leak(Box::new(Key { name, file: parse()?, identities, seal_keys })))
@@ -161,9 +163,9 @@ impl Key {
     }
 
     /// Fails if it can only decrypt, because age does not encrypt one file for identities of both kinds.
-    pub fn check_encrypts(&self) -> Result<(), String> {
+    pub fn check_encrypts(&self) -> Result<()> {
         self.encrypt(io::sink()).map(drop).map_err(|_| {
-            format!(
+            anyhow!(
                 "the encryption key {} mixes post-quantum identities with others: keep one kind",
                 self.name
             )

@@ -4,12 +4,14 @@
 use std::collections::HashMap;
 use std::thread;
 
+use anyhow::{Context, Result, anyhow};
 use serde::Serialize;
 
 use crate::backup::archive::{self, Archive, Contents, Gap, Opener, Point, Stretch, Target, Untimed};
 use crate::backup::encryption::{Key, describe};
 use crate::backup::partial::{JournalMode, Partial};
 use crate::backup::time::utc;
+use crate::error::{Reword, render};
 use crate::output::progress::{Progress, counted, megabytes};
 use crate::output::table::aligned;
 use crate::output::{Outcome, print_json, printable};
@@ -117,7 +119,7 @@ impl From<Untimed> for Span {
 
 /// Runs one of the commands. The outcome is bad if a backup is not readable, and for `verify` also if it has
 /// damage, a gap or no state at all.
-pub fn run(location: &str, key: Option<&'static Key>, depth: Depth, json: bool) -> Result<Outcome, String> {
+pub fn run(location: &str, key: Option<&'static Key>, depth: Depth, json: bool) -> Result<Outcome> {
     // A list of a bucket mostly waits. `verify` needs space in `TMPDIR` for each database.
     let at_once = if depth == Depth::List && location.starts_with("s3://") { LISTED_AT_ONCE } else { 1 };
     let mut archives = archive::archives(location, key, depth != Depth::List)?.into_iter();
@@ -156,14 +158,18 @@ fn examine_together(
         |open: Opener| thread::Builder::new().spawn(move || examine(&*open()?, depth, shows_progress));
     let threads: Vec<_> = archives.map(|(database, open)| (database, begin(open))).collect();
     let reports = threads.into_iter().map(|(database, thread)| {
-        let thread = thread.map_err(|error| format!("cannot start a thread: {error}"));
-        let report = thread.and_then(|thread| thread.join().map_err(|_| "its thread has ended")?);
-        report.unwrap_or_else(|problem| Report { database, problems: vec![problem], ..Report::default() })
+        let thread = thread.context("cannot start a thread");
+        let report = thread.and_then(|thread| thread.join().map_err(|_| anyhow!("its thread has ended"))?);
+        report.unwrap_or_else(|problem| Report {
+            database,
+            problems: vec![render(&problem)],
+            ..Report::default()
+        })
     });
     reports.collect()
 }
 
-fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Report, String> {
+fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Report> {
     let contents = archive.contents()?;
     let sizes: HashMap<&str, u64> = contents.files.iter().map(|file| (&*file.name, file.size)).collect();
     let size_of = |name: &str| sizes.get(name).copied().unwrap_or(0);
@@ -213,7 +219,7 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
         if report.problems.is_empty() {
             match check_newest(archive, &contents, is_quick) {
                 Ok(verdict) => report.unchecked = verdict.unchecked,
-                Err(problem) => report.problems.push(problem),
+                Err(problem) => report.problems.push(render(&problem)),
             }
         }
     }
@@ -221,12 +227,12 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
 }
 
 /// Restores the newest state into a temporary file, and lets SQLite check it.
-fn check_newest(archive: &Archive, contents: &Contents, is_quick: bool) -> Result<CheckedFile, String> {
+fn check_newest(archive: &Archive, contents: &Contents, is_quick: bool) -> Result<CheckedFile> {
     let index = contents.stretches().last().map_or(u64::MAX, |stretch| stretch.last.index());
     let partial = Partial::temporary()?.without_name()?;
     archive.restore(contents, Target::Index(index), &partial.file)?;
     let checked = partial.check(JournalMode::Delete, is_quick);
-    checked.map_err(|problem| format!("the state of index {index} {problem}"))
+    checked.reword(|problem| format!("the state of index {index} {problem}"))
 }
 
 impl Report {

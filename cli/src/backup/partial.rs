@@ -7,6 +7,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow, bail};
 use dqlite::DumpPiece;
 use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
@@ -16,6 +17,7 @@ use crate::backup::encryption::is_encrypted;
 pub use crate::backup::nameless::JournalMode;
 use crate::backup::nameless::{Nameless, set_journal_mode};
 use crate::backup::signals;
+use crate::error::Reword;
 use crate::files::{beside, create, is_link_file, remove, remove_companions};
 use crate::output::progress::Progress;
 use crate::sqlite_file::{CheckedFile, check, with_safe_schema};
@@ -35,14 +37,14 @@ pub struct Partial {
 
 /// Returns the regular file that a name means, which need not exist. A symbolic link stays what it is, and
 /// the file behind it is replaced. Pipes and devices are refused: SQLite could not check what they get.
-pub fn resolve(name: &Path) -> Result<PathBuf, String> {
+pub fn resolve(name: &Path) -> Result<PathBuf> {
     let shown = name.display();
     let text = name.to_string_lossy();
     let no_file = |what| {
-        Err(format!("{shown} is {what}, and a copy is checked before it is handed over: name a regular file"))
+        Err(anyhow!("{shown} is {what}, and a copy is checked before it is handed over: name a regular file"))
     };
     if text.starts_with("s3://") {
-        return Err(format!("{shown}: only a continuous backup is written to a bucket. Name a file"));
+        bail!("{shown}: only a continuous backup is written to a bucket. Name a file");
     }
     match fs::metadata(name) {
         _ if text == "-" => return no_file("standard output"),
@@ -51,17 +53,17 @@ pub fn resolve(name: &Path) -> Result<PathBuf, String> {
                 || text.ends_with('/')
                 || name.file_name().is_none() =>
         {
-            return Err(format!("{shown} is a directory: add the name of a file"));
+            bail!("{shown} is a directory: add the name of a file");
         }
         Ok(found) if !found.is_file() => return no_file("a pipe or a device"),
         Ok(found) if is_output(&found) => return no_file("the output of this command"),
         Ok(_) if is_link_file(name) => {
-            return Err(format!(
+            bail!(
                 "{shown} is a link to a database of a cluster. With a copy in its place, its program would \
                  leave the cluster: name another file. `restore --to-database` brings a copy into the cluster"
-            ));
+            );
         }
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(format!("{shown}: {error}")),
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error).context(shown.to_string()),
         _ => {}
     }
     let mut path = name.to_owned();
@@ -69,7 +71,7 @@ pub fn resolve(name: &Path) -> Result<PathBuf, String> {
         let Ok(next) = fs::read_link(&path) else { return Ok(path) };
         path = path.parent().unwrap_or(Path::new("")).join(next);
     }
-    Err(format!("{shown}: too many symbolic links"))
+    Err(anyhow!("{shown}: too many symbolic links"))
 }
 
 fn is_output(file: &Metadata) -> bool {
@@ -99,23 +101,23 @@ fn is_foreign(path: &Path) -> bool {
 impl Partial {
     /// Returns a new file in `TMPDIR` that only its owner can read. It is removed with the result, or at a
     /// signal.
-    pub fn temporary() -> Result<Partial, String> {
+    pub fn temporary() -> Result<Partial> {
         let reserved = tempfile::Builder::new().prefix("dqlite-").suffix(".partial").tempfile();
-        let reserved = reserved.map_err(|error| format!("cannot create a file in TMPDIR: {error}"))?;
+        let reserved = reserved.context("cannot create a file in TMPDIR")?;
         let file = Partial::in_place_of(&reserved.path().with_extension(""))?;
         // From here on, `file` removes it.
-        reserved.keep().map_err(|error| error.to_string())?;
+        reserved.keep()?;
         signals::remove_at_the_end(file.path.clone())?;
         Ok(file)
     }
 
     /// Removes the name of an empty file, so that not even SIGKILL leaves its content behind. SQLite cannot
     /// open its new path in `/proc`: see [`Partial::take_reader`]. Does nothing without `/proc`.
-    pub fn without_name(mut self) -> Result<Partial, String> {
+    pub fn without_name(mut self) -> Result<Partial> {
         let path = PathBuf::from(format!("/proc/self/fd/{}", self.file.as_raw_fd()));
         if path.exists() {
             // SQLite refuses to write to a file that has lost its name, even if it would roll back.
-            let reader = self.connect(OpenFlags::SQLITE_OPEN_READ_ONLY).map_err(|error| error.to_string())?;
+            let reader = self.connect(OpenFlags::SQLITE_OPEN_READ_ONLY)?;
             self.nameless = Some(Mutex::new(Nameless::new(reader)));
             remove(&std::mem::replace(&mut self.path, path));
         }
@@ -131,48 +133,48 @@ impl Partial {
     }
 
     /// Returns the only connection to a complete file without a name.
-    pub fn take_reader(&self) -> Result<Option<Connection>, String> {
+    pub fn take_reader(&self) -> Result<Option<Connection>> {
         let reader = self.nameless.as_ref().map(|nameless| nameless.lock().take_reader(&self.file));
-        reader.transpose().map_err(|error| format!("cannot be checked: {error}"))
+        reader.transpose().context("cannot be checked")
     }
 
     /// Creates an empty file beside the one that it replaces in the end.
-    pub fn create(target: &Path) -> Result<Partial, String> {
+    pub fn create(target: &Path) -> Result<Partial> {
         Partial::in_place_of(&resolve(target)?)
     }
 
     /// Creates an empty file beside a regular one that it replaces, which may be a link file.
-    pub fn in_place_of(target: &Path) -> Result<Partial, String> {
+    pub fn in_place_of(target: &Path) -> Result<Partial> {
         for suffix in ["-wal", "-journal"] {
             let other = beside(target, suffix);
             if fs::metadata(&other).is_ok_and(|found| found.len() > 0) {
                 let other = other.display();
                 let target = target.display();
-                return Err(format!(
+                bail!(
                     "{other} belongs to the old {target}, which a program may use. It may have transactions, \
                      so keep it, and name another file"
-                ));
+                );
             }
         }
         Partial::beside(target)
     }
 
     /// Creates an empty file beside `target`, whatever that is.
-    pub fn beside(target: &Path) -> Result<Partial, String> {
+    pub fn beside(target: &Path) -> Result<Partial> {
         let target = target.to_owned();
         let is_taken = is_foreign(&beside(&target, ".partial"));
         let path = beside(&target, if is_taken { ".dqlite-partial" } else { ".partial" });
-        let failed = |error: io::Error| format!("{}: {error}", path.display());
+        let failed = |error: io::Error| anyhow!(error).context(path.display().to_string());
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         // A link with this name would make us overwrite another file.
         let file = options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(&path).map_err(failed)?;
         let found = file.metadata().map_err(failed)?;
         if !found.is_file() || found.nlink() > 1 {
-            return Err(format!("{} is in the way: rename it", path.display()));
+            bail!("{} is in the way: rename it", path.display());
         }
         if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
-            return Err(format!("another backup is writing {}", path.display()));
+            bail!("another backup is writing {}", path.display());
         }
         let partial = Partial { path: path.clone(), file, target, is_kept: false, nameless: None };
         partial.clear().map_err(failed)?;
@@ -204,24 +206,26 @@ impl Partial {
 
     /// Merges the write-ahead log into the file, and lets SQLite check the result. An error continues a
     /// sentence about the file, as that of [`check`] does.
-    pub fn check(&self, mode: JournalMode, is_quick: bool) -> Result<CheckedFile, String> {
+    pub fn check(&self, mode: JournalMode, is_quick: bool) -> Result<CheckedFile> {
         with_safe_schema(&self.path, || self.merge_and_check(mode, is_quick))
     }
 
-    fn merge_and_check(&self, mode: JournalMode, is_quick: bool) -> Result<CheckedFile, String> {
+    fn merge_and_check(&self, mode: JournalMode, is_quick: bool) -> Result<CheckedFile> {
         let failed = |error: rusqlite::Error| match error.sqlite_error_code() {
-            Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => format!("is damaged: {error}"),
-            _ => format!("cannot be checked: {error}"),
+            Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
+                anyhow!(error).context("is damaged")
+            }
+            _ => anyhow!(error).context("cannot be checked"),
         };
         if let Some(db) = self.take_reader()? {
             // This notices that the file lacks its end.
             db.query_row("PRAGMA schema_version", [], |_| Ok(())).map_err(failed)?;
             let verdict = check(&db, is_quick)?;
-            set_journal_mode(&self.file, mode).map_err(|error| format!("cannot be checked: {error}"))?;
+            set_journal_mode(&self.file, mode).context("cannot be checked")?;
             return Ok(verdict);
         }
         if !self.merge(mode).map_err(failed)? {
-            return Err("cannot be checked: its write-ahead log stays separate".into());
+            bail!("cannot be checked: its write-ahead log stays separate");
         }
         check(&self.connect(OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(failed)?, is_quick)
     }
@@ -250,15 +254,15 @@ impl Partial {
     }
 
     /// Checks the complete content, and gives the file its name. Returns its size and what SQLite says.
-    pub fn complete(mut self, is_quick: bool, shows_progress: bool) -> Result<(u64, CheckedFile), String> {
+    pub fn complete(mut self, is_quick: bool, shows_progress: bool) -> Result<(u64, CheckedFile)> {
         let progress = Progress::new(&format!("checking {}", self.path.display()), shows_progress);
         let verdict = self.check(JournalMode::Delete, is_quick);
         drop(progress);
-        let verdict = verdict.map_err(|problem| {
+        let verdict = verdict.reword(|problem| {
             self.is_kept = true;
             format!("the copy {problem}. It stays in {}", self.path.display())
         })?;
-        let size = self.rename().map_err(|error| format!("{}: {error}", self.target.display()))?;
+        let size = self.rename().with_context(|| self.target.display().to_string())?;
         Ok((size, verdict))
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
 
+use anyhow::{Context, Result};
 use signal_hook::consts::SIGHUP;
 
 pub use crate::halfway::remove_at_the_end;
@@ -13,10 +14,10 @@ static RECEIVED: AtomicI32 = AtomicI32::new(0);
 
 /// Makes the first SIGTERM or SIGINT ask for an orderly stop, see [`is_stopping`]. A second one ends the
 /// program at once. SIGHUP does nothing: systemd would call that end clean, and not restart the backup.
-pub fn stop_in_order() -> Result<(), String> {
+pub fn stop_in_order() -> Result<()> {
     // `watch` leaves this signal alone where /proc is hidden.
     let caught = signal_hook::flag::register(SIGHUP, Arc::default());
-    caught.map_err(|error| format!("cannot catch SIGHUP: {error}"))?;
+    caught.context("cannot catch SIGHUP")?;
     watch(|signal| {
         if signal == SIGHUP {
             return;

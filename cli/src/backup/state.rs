@@ -4,6 +4,7 @@ use std::io::{IsTerminal, stdin};
 use std::path::Path;
 use std::time::SystemTime;
 
+use anyhow::{Result, bail};
 use serde::Serialize;
 
 use crate::backup::archive::{self, Archive, Restored, Target};
@@ -11,6 +12,7 @@ use crate::backup::encryption::{Key, warn_of_plain};
 use crate::backup::partial::{self, Partial};
 use crate::backup::signals;
 use crate::backup::time::{self, utc};
+use crate::error::reworded;
 use crate::output::consent::{self, Consent};
 use crate::output::{Outcome, print_json};
 use crate::sqlite_file::{CheckedFile, unchecked_note};
@@ -33,7 +35,7 @@ struct WantedTime {
     is_relative: bool,
 }
 
-fn wanted_time(text: &str) -> Result<WantedTime, String> {
+fn wanted_time(text: &str) -> Result<WantedTime> {
     Ok(WantedTime { time_ms: time::parse(text)?, is_relative: time::is_relative(text) })
 }
 
@@ -65,12 +67,13 @@ struct Written {
 }
 
 /// Opens the backup that `restore` reads.
-pub fn open(location: &str, key: Option<&'static Key>) -> Result<Archive, String> {
-    archive::open_one(location, key).map_err(|problem| {
+pub fn open(location: &str, key: Option<&'static Key>) -> Result<Archive> {
+    archive::open_one(location, key).map_err(|error| {
         if location.contains("://") || Path::new(location).is_dir() {
-            return problem;
+            return error;
         }
-        format!("{problem}. Name a continuous backup with --from-backup, or a SQLite file with --from-file")
+        let advice = "Name a continuous backup with --from-backup, or a SQLite file with --from-file";
+        reworded(error, |problem| format!("{problem}. {advice}"))
     })
 }
 
@@ -97,14 +100,14 @@ pub fn unknown_time_note(target: Target, known_ms: u64) -> Option<String> {
 }
 
 /// Runs the command.
-pub fn run(archive: &Archive, file: &Path, target: Target, consent: &Consent) -> Result<Outcome, String> {
+pub fn run(archive: &Archive, file: &Path, target: Target, consent: &Consent) -> Result<Outcome> {
     let contents = archive.contents()?;
     // Nobody is asked about a state that does not exist.
     contents.plan(target)?;
     // An empty file, as `mktemp` makes it, has nothing to lose.
     if !consent.yes && std::fs::metadata(partial::resolve(file)?).is_ok_and(|found| found.len() > 0) {
         if consent.json || !stdin().is_terminal() {
-            return Err(format!("{} exists. Name another file, or replace it with --yes", file.display()));
+            bail!("{} exists. Name another file, or replace it with --yes", file.display());
         }
         if !consent::is_given(consent, &format!("{} exists and will be replaced.", file.display())) {
             return Ok(Outcome::Bad);

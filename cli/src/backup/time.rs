@@ -6,9 +6,12 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use anyhow::{Result, anyhow, bail};
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Span, Timestamp, ZonedDateTime};
+
+use crate::foreign_messages;
 
 /// Time after every state, whatever the clocks of the servers say.
 pub const NEWEST: u64 = u64::MAX;
@@ -32,10 +35,10 @@ pub fn utc(time_ms: u64) -> String {
 
 /// Fails if a duration has the unit `M`, which is months for some programs and minutes for others. ISO 8601
 /// tells them apart by their position.
-pub fn refuse_ambiguous_unit(text: &str) -> Result<(), String> {
+pub fn refuse_ambiguous_unit(text: &str) -> Result<()> {
     let is_iso = text.trim_start_matches([' ', '+']).starts_with(['P', 'p']);
     if !is_iso && text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
-        return Err("M is ambiguous: write mo for months, or min for minutes".into());
+        bail!("M is ambiguous: write mo for months, or min for minutes");
     }
     Ok(())
 }
@@ -46,11 +49,11 @@ pub fn is_relative(text: &str) -> bool {
 }
 
 /// Parses a time, which is in UTC unless it says otherwise. Returns milliseconds since 1970.
-pub fn parse(text: &str) -> Result<u64, String> {
+pub fn parse(text: &str) -> Result<u64> {
     parse_at(text, Timestamp::now())
 }
 
-fn parse_at(text: &str, now: Timestamp) -> Result<u64, String> {
+fn parse_at(text: &str, now: Timestamp) -> Result<u64> {
     let text = text.trim();
     let lower = text.to_lowercase();
     let time = if lower == "now" {
@@ -59,18 +62,21 @@ fn parse_at(text: &str, now: Timestamp) -> Result<u64, String> {
         return Ok(((day - JULIAN_DAYS.start) * 86_400_000.0).round() as u64);
     } else if is_relative(text) {
         refuse_ambiguous_unit(text)?;
-        let span = lower.parse::<Span>().map_err(|_| EXPECTED)?;
+        let span = lower.parse::<Span>().map_err(|_| anyhow!(EXPECTED))?;
         now.to_zoned_datetime(TimeZone::UTC).checked_add(span).map(|time| time.timestamp())
     } else if let Some(seconds) = text.strip_prefix('@') {
-        Timestamp::from_second(seconds.parse().map_err(|_| EXPECTED)?)
+        Timestamp::from_second(seconds.parse().map_err(|_| anyhow!(EXPECTED))?)
     } else {
         absolute(text)
     };
-    let time = time.map_err(|error| match error.to_string() {
-        reason if reason.contains("parameter 'day'") => "this day does not exist",
-        _ => EXPECTED,
+    let time = time.map_err(|error| {
+        if foreign_messages::is_impossible_day(&error.to_string()) {
+            anyhow!("this day does not exist")
+        } else {
+            anyhow!(EXPECTED)
+        }
     });
-    u64::try_from(time?.as_millisecond()).map_err(|_| "the time is before 1970".into())
+    u64::try_from(time?.as_millisecond()).map_err(|_| anyhow!("the time is before 1970"))
 }
 
 /// Parses ISO 8601, which may have spaces before the time of day and before the offset.
@@ -98,17 +104,18 @@ fn absolute(text: &str) -> Result<Timestamp, jiff::Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::render;
 
     const TIME_MS: u64 = 1_801_404_300_000;
 
-    fn parsed(text: &str) -> Result<u64, String> {
+    fn parsed(text: &str) -> Result<u64> {
         parse_at(text, "2027-01-31T14:15:00Z".parse().unwrap())
     }
 
     #[test]
     fn times_are_read_as_they_are_written_and_as_people_type_them() {
         assert_eq!(utc(TIME_MS), "2027-01-31 14:05:00.000");
-        assert_eq!(parsed(&format!("{} UTC", utc(TIME_MS + 7))), Ok(TIME_MS + 7));
+        assert_eq!(parsed(&format!("{} UTC", utc(TIME_MS + 7))).unwrap(), TIME_MS + 7);
         let texts = [
             "2027-01-31 14:05",
             " 2027-01-31  14:05:00 utc ",
@@ -123,18 +130,18 @@ mod tests {
             "600 Seconds Ago",
         ];
         for text in texts {
-            assert_eq!(parsed(text), Ok(TIME_MS), "{text}");
+            assert_eq!(parsed(text).unwrap(), TIME_MS, "{text}");
         }
-        assert_eq!(parsed("1 day 10 minutes ago"), parsed("2027-01-30 14:05"));
-        assert_eq!(parsed("2027-01-31 24:00:00"), parsed("2027-02-01"));
-        assert_eq!(parsed("2440588.0"), parsed("1970-01-01 12:00"));
-        assert_eq!(parsed("NOW"), Ok(NEWEST));
+        assert_eq!(parsed("1 day 10 minutes ago").unwrap(), parsed("2027-01-30 14:05").unwrap());
+        assert_eq!(parsed("2027-01-31 24:00:00").unwrap(), parsed("2027-02-01").unwrap());
+        assert_eq!(parsed("2440588.0").unwrap(), parsed("1970-01-01 12:00").unwrap());
+        assert_eq!(parsed("NOW").unwrap(), NEWEST);
     }
 
     #[test]
     fn what_is_no_time_or_is_ambiguous_is_refused() {
         for text in ["2027-02-29 10:00", "2027-04-31", "2027-02-30T10:00:00+01:00"] {
-            assert_eq!(parsed(text), Err("this day does not exist".into()), "{text}");
+            assert_eq!(render(&parsed(text).unwrap_err()), "this day does not exist", "{text}");
         }
         let texts =
             ["", "ago", "14:05", "2027", "1960-01-01", "2027-13-01", "2027-01-31 25:00", "10 minutes"];

@@ -9,6 +9,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::{Context, Result, bail};
 use dqlite::tooling::certificates::{Certificate, Element, elements, read};
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, DnValue, Issuer, KeyIdMethod, KeyPair, PublicKeyData,
@@ -53,29 +54,29 @@ pub struct Authority {
 
 impl Authority {
     /// Reads the files. Fails unless the certificate may sign others at the time `now_s`.
-    pub fn read(certificate: &Path, key: &Path, now_s: i64) -> Result<Authority, String> {
+    pub fn read(certificate: &Path, key: &Path, now_s: i64) -> Result<Authority> {
         if !certificate.exists() && !key.exists() {
-            return Err(format!(
+            bail!(
                 "there is no {}. Name the files of the cluster with --cert and --key. For a new cluster, \
                  `certificate cluster` makes them",
                 certificate.display()
-            ));
+            );
         }
         // The library has this provider anyway. See its `net::tls` for the reason.
         #[allow(deprecated)]
-        let files = read(certificate, key, &ring::default_provider())?;
+        let files = read(certificate, key, &ring::default_provider()).map_err(anyhow::Error::msg)?;
         let own = &*files.cert[0];
         let path = certificate.display();
         let end = facts(own)?.not_after;
         if end.unix_s <= now_s {
-            return Err(format!("{path} has expired on {}: replace it first", end.text));
+            bail!("{path} has expired on {}: replace it first", end.text);
         }
         let constraints = extension(own, BASIC_CONSTRAINTS).map(|value| value.parts()).unwrap_or_default();
         if !constraints.first().is_some_and(|is_ca| is_ca.tag == BOOLEAN && is_ca.content != [0]) {
-            return Err(format!(
+            bail!(
                 "{path} may not sign others, because it lacks CA:TRUE. Name the certificate of the cluster \
                  or of its authority"
-            ));
+            );
         }
         let names = extension(own, ALTERNATIVE_NAMES).map(|value| value.parts()).unwrap_or_default();
         let names = names.iter().filter(|name| name.tag == DNS_NAME);
@@ -84,13 +85,13 @@ impl Authority {
     }
 
     /// Returns a certificate for this key in PEM, followed by all that its owner must trust.
-    pub fn sign(&self, mut params: CertificateParams, key: &KeyPair) -> Result<String, String> {
+    pub fn sign(&self, mut params: CertificateParams, key: &KeyPair) -> Result<String> {
         const UNUSUAL: &str = "the subject of the cluster's certificate has repeated or unusual parts: sign \
                                the client with the tool that has made that certificate";
         let own = &*self.files.cert[0];
         let Certificate { subject, key: public, .. } = facts(own)?;
         let mut issuer = CertificateParams::default();
-        issuer.distinguished_name = distinguished_name(subject).ok_or(UNUSUAL)?;
+        issuer.distinguished_name = distinguished_name(subject).context(UNUSUAL)?;
         // While a certificate is replaced, this tells the two of one name apart.
         if let Some(identifier) = extension(own, KEY_IDENTIFIER) {
             issuer.key_identifier_method = KeyIdMethod::PreSpecified(identifier.content.to_vec());
@@ -100,11 +101,11 @@ impl Authority {
             let public = public.parts().get(1)?.content.get(1..)?;
             Some(Key { signer: self.files.key.choose_scheme(&[*scheme])?, algorithm, public })
         });
-        let signing_key = signing_key.ok_or("the key of the cluster cannot sign certificates")?;
+        let signing_key = signing_key.context("the key of the cluster cannot sign certificates")?;
         let signed = params.signed_by(key, &Issuer::new(issuer, signing_key)).map_err(cannot_sign)?;
         // Those who verify compare the bytes.
         if facts(signed.der())?.issuer != subject {
-            return Err(UNUSUAL.into());
+            bail!(UNUSUAL);
         }
         let chain = [signed.der()].into_iter().chain(&self.files.cert);
         let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
@@ -135,8 +136,8 @@ impl SigningKey for Key<'_> {
     }
 }
 
-fn facts(certificate: &[u8]) -> Result<Certificate<'_>, &'static str> {
-    Certificate::parse(certificate).ok_or("the certificate is damaged")
+fn facts(certificate: &[u8]) -> Result<Certificate<'_>> {
+    Certificate::parse(certificate).context("the certificate is damaged")
 }
 
 /// Returns the value of an extension of a certificate.

@@ -4,6 +4,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, bail};
 use dqlite::Rights;
 use dqlite::tooling::rights::{read_rights, rights_path};
 
@@ -18,26 +19,27 @@ pub struct Listing {
 impl Listing {
     /// Finds a name in the file beside the certificate of the cluster. Fails if it is revoked there, or has
     /// other rights than the `wanted` ones: the file decides, for all certificates with that name.
-    pub fn find(certificate: &Path, name: &str, wanted: Option<&Rights>) -> Result<Option<Listing>, String> {
+    pub fn find(certificate: &Path, name: &str, wanted: Option<&Rights>) -> Result<Option<Listing>> {
         let path = rights_path(certificate);
-        let Some(rights) = read_rights(&path)?.remove(name) else { return Ok(None) };
+        let mut listed = read_rights(&path).map_err(anyhow::Error::msg)?;
+        let Some(rights) = listed.remove(name) else { return Ok(None) };
         if rights == Rights::default() || wanted.is_some_and(|wanted| *wanted != rights) {
-            return Err(format!(
+            bail!(
                 "{} has {name}={rights}, which applies to every certificate with this name. Nothing was \
                  written: edit that file, or choose another name",
                 path.display()
-            ));
+            );
         }
         Ok(Some(Listing { path, rights, addition: String::new() }))
     }
 
     /// Prepares the line of a name that the file does not have.
-    pub fn prepare(certificate: &Path, name: &str, rights: Rights) -> Result<Listing, String> {
+    pub fn prepare(certificate: &Path, name: &str, rights: Rights) -> Result<Listing> {
         let path = rights_path(certificate);
         let shown = path.display();
         let line = format!("{name}={rights}\n");
         let addition = match fs::read(&path).unwrap_or_default() {
-            old if old.contains(&0) => return Err(format!("{shown} is in UTF-16: convert it to UTF-8")),
+            old if old.contains(&0) => bail!("{shown} is in UTF-16: convert it to UTF-8"),
             old if old.last().is_some_and(|last| *last != b'\n') => format!("\n{line}"),
             _ => line,
         };
@@ -45,13 +47,13 @@ impl Listing {
     }
 
     /// Appends the line. A part of it could give greater rights, so a failure removes that part.
-    pub fn append(&self) -> Result<(), String> {
+    pub fn append(&self) -> Result<()> {
         if self.addition.is_empty() {
             return Ok(());
         }
         let file = OpenOptions::new().append(true).create(true).open(&self.path);
         let appended = file.and_then(|file| append_whole(file, &self.addition));
-        appended.map_err(|error| format!("cannot write {}: {error}", self.path.display()))
+        appended.with_context(|| format!("cannot write {}", self.path.display()))
     }
 }
 

@@ -17,6 +17,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow, bail};
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use dqlite::Rights;
 use dqlite::tooling::rights::Right;
@@ -29,6 +30,7 @@ use rcgen::{
 use serde::Serialize;
 use tokio_rustls::rustls::pki_types::DnsName;
 
+use crate::error::render;
 use crate::halfway::uninterrupted;
 use crate::output::{Outcome, failed, print_json, printable};
 use authority::Authority;
@@ -125,23 +127,23 @@ struct Made {
     rights_file: Option<String>,
 }
 
-fn name(text: &str) -> Result<String, String> {
+fn name(text: &str) -> Result<String> {
     if DnsName::try_from(text).is_err() || text.ends_with('.') {
-        return Err("expected a DNS name: letters, digits, hyphens and dots, as in reports".into());
+        bail!("expected a DNS name: letters, digits, hyphens and dots, as in reports");
     }
     Ok(text.to_ascii_lowercase())
 }
 
-fn name_or_address(text: &str) -> Result<String, String> {
+fn name_or_address(text: &str) -> Result<String> {
     if text.parse::<IpAddr>().is_ok() { Ok(text.to_owned()) } else { name(text) }
 }
 
-fn pattern(text: &str) -> Result<String, String> {
+fn pattern(text: &str) -> Result<String> {
     // The word after a space would be another right.
     if text.contains(|sign: char| sign.is_ascii_whitespace()) {
-        return Err("put no space after a comma, and write one in a name as %20".into());
+        bail!("put no space after a comma, and write one in a name as %20");
     }
-    format!("dump:{text}").parse::<Rights>()?;
+    format!("dump:{text}").parse::<Rights>().map_err(anyhow::Error::msg)?;
     Ok(text.to_owned())
 }
 
@@ -153,9 +155,9 @@ fn stem() -> impl TypedValueParser<Value = PathBuf> {
     })
 }
 
-fn days(text: &str) -> Result<Duration, String> {
-    let duration = duration_in(text, Duration::from_secs(24 * 3600))?;
-    if duration.as_secs() == 0 { Err("it must be at least 1s".into()) } else { Ok(duration) }
+fn days(text: &str) -> Result<Duration> {
+    let duration = duration_in(text, Duration::from_secs(24 * 3600)).map_err(anyhow::Error::msg)?;
+    if duration.as_secs() == 0 { Err(anyhow!("it must be at least 1s")) } else { Ok(duration) }
 }
 
 /// Executes the command.
@@ -186,14 +188,14 @@ pub fn run(arguments: &Arguments) -> Outcome {
                 }
             }
         }
-        Err(problem) => return failed(json, &printable(&problem)),
+        Err(problem) => return failed(json, &printable(&render(&problem))),
     }
     Outcome::Good
 }
 
-fn cluster(arguments: &ClusterArguments, now_s: i64) -> Result<Made, String> {
+fn cluster(arguments: &ClusterArguments, now_s: i64) -> Result<Made> {
     let first = arguments.name.iter().find(|name| name.parse::<IpAddr>().is_err());
-    let first = first.ok_or("go-dqlite needs a DNS name in the certificate: add --name dqlite")?;
+    let first = first.context("go-dqlite needs a DNS name in the certificate: add --name dqlite")?;
     let end_s = now_s.saturating_add_unsigned(arguments.valid_for.as_secs());
     let mut params = parameters(first, arguments.name.clone(), now_s, end_s)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -204,13 +206,13 @@ fn cluster(arguments: &ClusterArguments, now_s: i64) -> Result<Made, String> {
     uninterrupted(|| store(&Pair::at(&arguments.out)?, &certificate.pem(), &key, end_s))
 }
 
-fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made, String> {
+fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made> {
     let name = &arguments.name;
     let rights = arguments.rights()?;
     let authority = Authority::read(&arguments.certificate, &arguments.key, now_s)?;
     // The first name of the cluster is in every client's certificate, so its rights would be everybody's.
     if authority.names.iter().any(|own| own.eq_ignore_ascii_case(name)) {
-        return Err(format!("{name} is a name of the cluster itself: choose another one for the client"));
+        bail!("{name} is a name of the cluster itself: choose another one for the client");
     }
     let names_rights = arguments.rights.is_some() || !arguments.database.is_empty();
     let mut listing = Listing::find(&arguments.certificate, name, names_rights.then_some(&rights))?;
@@ -236,16 +238,23 @@ fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made, String> {
 }
 
 impl ClientArguments {
-    fn rights(&self) -> Result<Rights, String> {
+    fn rights(&self) -> Result<Rights> {
         if self.database.is_empty() {
-            return self.rights.unwrap_or(Right::ReadOnly).name().parse();
+            return self
+                .rights
+                .unwrap_or(Right::ReadOnly)
+                .name()
+                .parse::<Rights>()
+                .map_err(anyhow::Error::msg);
         }
-        format!("{}:{}", self.rights.unwrap_or(Right::WritePages).name(), self.database.join(",")).parse()
+        let rights =
+            format!("{}:{}", self.rights.unwrap_or(Right::WritePages).name(), self.database.join(","));
+        rights.parse::<Rights>().map_err(anyhow::Error::msg)
     }
 }
 
 /// Returns what both kinds of certificates have.
-fn parameters(owner: &str, names: Vec<String>, now_s: i64, end_s: i64) -> Result<CertificateParams, String> {
+fn parameters(owner: &str, names: Vec<String>, now_s: i64, end_s: i64) -> Result<CertificateParams> {
     let moment = |unix_s: i64| date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_s.max(0).unsigned_abs());
     let mut params = CertificateParams::new(names).map_err(cannot_sign)?;
     params.distinguished_name = DistinguishedName::new();
@@ -257,13 +266,13 @@ fn parameters(owner: &str, names: Vec<String>, now_s: i64, end_s: i64) -> Result
     Ok(params)
 }
 
-fn store(pair: &Pair, certificates: &str, key: &KeyPair, end_s: i64) -> Result<Made, String> {
-    let expires = Timestamp::from_second(end_s).map_err(|error| error.to_string())?.to_string();
+fn store(pair: &Pair, certificates: &str, key: &KeyPair, end_s: i64) -> Result<Made> {
+    let expires = Timestamp::from_second(end_s)?.to_string();
     pair.create(certificates, &key.serialize_pem())?;
     let [certificate, key] = [&pair.certificate, &pair.key].map(|path| path.display().to_string());
     Ok(Made { certificate, key, expires, allow: None, rights_file: None })
 }
 
-fn cannot_sign(error: rcgen::Error) -> String {
-    format!("cannot make the certificate: {error}")
+fn cannot_sign(error: rcgen::Error) -> anyhow::Error {
+    anyhow!(error).context("cannot make the certificate")
 }

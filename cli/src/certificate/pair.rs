@@ -6,6 +6,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Result, anyhow, bail};
+
 use crate::files::beside;
 
 /// Paths of both files.
@@ -16,16 +18,16 @@ pub struct Pair {
 
 impl Pair {
     /// Returns the paths that begin with `stem`.
-    pub fn at(stem: &Path) -> Result<Pair, String> {
+    pub fn at(stem: &Path) -> Result<Pair> {
         if stem.as_os_str().as_bytes().ends_with(b"/") || stem.file_name().is_none() {
             let example = stem.join("NAME");
-            return Err(format!("--out needs the name of the files too, as in {}", example.display()));
+            bail!("--out needs the name of the files too, as in {}", example.display());
         }
         Ok(Pair { certificate: beside(stem, ".crt"), key: beside(stem, ".key") })
     }
 
     /// Writes both files to the disk. Fails if one of the names exists, also as a symbolic link.
-    pub fn create(&self, certificates: &str, key: &str) -> Result<(), String> {
+    pub fn create(&self, certificates: &str, key: &str) -> Result<()> {
         create(&self.key, key, 0o600)?;
         create(&self.certificate, certificates, 0o644).inspect_err(|_| drop(fs::remove_file(&self.key)))
     }
@@ -36,13 +38,13 @@ impl Pair {
     }
 }
 
-fn create(path: &Path, text: &str, mode: u32) -> Result<(), String> {
+fn create(path: &Path, text: &str, mode: u32) -> Result<()> {
     let explain = |error: io::Error| match error.kind() {
-        ErrorKind::AlreadyExists => format!(
+        ErrorKind::AlreadyExists => anyhow!(
             "{} exists already, and nothing was written. For another certificate, name new files with --out",
             path.display()
         ),
-        _ => format!("cannot write {}: {error}", path.display()),
+        _ => anyhow!(error).context(format!("cannot write {}", path.display())),
     };
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path).map_err(explain)?;
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());

@@ -4,13 +4,17 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow};
 use clap::builder::TypedValueParser;
 use dqlite::tooling::data_directory::canonical;
+use dqlite::tooling::result_codes::AUTH;
+use dqlite::tooling::rights::Right;
 use dqlite::tooling::units::{duration, positive_duration};
 use dqlite::{Cause, Client, ClientBuilder, Dialer, Error, ReadMode, Role, Server, ServerStore, YamlStore};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cluster::survey::{self, CERTIFICATE_ADVICE, Survey};
+use crate::foreign_messages;
 
 /// Time limit for the answer of a single server, so that a machine that is gone does not delay the others.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -64,10 +68,10 @@ impl AgeArgument {
     }
 }
 
-fn read_mode(text: &str) -> Result<ReadMode, String> {
+fn read_mode(text: &str) -> Result<ReadMode> {
     match text.trim() {
         "any" => Ok(ReadMode::AnyAge),
-        age => duration(age).map(ReadMode::MaxAge).map_err(|problem| format!("{problem}; or any")),
+        age => duration(age).map(ReadMode::MaxAge).map_err(|problem| anyhow!("{problem}; or any")),
     }
 }
 
@@ -78,9 +82,9 @@ impl TlsArguments {
     }
 
     /// Returns the method of connecting to the servers.
-    pub fn dialer(&self) -> Result<Dialer, String> {
+    pub fn dialer(&self) -> Result<Dialer> {
         match self.files() {
-            Some((certificate, key)) => Dialer::tls_files(certificate, key).map_err(|e| e.to_string()),
+            Some((certificate, key)) => Ok(Dialer::tls_files(certificate, key)?),
             None => Ok(Dialer::tcp()),
         }
     }
@@ -94,12 +98,12 @@ impl ClusterArguments {
     }
 
     /// Returns a client of the cluster. Connects later.
-    pub fn client(&self) -> Result<Client, String> {
+    pub fn client(&self) -> Result<Client> {
         Ok(self.builder()?.build())
     }
 
     /// Returns the settings of a client.
-    pub fn builder(&self) -> Result<ClientBuilder, String> {
+    pub fn builder(&self) -> Result<ClientBuilder> {
         Ok(Client::builder(self.addresses()?).dialer(self.tls.dialer()?).timeout(self.timeout()))
     }
 
@@ -124,12 +128,12 @@ impl ClusterArguments {
     }
 
     /// Asks every server what it knows.
-    pub async fn survey(&self, client: &Client) -> Result<Survey, String> {
+    pub async fn survey(&self, client: &Client) -> Result<Survey> {
         survey::survey(&self.hasty(client), self.addresses()?).await
     }
 
     /// Returns the addresses that the arguments name.
-    fn addresses(&self) -> Result<Vec<String>, String> {
+    fn addresses(&self) -> Result<Vec<String>> {
         let mut addresses = Vec::new();
         for server in &self.servers {
             match server.strip_prefix("file://") {
@@ -152,11 +156,11 @@ impl ClusterArguments {
 }
 
 /// Reads the addresses of a `cluster.yaml`. Reports those that are none, and fails if no other is left.
-fn read_addresses(path: &Path) -> Result<Vec<String>, String> {
+fn read_addresses(path: &Path) -> Result<Vec<String>> {
     let shown = path.display();
-    path.metadata().map_err(|error| format!("{shown}: {error}"))?;
+    path.metadata().with_context(|| shown.to_string())?;
     let mut addresses = Vec::new();
-    for Server { address, .. } in YamlStore::new(path).load().map_err(|error| error.to_string())? {
+    for Server { address, .. } in YamlStore::new(path).load()? {
         match canonical(&address) {
             // A node of the C API may have a numeric address without a port.
             Err(cause) if address.parse::<IpAddr>().is_err() => {
@@ -165,22 +169,22 @@ fn read_addresses(path: &Path) -> Result<Vec<String>, String> {
             _ => addresses.push(address),
         }
     }
-    if addresses.is_empty() { Err(format!("{shown} has no servers")) } else { Ok(addresses) }
+    if addresses.is_empty() { Err(anyhow!("{shown} has no servers")) } else { Ok(addresses) }
 }
 
 /// Parses the address of a server. Without a port, the library would take 8080, which nobody expects.
-pub fn address(text: &str) -> Result<String, String> {
+pub fn address(text: &str) -> Result<String> {
     let text = text.trim();
     let (host, port) = text.rsplit_once(':').unwrap_or_default();
     if (!host.is_empty() && port.parse::<u16>().is_ok()) || text.starts_with('@') {
         Ok(text.to_owned())
     } else {
-        Err("expected HOST:PORT, as in 10.0.0.1:9001".into())
+        Err(anyhow!("expected HOST:PORT, as in 10.0.0.1:9001"))
     }
 }
 
 /// Parses the address of a server, or file://PATH.
-pub fn address_or_file(text: &str) -> Result<String, String> {
+pub fn address_or_file(text: &str) -> Result<String> {
     if text.starts_with("file://") { Ok(text.to_owned()) } else { address(text) }
 }
 
@@ -190,10 +194,10 @@ pub fn positive() -> impl TypedValueParser<Value = u64> {
 }
 
 /// Returns the runtime for calls of the client. It lasts as long as the process.
-pub fn runtime() -> Result<&'static Runtime, String> {
+pub fn runtime() -> Result<&'static Runtime> {
     // A thread of its own notices connections that are closed while the shell waits for input.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let runtime = runtime.map_err(|error| format!("cannot start a thread: {error}"))?;
+    let runtime = runtime.context("cannot start a thread")?;
     Ok(Box::leak(Box::new(runtime)))
 }
 
@@ -213,6 +217,44 @@ pub fn explain_read(error: &Error) -> String {
         (Error::NotCommitted(cause), Some(advice)) => format!("{cause}. {advice}"),
         (Error::NotCommitted(cause), None) => cause.to_string(),
         _ => explain(error),
+    }
+}
+
+/// Error of the client, whose message is that of [`explain`] or [`explain_read`].
+#[derive(Debug, thiserror::Error)]
+enum Explained {
+    #[error("{}", explain(.0))]
+    Write(Error),
+    #[error("{}", explain_read(.0))]
+    Read(Error),
+}
+
+/// Returns an error with the message of [`explain`].
+pub fn explained(error: Error) -> anyhow::Error {
+    Explained::Write(error).into()
+}
+
+/// Returns an error with the message of [`explain_read`].
+pub fn explained_read(error: Error) -> anyhow::Error {
+    Explained::Read(error).into()
+}
+
+/// Makes a refusal name the right that the whole command needs. A node knows only the request that it has
+/// refused, and a command that writes begins by reading. The refusal must come from [`explained`] or
+/// [`explained_read`], and may have contexts. Any other error is returned unchanged.
+pub fn needing(right: Right, mut error: anyhow::Error) -> anyhow::Error {
+    if let Some(Explained::Write(cause) | Explained::Read(cause)) = error.downcast_mut() {
+        name_needed_right(cause, right);
+    }
+    error
+}
+
+/// Does the same as [`needing`] for a plain error of the client.
+pub fn name_needed_right(error: &mut Error, right: Right) {
+    if let Error::Sql(refusal) | Error::NotCommitted(Cause::Refused(refusal)) = error
+        && refusal.code == AUTH
+    {
+        refusal.message = foreign_messages::with_needed_right(&refusal.message, right);
     }
 }
 
@@ -242,7 +284,7 @@ pub fn role_name(role: Role) -> &'static str {
 
 /// Returns the server with this address or id. The shell prints ids as hexadecimal numbers, as go-dqlite
 /// does, which are accepted too.
-pub fn find<'a>(servers: &'a [Server], wanted: &str) -> Result<&'a Server, String> {
+pub fn find<'a>(servers: &'a [Server], wanted: &str) -> Result<&'a Server> {
     let by = |name: fn(&Server) -> String| servers.iter().find(|server| name(server) == wanted);
     if let Some(found) = by(|server| server.address.clone()) {
         return Ok(found);
@@ -253,14 +295,14 @@ pub fn find<'a>(servers: &'a [Server], wanted: &str) -> Result<&'a Server, Strin
         (Some(found), Some(other)) if found.id == other.id => Ok(found),
         // Without a letter it may be meant as a decimal id, for instance that of a server that has left.
         (None, Some(found)) if wanted.contains(char::is_alphabetic) => Ok(found),
-        (_, Some(other)) => Err(format!(
+        (_, Some(other)) => Err(anyhow!(
             "{wanted} may also mean {}, whose id the shell prints as a hexadecimal number. Use the address",
             other.address
         )),
         (None, None) => {
             let known = servers.iter().map(|server| format!("{}@{}", server.id, server.address));
             let known = known.collect::<Vec<_>>().join(", ");
-            Err(format!("no server has the id or address {wanted}. The cluster has {known}"))
+            Err(anyhow!("no server has the id or address {wanted}. The cluster has {known}"))
         }
     }
 }
@@ -268,12 +310,13 @@ pub fn find<'a>(servers: &'a [Server], wanted: &str) -> Result<&'a Server, Strin
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::render;
 
     #[test]
     fn an_id_that_can_mean_another_server_is_refused() {
         let server = |id| Server { id, address: format!("host-{id}:1"), role: Role::Voter };
         let servers = [10, 16, 26].map(server);
-        let found = |wanted| find(&servers, wanted).map(|server| server.id);
+        let found = |wanted| find(&servers, wanted).map(|server| server.id).map_err(|error| render(&error));
         let refusal = found("10").unwrap_err();
         assert!(refusal.contains("host-16:1"), "{refusal}");
         assert!(find(&servers[1..], "10").is_err(), "server 10 has left");

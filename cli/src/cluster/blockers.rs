@@ -3,11 +3,13 @@
 
 use std::fmt;
 
+use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::link_files::Program;
 use dqlite::{Client, Error, Row};
 use serde::Serialize;
 
-use crate::cluster::arguments::{ClusterArguments, explain, explain_read, runtime};
+use crate::cluster::arguments::{ClusterArguments, explained, explained_read, runtime};
+use crate::error::render;
 use crate::output::{Outcome, failed, print_json, printable};
 
 /// Rolls back a transaction that blocks other writers
@@ -47,10 +49,10 @@ struct Ended<'a> {
     transaction: &'a Blocker,
 }
 
-fn transaction_id(text: &str) -> Result<u64, &'static str> {
+fn transaction_id(text: &str) -> Result<u64> {
     match u64::from_str_radix(text, 16) {
         Ok(id) if text.len() == 16 => Ok(id),
-        _ => Err("expected the 16 hexadecimal digits that `status` shows for a blocking transaction"),
+        _ => bail!("expected the 16 hexadecimal digits that `status` shows for a blocking transaction"),
     }
 }
 
@@ -116,32 +118,32 @@ impl EndTransaction {
         match self.cluster.client().and_then(|client| runtime()?.block_on(self.end(&client))) {
             Ok(blocker) if self.json => print_json(&Ended { result: "ended", transaction: &blocker }),
             Ok(blocker) => println!("{}", printable(&format!("Rolled back {blocker}."))),
-            Err(problem) => return failed(self.json, &printable(&problem)),
+            Err(problem) => return failed(self.json, &printable(&render(&problem))),
         }
         Outcome::Good
     }
 
-    async fn end(&self, client: &Client) -> Result<Blocker, String> {
-        let leader = client.leader().await.map_err(|error| explain_read(&error))?.address;
+    async fn end(&self, client: &Client) -> Result<Blocker> {
+        let leader = client.leader().await.map_err(explained_read)?.address;
         let blockers = blockers_of(client, &leader).await.map_err(|error| match error {
-            Error::Sql(refusal) => format!(
+            Error::Sql(refusal) => anyhow!(
                 "the leader {leader} names no blockers: {}. C dqlite and 0.1.0 cannot end a single \
                  transaction; a transfer of the leadership ends those of all SQL clients",
                 refusal.message
             ),
-            error => explain_read(&error),
+            error => explained_read(error),
         })?;
         let id = format!("{:016x}", self.id);
         let Some(blocker) = blockers.into_iter().find(|blocker| blocker.id == id) else {
-            return Err(format!(
+            bail!(
                 "no transaction with the id {id} blocks writers. If it has ended by itself, it may be \
                  committed. To see the current ones: {}",
                 self.cluster.command("status", "")
-            ));
+            );
         };
         client.end_transaction(&leader, self.id).await.map_err(|error| match error {
-            Error::Sql(_) => explain(&error),
-            _ => format!("the transaction may not have been rolled back: {}", explain(&error)),
+            Error::Sql(_) => explained(error),
+            _ => explained(error).context("the transaction may not have been rolled back"),
         })?;
         Ok(blocker)
     }
@@ -168,7 +170,7 @@ mod tests {
         let expected = "a transaction on \"a\\nb\" (9 s old, idle) of the program \
             \"x\\\". Run\\u{1b}[2J\\u{202e}\" with process id 7 at a Unix socket, certificate \"app\"";
         assert_eq!(blocker.to_string(), expected);
-        assert_eq!(transaction_id(&blocker.id), Ok(255));
+        assert_eq!(transaction_id(&blocker.id).unwrap(), 255);
         assert!(transaction_id("17").is_err(), "the number of a connection is no id");
     }
 }

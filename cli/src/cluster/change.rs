@@ -5,6 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::data_directory::{ServerId, is_wildcard};
 use dqlite::tooling::role_management as roles;
 use dqlite::{Cause, Client, Error, Role, Server};
@@ -15,6 +16,8 @@ use crate::cluster::arguments::{ClusterArguments, explain, find, role_name, runt
 use crate::cluster::json::{ServerJson, list_json};
 use crate::cluster::status::voters;
 use crate::cluster::survey::{Member, Survey};
+use crate::error::{render, reworded};
+use crate::foreign_messages;
 use crate::halfway::Leftover;
 use crate::output::{Outcome, failed, print_json, printable};
 
@@ -50,26 +53,24 @@ pub struct Change<'a> {
 #[derive(Serialize)]
 struct ChangeJson<'a> {
     result: &'static str,
-    error: Option<&'a String>,
+    error: Option<String>,
     done: &'a [String],
     servers: Option<Vec<ServerJson<'a>>>,
 }
 
 /// Executes a command. Its error must say what to do next.
-pub fn run(
-    arguments: &ChangeArguments,
-    work: impl AsyncFnOnce(&Change<'_>) -> Result<(), String>,
-) -> Outcome {
+pub fn run(arguments: &ChangeArguments, work: impl AsyncFnOnce(&Change<'_>) -> Result<()>) -> Outcome {
     let prepared = arguments.cluster.client().and_then(|client| Ok((client, runtime()?)));
     let (client, runtime) = match prepared {
         Ok(prepared) => prepared,
-        Err(problem) => return failed(arguments.json, &problem),
+        Err(problem) => return failed(arguments.json, &render(&problem)),
     };
     let change = Change { arguments, client, done: RefCell::default(), is_late: Cell::new(false) };
     let begun = Instant::now();
     let result = runtime.block_on(work(&change));
     if !arguments.json {
-        return result.map_or_else(|problem| failed(false, &printable(&problem)), |()| Outcome::Good);
+        return result
+            .map_or_else(|problem| failed(false, &printable(&render(&problem))), |()| Outcome::Good);
     }
     if result.is_err() && begun.elapsed() >= arguments.cluster.timeout() {
         change.is_late.set(true);
@@ -77,7 +78,7 @@ pub fn run(
     let servers = runtime.block_on(change.limited_client().servers()).ok();
     print_json(&ChangeJson {
         result: if result.is_ok() { "done" } else { "failed" },
-        error: result.as_ref().err(),
+        error: result.as_ref().err().map(render),
         done: &change.done.borrow(),
         servers: servers.as_deref().map(list_json),
     });
@@ -117,19 +118,19 @@ impl Change<'_> {
     }
 
     /// Asks every server. Fails if it is not clear which cluster is meant.
-    pub async fn survey_without_leader(&self) -> Result<Survey, String> {
+    pub async fn survey_without_leader(&self) -> Result<Survey> {
         let survey = self.arguments.cluster.survey(&self.client).await;
         let survey = survey.inspect_err(|_| self.is_late.set(true))?;
         match survey.split() {
             Some(split) if survey.is_tie() => {
-                Err(format!("{split} Name the servers of only one of them after -s"))
+                Err(anyhow!("{split} Name the servers of only one of them after -s"))
             }
             _ => Ok(survey),
         }
     }
 
     /// Asks every server. Fails if there is no leader, because then nothing can be changed.
-    pub async fn survey(&self) -> Result<(Survey, Server), String> {
+    pub async fn survey(&self) -> Result<(Survey, Server)> {
         let begun = Instant::now();
         let limit = self.arguments.cluster.timeout().min(ELECTION_TIMEOUT);
         loop {
@@ -146,7 +147,7 @@ impl Change<'_> {
             sleep(LOOK_PERIOD).await;
         }
         self.is_late.set(true);
-        Err(format!(
+        Err(anyhow!(
             "the cluster has no leader, and nothing can be changed. See: {}",
             self.command("status", "")
         ))
@@ -166,11 +167,11 @@ impl Change<'_> {
     }
 
     /// Returns the text for a change that has failed. One whose outcome is unknown may still take effect.
-    pub fn failure(&self, subject: &str, participle: &str, error: &Error) -> String {
+    pub fn failure(&self, subject: &str, participle: &str, error: &Error) -> anyhow::Error {
         let Error::Unknown(cause) = error else {
-            return format!("{subject} was not {participle}: {}", reason(error));
+            return anyhow!("{subject} was not {participle}: {}", reason(error));
         };
-        format!(
+        anyhow!(
             "{subject} may have been {participle}, or may be when the cluster has a leader again: {cause}. \
              Look before you go on: {}",
             self.command("status", "")
@@ -179,7 +180,7 @@ impl Change<'_> {
 
     /// Gives a server another role, or leaves it the one that it has. Without `is_reachable`, this machine
     /// cannot ask the server itself.
-    pub async fn assign(&self, server: &Server, role: Role, is_reachable: bool) -> Result<(), String> {
+    pub async fn assign(&self, server: &Server, role: Role, is_reachable: bool) -> Result<()> {
         let command = |role| self.command("assign", &format!("{} {}", server.id, role_name(role)));
         let _left = Leftover::new(format!(
             "{} may have another role than before. To go on: {}. To give it its old role back: {}",
@@ -188,27 +189,29 @@ impl Change<'_> {
             command(server.role)
         ));
         let Err(why) = self.try_to_assign(server, role, is_reachable).await else { return Ok(()) };
-        let why = format!("{} could not become a {}: {why}", server.address, role_name(role));
+        let why = why.context(format!("{} could not become a {}", server.address, role_name(role)));
         match self.change_role(server, server.role).await {
             Ok(()) => Err(why),
-            Err(error) => Err(format!(
-                "{why}. To give it its old role back: {} (this failed now: {})",
-                command(server.role),
-                reason(&error)
-            )),
+            Err(error) => Err(reworded(why, |why| {
+                format!(
+                    "{why}. To give it its old role back: {} (this failed now: {})",
+                    command(server.role),
+                    reason(&error)
+                )
+            })),
         }
     }
 
     /// Assigns a role. A server without data becomes a stand-by first, which receives them while the cluster
     /// can still be changed.
-    async fn try_to_assign(&self, server: &Server, role: Role, is_reachable: bool) -> Result<(), String> {
+    async fn try_to_assign(&self, server: &Server, role: Role, is_reachable: bool) -> Result<()> {
         if role != Role::Spare && server.role != Role::Voter && is_reachable {
             if server.role == Role::Spare {
-                self.change_role(server, Role::Standby).await.map_err(|error| reason(&error))?;
+                self.change_role(server, Role::Standby).await.map_err(|error| anyhow!(reason(&error)))?;
             }
             self.wait_for_data(server).await?;
         }
-        self.change_role(server, role).await.map_err(|error| reason(&error))
+        self.change_role(server, role).await.map_err(|error| anyhow!(reason(&error)))
     }
 
     async fn change_role(&self, server: &Server, role: Role) -> Result<(), Error> {
@@ -221,13 +224,13 @@ impl Change<'_> {
     }
 
     /// Waits until a server knows the newest list of servers, which follows all older data.
-    async fn wait_for_data(&self, server: &Server) -> Result<(), String> {
+    async fn wait_for_data(&self, server: &Server) -> Result<()> {
         let begun = Instant::now();
         let limit = self.arguments.cluster.timeout();
         let mut is_told = false;
         while begun.elapsed() < limit {
-            let servers = self.servers().await.map_err(|error| reason(&error))?;
-            let view = self.client.view_of(&server.address).await.map_err(|error| reason(&error))?;
+            let servers = self.servers().await.map_err(|error| anyhow!(reason(&error)))?;
+            let view = self.client.view_of(&server.address).await.map_err(|error| anyhow!(reason(&error)))?;
             // A leader that manages roles may want no stand-by. It sends the data for the promotion, too.
             let is_spare = servers.iter().any(|other| other.id == server.id && other.role == Role::Spare);
             if view.servers == servers || is_spare {
@@ -239,7 +242,7 @@ impl Change<'_> {
             }
             sleep(LOOK_PERIOD).await;
         }
-        Err(format!(
+        Err(anyhow!(
             "it has not received the data of the cluster in {} s. A higher --timeout gives it more time. But \
              if its node was created with another id than {}, it never will",
             limit.as_secs_f64(),
@@ -248,9 +251,9 @@ impl Change<'_> {
     }
 
     /// Moves the leadership from a server to one of the others that answer and vote.
-    pub async fn lead_elsewhere(&self, survey: &Survey, from: &Server) -> Result<(), String> {
+    pub async fn lead_elsewhere(&self, survey: &Survey, from: &Server) -> Result<()> {
         let others = survey.members.iter().filter(|member| member.server.id != from.id && member.is_voter());
-        let mut problem = "no other voter answers. Start or add one first".to_owned();
+        let mut problem = anyhow!("no other voter answers. Start or add one first");
         for other in others.filter(|member| member.view().is_some()) {
             match self.lead(&other.server).await {
                 Ok(()) => return Ok(()),
@@ -266,11 +269,11 @@ impl Change<'_> {
                 break;
             }
         }
-        Err(format!("{} still leads: {problem}", from.address))
+        Err(problem.context(format!("{} still leads", from.address)))
     }
 
     /// Makes a voter the leader.
-    pub async fn lead(&self, server: &Server) -> Result<(), String> {
+    pub async fn lead(&self, server: &Server) -> Result<()> {
         let transferred = self.noted(self.client.transfer(Some(server.id)).await);
         let why = match (self.noted(self.limited_client().leader().await), transferred) {
             (Ok(leader), _) if leader.id == server.id => {
@@ -281,14 +284,14 @@ impl Change<'_> {
             (Ok(leader), Ok(())) => format!("{} was elected instead", leader.address),
         };
         let command = self.command("transfer", &server.id.to_string());
-        Err(format!("{} has not become the leader: {why}. To try again: {command}", server.address))
+        Err(anyhow!("{} has not become the leader: {why}. To try again: {command}", server.address))
     }
 }
 
 /// Returns the text of an error, as a part of a sentence.
 pub fn reason(error: &Error) -> String {
     match error.sql() {
-        Some(refusal) if refusal.message.contains("configuration change") => {
+        Some(refusal) if foreign_messages::is_change_in_progress(&refusal.message) => {
             "another change of the servers is in progress. Try again when it has ended".into()
         }
         _ => explain(error).trim_end_matches('.').to_owned(),
@@ -302,21 +305,21 @@ pub fn has_majority<'a>(members: impl Iterator<Item = &'a Member>) -> bool {
 }
 
 /// Refuses an address at which other servers cannot reach a node.
-pub fn refuse_wildcard(address: &str) -> Result<(), String> {
+pub fn refuse_wildcard(address: &str) -> Result<()> {
     if is_wildcard(address) {
-        return Err(format!(
+        bail!(
             "{address} means all interfaces of a machine, and other servers cannot connect to it. Name the \
              address at which they reach the node"
-        ));
+        );
     }
     Ok(())
 }
 
 /// Returns the member with this id or address.
-pub fn member<'a>(survey: &'a Survey, wanted: &str) -> Result<&'a Member, String> {
+pub fn member<'a>(survey: &'a Survey, wanted: &str) -> Result<&'a Member> {
     let servers: Vec<Server> = survey.members.iter().map(|member| member.server.clone()).collect();
     let id = find(&servers, wanted)?.id;
-    survey.members.iter().find(|member| member.server.id == id).ok_or_else(|| format!("no server {id}"))
+    survey.members.iter().find(|member| member.server.id == id).with_context(|| format!("no server {id}"))
 }
 
 /// Returns the members as the rules of role management see them.

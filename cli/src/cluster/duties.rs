@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::data_directory::ServerId;
 use dqlite::tooling::role_management::successors;
 use dqlite::{Role, Server};
@@ -15,6 +16,7 @@ use crate::cluster::json::member_json;
 use crate::cluster::readiness::unready_voters;
 use crate::cluster::status::voters;
 use crate::cluster::survey::{Member, Survey};
+use crate::error::render;
 use crate::halfway::Leftover;
 use crate::output::table::aligned;
 use crate::output::{Outcome, failed, print_json, print_warning, printable};
@@ -67,7 +69,7 @@ impl Transfer {
         run(&self.common, async |change| self.transfer(change).await)
     }
 
-    async fn transfer(&self, change: &Change<'_>) -> Result<(), String> {
+    async fn transfer(&self, change: &Change<'_>) -> Result<()> {
         let (survey, leader) = change.survey().await?;
         let Some(wanted) = &self.server else { return change.lead_elsewhere(&survey, &leader).await };
         let Member { server, answer, .. } = member(&survey, wanted)?;
@@ -78,17 +80,14 @@ impl Transfer {
         }
         if *role != Role::Voter {
             let command = change.command("assign", &format!("{id} voter"));
-            return Err(format!(
-                "{address} is a {}, and only a voter can lead. First: {command}",
-                role_name(*role)
-            ));
+            bail!("{address} is a {}, and only a voter can lead. First: {command}", role_name(*role));
         }
         if let Err(reason) = answer {
-            return Err(format!(
+            bail!(
                 "{address} does not answer, so {} still leads: {reason}. Start it first, or name no server: \
                  then any voter that answers takes over",
                 leader.address
-            ));
+            );
         }
         change.lead(server).await
     }
@@ -99,7 +98,7 @@ impl Drain {
         run(&self.common, async |change| self.drain(change).await)
     }
 
-    async fn drain(&self, change: &Change<'_>) -> Result<(), String> {
+    async fn drain(&self, change: &Change<'_>) -> Result<()> {
         let (survey, leader) = change.survey().await?;
         let found = member(&survey, &self.server)?;
         let server = &found.server;
@@ -127,21 +126,16 @@ impl Drain {
             take_duties(change, &survey, server, leads).await
         };
         let undo = async {
-            change.limited_client().set_weight(address, weight).await.map_err(|error| reason(&error))
+            change.limited_client().set_weight(address, weight).await.map_err(|error| anyhow!(reason(&error)))
         };
         let (drained, undone) = left.undone_after(drain, undo).await;
-        undone.unwrap_or_else(|problem| print_warning(&problem));
+        undone.unwrap_or_else(|problem| print_warning(&render(&problem)));
         drained
     }
 }
 
 /// Takes leadership and vote from a voter, as far as that is useful, and says whether it can be stopped.
-async fn take_duties(
-    change: &Change<'_>,
-    survey: &Survey,
-    server: &Server,
-    leads: bool,
-) -> Result<(), String> {
+async fn take_duties(change: &Change<'_>, survey: &Survey, server: &Server, leads: bool) -> Result<()> {
     if leads && others(survey, server).any(|other| other.is_voter() && other.view().is_some()) {
         change.lead_elsewhere(survey, server).await?;
     }
@@ -150,7 +144,7 @@ async fn take_duties(
         server.address,
         change.command("status", "")
     ));
-    let halfway = |problem: String| left.after(&problem);
+    let halfway = |problem: anyhow::Error| left.after(problem);
     let successor = promote_successor(change, survey, server).await;
     let (survey, leader) = change.survey().await.map_err(halfway)?;
     if leader.id == server.id {
@@ -184,25 +178,25 @@ fn has_vote(survey: &Survey, server: &Server) -> bool {
 }
 
 /// Refuses to drain a voter, before anything is changed, if the other servers cannot do without it.
-async fn check_others(change: &Change<'_>, survey: &Survey, server: &Server) -> Result<(), String> {
+async fn check_others(change: &Change<'_>, survey: &Survey, server: &Server) -> Result<()> {
     let unready = unready_voters(&change.limited_client(), survey).await;
     if let Some(other) = unready.iter().find(|other| other.address != server.address) {
-        return Err(format!(
+        bail!(
             "do not stop {} yet: {}. Try again when this shows no problem: {}",
             server.address,
             other.text,
             change.command("status", "")
-        ));
+        );
     }
     let has_successor = others(survey, server).any(|other| !other.is_voter() && other.view().is_some());
     if has_successor || has_majority(others(survey, server)) { Ok(()) } else { Err(too_few(survey, server)) }
 }
 
 /// Says that the cluster has no majority without a voter.
-fn too_few(survey: &Survey, server: &Server) -> String {
+fn too_few(survey: &Survey, server: &Server) -> anyhow::Error {
     let (_, all) = voters(survey.members.iter());
     let (online, _) = voters(others(survey, server));
-    format!(
+    anyhow!(
         "do not stop {}: the cluster needs {} of its {all} voters, and without this one only {online} would \
          answer. Start the others or add a server first",
         server.address,
@@ -218,14 +212,14 @@ async fn promote_successor(change: &Change<'_>, survey: &Survey, server: &Server
         match change.assign(&other.server, Role::Voter, true).await {
             Ok(()) => return Some(other.server.clone()),
             // The next one may be able to.
-            Err(why) => eprintln!("{}", printable(&why)),
+            Err(why) => eprintln!("{}", printable(&render(&why))),
         }
     }
     None
 }
 
 /// Says whether the server can be stopped. `was_demoted` is whether this command has taken its vote.
-fn judge(change: &Change<'_>, survey: &Survey, server: &Server, was_demoted: bool) -> Result<(), String> {
+fn judge(change: &Change<'_>, survey: &Survey, server: &Server, was_demoted: bool) -> Result<()> {
     let address = &server.address;
     if !has_vote(survey, server) {
         let command = change.command("assign", &format!("{} voter", server.id));
@@ -237,10 +231,10 @@ fn judge(change: &Change<'_>, survey: &Survey, server: &Server, was_demoted: boo
     let (_, all) = voters(survey.members.iter());
     let (online, _) = voters(others(survey, server));
     if (online, all) == (1, 2) {
-        return Err(format!(
+        bail!(
             "do not stop {address} without a handover: the cluster needs both of its voters. `dqlite serve` \
              gives up its vote by itself when it gets SIGTERM. For other programs, add a server first"
-        ));
+        );
     }
     if online <= all / 2 {
         return Err(too_few(survey, server));
@@ -265,12 +259,10 @@ impl Weight {
             let Member { server, answer, .. } = member(&survey, &self.server)?;
             let address = &server.address;
             if let Err(reason) = answer {
-                return Err(format!(
-                    "{address} does not answer, so it keeps its weight: {reason}. Start it first"
-                ));
+                bail!("{address} does not answer, so it keeps its weight: {reason}. Start it first");
             }
             let done = change.client.set_weight(address, self.weight).await;
-            done.map_err(|error| format!("{address} keeps its weight: {}", reason(&error)))?;
+            done.map_err(|error| anyhow!("{address} keeps its weight: {}", reason(&error)))?;
             change.tell(format!("{address} has the weight {} until it stops.", self.weight));
             Ok(())
         })
@@ -285,7 +277,7 @@ impl Describe {
             let member = member(&survey, &self.server)?;
             match &member.answer {
                 Ok((view, _)) => Ok((member.server.clone(), view.clone())),
-                Err(reason) => Err(format!(
+                Err(reason) => Err(anyhow!(
                     "{} does not answer: {reason}. What the others know: {}",
                     member.server.address,
                     cluster.command("status", "")
@@ -294,7 +286,7 @@ impl Describe {
         });
         let (server, view) = match found {
             Ok(found) => found,
-            Err(problem) => return failed(*json, &printable(&problem)),
+            Err(problem) => return failed(*json, &printable(&render(&problem))),
         };
         if *json {
             print_json(&member_json(&server, Ok(&view)));

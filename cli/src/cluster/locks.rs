@@ -10,6 +10,7 @@ use dqlite::{Client, Database, Error, params};
 use serde::{Deserialize, Serialize};
 
 use super::arguments::explain_read;
+use crate::foreign_messages;
 
 /// Condition for a row whose process has been silent for longer than its timeout.
 pub const IS_SILENT: &str = "strftime('%s') - seen_s > timeout_ms / 1000 + 1";
@@ -58,7 +59,7 @@ impl fmt::Display for Lock {
 /// Returns the rows of a query about a lock. One that nobody has taken yet has no tables, and no rows.
 pub async fn rows_of(lock: &Database, sql: &str) -> Result<Vec<dqlite::Row>, Error> {
     match lock.query(sql, params![]).await {
-        Err(Error::Sql(refusal)) if refusal.message.starts_with("no such table") => Ok(Vec::new()),
+        Err(Error::Sql(refusal)) if foreign_messages::is_missing_table(&refusal.message) => Ok(Vec::new()),
         rows => rows,
     }
 }

@@ -1,5 +1,6 @@
 //! `dqlite add`, `remove`, `assign` and `reconfigure`: the servers of a cluster and their roles.
 
+use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::role_management::{RoleChange, Targets, next_change};
 use dqlite::{Role, Server};
 use tokio::time::sleep;
@@ -11,6 +12,7 @@ use crate::cluster::change::{
 use crate::cluster::duties::ROLE_PERIOD;
 use crate::cluster::status::{REMOVED, belongs_to, voters};
 use crate::cluster::survey::{Member, Survey, ask};
+use crate::error::{Reword, reworded};
 use crate::halfway::Leftover;
 use crate::output::consent::{self, Consent};
 use crate::output::{Outcome, printable};
@@ -80,15 +82,15 @@ pub struct Reconfigure {
     consent: Consent,
 }
 
-fn parse_id(text: &str) -> Result<u64, String> {
+fn parse_id(text: &str) -> Result<u64> {
     let id = text.parse().ok().filter(|id| *id > 0);
-    id.ok_or_else(|| "expected the number with which the node was created, and then its address".into())
+    id.context("expected the number with which the node was created, and then its address")
 }
 
 /// Parses a role.
-pub fn parse_role(text: &str) -> Result<Role, String> {
+pub fn parse_role(text: &str) -> Result<Role> {
     let role = Role::ALL.into_iter().find(|role| role_name(*role) == text || role.name() == text);
-    role.ok_or_else(|| "it is not voter, stand-by or spare".into())
+    role.context("it is not voter, stand-by or spare")
 }
 
 impl Add {
@@ -96,7 +98,7 @@ impl Add {
         run(&self.common, async |change| self.add(change).await)
     }
 
-    async fn add(&self, change: &Change<'_>) -> Result<(), String> {
+    async fn add(&self, change: &Change<'_>) -> Result<()> {
         let Add { id, address, role, .. } = self;
         refuse_wildcard(address)?;
         let (survey, _) = change.survey().await?;
@@ -104,24 +106,24 @@ impl Add {
             let known = format!("{} is in the cluster already, as server {}", server.address, server.id);
             if server.id == *id && server.address == *address {
                 let command = change.command("assign", &format!("{id} ROLE"));
-                return Err(format!("{known}. To change its role: {command}"));
+                bail!("{known}. To change its role: {command}");
             }
             if server.id == *id || server.address == *address {
                 let command = change.command("remove", &server.id.to_string());
-                return Err(format!("{known}. If that one is gone: {command}"));
+                bail!("{known}. If that one is gone: {command}");
             }
         }
-        let (view, _) = ask(&change.client, address).await.map_err(|reason| {
+        let (view, _) = ask(&change.client, address).await.reword(|reason| {
             format!("no node answers at {address}, so it was not added: {reason}. Start it first")
         })?;
         let is_member =
             |server: &Server| survey.members.iter().any(|member| member.server.address == server.address);
         if !view.servers.is_empty() && !view.servers.iter().any(is_member) {
-            return Err(format!(
+            bail!(
                 "{address} belongs to another cluster. {} To add it here, stop it, rename its directory, \
                  which may be the only copy of that data, and start it with a new one and an id other than 1",
                 belongs_to(&view)
-            ));
+            );
         }
         let server = Server { id: *id, address: address.clone(), role: Role::Spare };
         let added = |servers: &[Server]| servers.iter().any(|server| server.id == *id);
@@ -143,11 +145,10 @@ impl Add {
         };
         let removed = |servers: &[Server]| servers.iter().all(|server| server.id != *id);
         match change.settle(change.limited_client().remove(*id), removed).await {
-            Ok(()) => Err(format!("{why}. It was removed again")),
-            Err(error) => Err(format!(
-                "{why}. It is still in the cluster ({}). To remove it: {removal}",
-                reason(&error)
-            )),
+            Ok(()) => Err(reworded(why, |why| format!("{why}. It was removed again"))),
+            Err(error) => Err(reworded(why, |why| {
+                format!("{why}. It is still in the cluster ({}). To remove it: {removal}", reason(&error))
+            })),
         }
     }
 }
@@ -157,15 +158,12 @@ impl Remove {
         run(&self.common, async |change| self.remove(change).await)
     }
 
-    async fn remove(&self, change: &Change<'_>) -> Result<(), String> {
+    async fn remove(&self, change: &Change<'_>) -> Result<()> {
         let (survey, leader) = change.survey().await?;
         let gone = member(&survey, &self.server)?;
         let server = gone.server.clone();
         if survey.members.len() == 1 {
-            return Err(format!(
-                "{} is the only server of the cluster. To end the cluster, stop it",
-                server.address
-            ));
+            bail!("{} is the only server of the cluster. To end the cluster, stop it", server.address);
         }
         check_without(change, &survey, &server, self.force)?;
         if leader.id == server.id {
@@ -187,7 +185,7 @@ impl Assign {
         run(&self.common, async |change| self.assign(change).await)
     }
 
-    async fn assign(&self, change: &Change<'_>) -> Result<(), String> {
+    async fn assign(&self, change: &Change<'_>) -> Result<()> {
         let (survey, leader) = change.survey().await?;
         let found = member(&survey, &self.server)?;
         let server = &found.server;
@@ -197,11 +195,11 @@ impl Assign {
             return Ok(());
         }
         if let (Err(reason), false) = (&found.answer, self.force || role == Role::Spare) {
-            return Err(format!(
+            bail!(
                 "{} does not answer, so it stays a {}: {reason}. Start it first",
                 server.address,
                 role_name(server.role)
-            ));
+            );
         }
         if found.is_voter() {
             check_without(change, &survey, server, self.force)?;
@@ -218,16 +216,16 @@ impl Assign {
         ));
         // The program of the leader may manage roles, and take this one back. A silent server delays it.
         sleep(self.common.cluster.timeout().clamp(ROLE_PERIOD, 2 * ROLE_PERIOD)).await;
-        let servers = change.client.servers().await.map_err(|error| left.after(&reason(&error)))?;
+        let servers = change.client.servers().await.map_err(|error| left.after(anyhow!(reason(&error))))?;
         if let Some(now) = servers.iter().find(|other| other.id == server.id && other.role != role) {
-            return Err(format!(
+            bail!(
                 "{} was a {} for a moment, and is a {} now: the leader manages the roles. Change the numbers \
                  --voters and --standbys of `dqlite serve`, or which servers get a vote first: {}",
                 server.address,
                 role_name(role),
                 role_name(now.role),
                 change.command("weight", &format!("{} WEIGHT", server.id))
-            ));
+            );
         }
         change.tell(format!("{} is a {} now.", server.address, role_name(role)));
         Ok(())
@@ -235,27 +233,19 @@ impl Assign {
 }
 
 /// Refuses a change after which the cluster could not elect a leader, because it has one voter less.
-pub fn check_without(
-    change: &Change<'_>,
-    survey: &Survey,
-    server: &Server,
-    force: bool,
-) -> Result<(), String> {
+pub fn check_without(change: &Change<'_>, survey: &Survey, server: &Server, force: bool) -> Result<()> {
     let others = || survey.members.iter().filter(|member| member.server.id != server.id);
     let (online, left) = voters(others());
     if left == 0 {
         let command = change.command("assign", "SERVER voter");
-        return Err(format!(
-            "{} is the only voter. Give another server a vote first: {command}",
-            server.address
-        ));
+        bail!("{} is the only voter. Give another server a vote first: {command}", server.address);
     }
     if force || server.role != Role::Voter || has_majority(others()) {
         return Ok(());
     }
     let silent = others().filter(|member| member.is_voter() && member.view().is_none());
     let silent: Vec<_> = silent.map(|member| &*member.server.address).collect();
-    Err(format!(
+    Err(anyhow!(
         "the cluster would stop: only {online} of the other {left} voters answer. Start {0} first, or remove \
          {0} first",
         silent.join(", ")
@@ -271,7 +261,7 @@ impl Reconfigure {
     }
 }
 
-async fn reconfigure(change: &Change<'_>, targets: Targets, consent: &Consent) -> Result<(), String> {
+async fn reconfigure(change: &Change<'_>, targets: Targets, consent: &Consent) -> Result<()> {
     let (survey, leader) = change.survey().await?;
     let leader = dqlite::tooling::data_directory::ServerId(leader.id);
     let mut members = for_role_management(&survey);
@@ -297,11 +287,11 @@ async fn reconfigure(change: &Change<'_>, targets: Targets, consent: &Consent) -
         plan.iter().for_each(|step| println!("{}", printable(step)));
     }
     if !consent::is_given(consent, "Do this?") {
-        return Err(format!("not done yet: {}", plan.join(", ")));
+        bail!("not done yet: {}", plan.join(", "));
     }
     let left = Leftover::new("Not all servers have their new roles: run reconfigure again".into());
     for (server, role) in steps {
-        change.assign(server, role, true).await.map_err(|problem| left.after(&problem))?;
+        change.assign(server, role, true).await.map_err(|problem| left.after(problem))?;
         change.tell(format!("{} is a {} now.", server.address, role_name(role)));
     }
     Ok(())

@@ -1,11 +1,14 @@
 //! `dqlite move`: another address for a server.
 
+use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::census::{entries, guess};
 use dqlite::{Client, Error, Server, ServerView};
 
 use crate::cluster::arguments::address;
 use crate::cluster::change::{Change, ChangeArguments, member, refuse_wildcard, run};
 use crate::cluster::survey::{Member, Survey, ask};
+use crate::error::Reword;
+use crate::foreign_messages;
 use crate::output::Outcome;
 
 /// Gives a server another address
@@ -47,7 +50,7 @@ impl Move {
         run(&self.common, async |change| self.execute(change).await)
     }
 
-    async fn execute(&self, change: &Change<'_>) -> Result<(), String> {
+    async fn execute(&self, change: &Change<'_>) -> Result<()> {
         let address = &self.address;
         refuse_wildcard(address)?;
         let survey = match change.survey().await {
@@ -62,11 +65,11 @@ impl Move {
         let has_address = |other: &&Member| other.server.address == *address && other.server.id != server.id;
         if let Some(Member { server: other, .. }) = survey.members.iter().find(has_address) {
             let command = change.command("move", &format!("--force {} ADDRESS", other.id));
-            return Err(format!(
+            bail!(
                 "server {} has the address {address}. First remove it, or give it its new address or an \
                  unused one: {command}",
                 other.id
-            ));
+            );
         }
         if !self.force {
             self.check(change, &survey, &server).await?;
@@ -76,22 +79,22 @@ impl Move {
 
     /// Refuses the move unless the server runs at the new address, and no other node with its id at the old
     /// one.
-    async fn check(&self, change: &Change<'_>, survey: &Survey, server: &Server) -> Result<(), String> {
+    async fn check(&self, change: &Change<'_>, survey: &Survey, server: &Server) -> Result<()> {
         let client = &change.client;
         let address = &self.address;
         let id = server.id;
-        let (view, _) = ask(client, address).await.map_err(|reason| {
+        let (view, _) = ask(client, address).await.reword(|reason| {
             format!("no node answers at {address}, so nothing was changed: {reason}. Start it there first")
         })?;
         let new = identity(client, address).await;
         if let Some((other, _)) = new.as_ref().filter(|(other, _)| *other != id) {
-            return Err(format!("the node at {address} is server {other}, not {id}"));
+            bail!("the node at {address} is server {other}, not {id}");
         }
         if !belongs(&view, server, survey) {
-            return Err(format!(
+            bail!(
                 "the node at {address} has other servers than this cluster. If it has only missed changes, \
                  use --force"
-            ));
+            );
         }
         let old = member(survey, &server.address)?;
         if server.address == *address || old.view().is_none_or(|view| !belongs(view, server, survey)) {
@@ -99,7 +102,7 @@ impl Move {
         }
         match identity(client, &server.address).await {
             Some(old) if old.0 != id || Some(&old) == new.as_ref() => Ok(()),
-            _ => Err(format!(
+            _ => Err(anyhow!(
                 "a node of this cluster still answers at {}, so the one at {address} may be a copy of it. \
                  Stop one of the two. If they are the same node or different servers, use --force",
                 server.address
@@ -108,16 +111,17 @@ impl Move {
     }
 
     /// Has the leader change the configuration.
-    async fn record(&self, change: &Change<'_>, server: &Server) -> Result<(), String> {
+    async fn record(&self, change: &Change<'_>, server: &Server) -> Result<()> {
         let id = server.id;
         let address = &self.address;
         let is_done = |servers: &[Server]| servers.iter().any(|one| one.id == id && one.address == *address);
         if let Err(error) = change.settle(change.client.move_server(id, address), is_done).await {
             let leader = change.limited_client().leader().await.ok();
-            let is_refused = matches!(&error, Error::Sql(error) if error.message.contains("format"));
+            let is_refused =
+                matches!(&error, Error::Sql(error) if foreign_messages::is_unknown_format(&error.message));
             return Err(match leader {
                 Some(leader) if is_refused || identity(&change.client, &leader.address).await.is_none() => {
-                    format!(
+                    anyhow!(
                         "server {id} was not moved: the leader {} runs C dqlite or an earlier release, which \
                          cannot change addresses. Let another server lead ({}), or remove the server and add \
                          it again",
@@ -133,7 +137,7 @@ impl Move {
     }
 
     /// Makes all nodes that answer accept the server at its new address, so that they can elect a leader.
-    async fn admit(&self, change: &Change<'_>, survey: &Survey, server: &Server) -> Result<(), String> {
+    async fn admit(&self, change: &Change<'_>, survey: &Survey, server: &Server) -> Result<()> {
         let members = survey.members.iter().filter(|member| member.view().is_some());
         let mut nodes: Vec<&String> = members.map(|member| &member.server.address).collect();
         nodes.extend(survey.unlisted.iter().chain([&self.address]));
@@ -149,15 +153,13 @@ impl Move {
         }
         if accepting.is_empty() {
             let command = change.command("status", "");
-            return Err(format!(
-                "the cluster has no leader, and no node accepts the address. See: {command}"
-            ));
+            bail!("the cluster has no leader, and no node accepts the address. See: {command}");
         }
         change.tell(format!("The nodes at {} accept server {id} at {address}.", accepting.join(", ")));
         if change.client.leader().await.is_ok() {
             return self.record(change, server).await;
         }
-        Err(format!(
+        Err(anyhow!(
             "the cluster has no leader yet, so the address is not recorded. Move the other voters too, or \
              see: {}",
             change.command("status", "")

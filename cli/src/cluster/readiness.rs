@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use dqlite::tooling::census::WAITS;
 use dqlite::{Client, Row};
 use tokio::time::sleep;
 
 use crate::cluster::reports::{self, Report};
 use crate::cluster::survey::{Member, Survey};
+use crate::foreign_messages;
 
 /// Age of the oldest committed entry that a voter may lack, in milliseconds.
 const LAG_MS_MAX: i64 = 2000;
@@ -64,13 +64,13 @@ pub fn lost_majority(survey: &Survey, tables: &[Report]) -> Option<String> {
     let says_so = |report: &Report| {
         let texts = ["not_ready", "asked"].map(|column| reports::text_of(report, column));
         // Older releases send only these texts.
-        let by_text = || texts.iter().flatten().any(|text| text.contains("its directory is new"));
+        let by_text = || texts.iter().flatten().any(|text| foreign_messages::has_new_directory(text));
         reports::is_set(report, "amnesia").unwrap_or_else(by_text)
     };
     let is_new = |member: &&Member| match &member.answer {
         Ok(_) => tables.iter().any(|report| report.address == member.server.address && says_so(report)),
         // A server that waits has no tables. Its refusal is a fixed text of the protocol.
-        Err(reason) => reason.contains(WAITS),
+        Err(reason) => foreign_messages::is_waiting_for_cluster(&reason.0),
     };
     let (new, kept): (Vec<_>, Vec<_>) = survey.members.iter().filter(|m| m.is_voter()).partition(is_new);
     // A leader brings its only companion up to date without a commit.

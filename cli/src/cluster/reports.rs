@@ -6,6 +6,7 @@ use dqlite::{Client, Row, Value};
 use serde::{Serialize, Serializer};
 
 use crate::cluster::arguments::explain_read;
+use crate::cluster::survey::NoAnswer;
 use crate::output::table::aligned;
 use crate::output::{Outcome, print_json, printable};
 
@@ -31,7 +32,7 @@ pub struct Report {
     /// Address of the server.
     pub address: String,
     /// Content of the table.
-    pub rows: Result<Vec<Row>, String>,
+    pub rows: Result<Vec<Row>, NoAnswer>,
 }
 
 /// Reason that a server gives why there is no leader.
@@ -56,9 +57,9 @@ pub async fn collect(client: &Client, addresses: Vec<String>, table: &str) -> Ve
         for (address, asked) in some.iter().zip(some.iter().map(ask).collect::<Vec<_>>()) {
             let rows = match asked.await {
                 Ok(Ok(rows)) => Ok(rows),
-                Ok(Err(dqlite::Error::Sql(_))) => Err("its release has no such table".into()),
-                Ok(Err(error)) => Err(explain_read(&error)),
-                Err(error) => Err(format!("internal error: {error}")),
+                Ok(Err(dqlite::Error::Sql(_))) => Err(NoAnswer("its release has no such table".into())),
+                Ok(Err(error)) => Err(NoAnswer(explain_read(&error))),
+                Err(error) => Err(NoAnswer(format!("internal error: {error}"))),
             };
             reports.push(Report { address: address.clone(), rows });
         }
@@ -195,7 +196,7 @@ fn text(reports: &[Report]) -> String {
         let address = printable(address);
         let rows = match rows {
             Ok(rows) => rows,
-            Err(reason) => return format!("{address} does not answer: {}\n", printable(reason)),
+            Err(NoAnswer(reason)) => return format!("{address} does not answer: {}\n", printable(reason)),
         };
         let lines = match &rows[..] {
             [] => return format!("{address}: nothing\n"),
@@ -234,6 +235,6 @@ impl Serialize for RowJson<'_> {
 }
 
 fn json(Report { address, rows }: &Report) -> ReportJson<'_> {
-    let error = rows.as_ref().err();
+    let error = rows.as_ref().err().map(|NoAnswer(reason)| reason);
     ReportJson { address, error, rows: rows.as_ref().ok().map(|rows| rows.iter().map(RowJson).collect()) }
 }

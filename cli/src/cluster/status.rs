@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use anyhow::Result;
 use dqlite::{Client, Role, Server, ServerView};
 use serde::Serialize;
 
@@ -16,6 +17,7 @@ use crate::cluster::readiness::{lost_majority, unready_voters};
 use crate::cluster::reports::{self, Explanation, Report};
 use crate::cluster::rights;
 use crate::cluster::survey::{Foreign, Member, Survey};
+use crate::error::render;
 use crate::output::table::aligned;
 use crate::output::{Outcome, failed, print_json, printable};
 
@@ -61,10 +63,10 @@ struct Details {
 /// Executes the command.
 pub fn run(arguments: &Arguments) -> Outcome {
     let done = arguments.cluster.client().and_then(|client| runtime()?.block_on(report(arguments, &client)));
-    done.unwrap_or_else(|problem| failed(arguments.json, &printable(&problem)))
+    done.unwrap_or_else(|problem| failed(arguments.json, &printable(&render(&problem))))
 }
 
-async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, String> {
+async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome> {
     let survey = arguments.cluster.survey(client).await?;
     let client = &arguments.cluster.hasty(client);
     // Without a leader, a server that has moved may know the cause.
@@ -108,9 +110,13 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     let comparable = tables.iter().filter(|table| table.rows.is_ok()).map(|table| table.address.clone());
     details.comparison = digests::compare(client, comparable.collect()).await;
     let mut problems = problems(&survey, lost_majority(&survey, &tables));
+    let list: Vec<Server> = survey.members.iter().map(|member| member.server.clone()).collect();
+    let troubled =
+        survey.members.iter().filter(|member| problem(member, survey.leader.as_ref(), &list).is_some());
+    let troubled: Vec<&String> = troubled.map(|member| &member.server.address).collect();
     for voter in unready {
         // One cause is enough for each server.
-        if !problems.iter().any(|problem| problem.starts_with(&format!("{} ", voter.address))) {
+        if !troubled.contains(&&voter.address) {
             problems.push(format!("{}.", voter.text));
         }
     }
@@ -380,7 +386,7 @@ fn as_json<'a>(survey: &'a Survey, problems: &'a [String], details: &'a Details)
     let servers = survey.members.iter().map(|Member { server, answer, foreign }| RowJson {
         member: match foreign {
             Some(_) => member_json(server, Err("it answers for another cluster")),
-            None => member_json(server, answer.as_ref().map(|(view, _)| view).map_err(String::as_str)),
+            None => member_json(server, answer.as_ref().map(|(view, _)| view).map_err(|reason| &*reason.0)),
         },
         lag: details.lags.get(&server.id).copied(),
         same_data: details.comparison.is_same.get(&server.address).copied(),
@@ -413,6 +419,7 @@ fn as_json<'a>(survey: &'a Survey, problems: &'a [String], details: &'a Details)
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::survey::NoAnswer;
     use dqlite::Metadata;
     use std::time::Duration;
 
@@ -461,7 +468,7 @@ mod tests {
         survey.members[1] = healthy(2, Role::Voter, Some(2));
         survey.members[2] = member(3, Role::Voter, Some(1), &other);
         survey.members[3] = member(4, Role::Standby, None, &[]);
-        survey.members[4].answer = Err("refused".into());
+        survey.members[4].answer = Err(NoAnswer("refused".into()));
         let found = problems(&survey, None);
         for (problem, expected) in found.iter().zip([
             "s2 believes that s2 leads.",
@@ -480,7 +487,7 @@ mod tests {
         let members = vec![member(1, Role::Voter, None, &list), member(2, Role::Voter, None, &list)];
         let mut survey = survey(None, members);
         assert!(problems(&survey, None)[0].contains("although enough voters answer"));
-        survey.members[1].answer = Err("refused".into());
+        survey.members[1].answer = Err(NoAnswer("refused".into()));
         assert!(problems(&survey, None)[0].contains("1 of 2 voters answer, and 2 are needed"));
     }
 
@@ -489,10 +496,10 @@ mod tests {
         let list = [1, 2, 3].map(|id| server(id, Role::Voter));
         let mut survey = survey(None, [1, 2, 3].map(|id| member(id, Role::Voter, None, &list)).into());
         let empty = "this server has no cluster yet and waits for the other servers";
-        survey.members[0].answer = Err(empty.into());
-        survey.members[1].answer = Err("refused".into());
+        survey.members[0].answer = Err(NoAnswer(empty.into()));
+        survey.members[1].answer = Err(NoAnswer("refused".into()));
         assert_eq!(lost_majority(&survey, &[]), None);
-        survey.members[1].answer = Err(empty.into());
+        survey.members[1].answer = Err(NoAnswer(empty.into()));
         let found = problems(&survey, lost_majority(&survey, &[]));
         assert!(found[0].contains("damaged (s1, s2)") && !found[0].contains("empty"), "{found:?}");
         assert!(!found.concat().contains("There is no leader"), "{found:?}");

@@ -5,9 +5,12 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, bail};
 use dqlite::tooling::census::{self, ClusterId, Electorate, ServerClaim, certificate, server_in};
 use dqlite::{Client, Error, Role, Server, ServerView};
 use tokio::task::JoinSet;
+
+use crate::foreign_messages;
 
 /// Number of servers that are asked at the same time.
 const ASKED_AT_ONCE: usize = 16;
@@ -18,7 +21,12 @@ const ASKED_MAX: usize = 1000;
 pub const CERTIFICATE_ADVICE: &str = "Check --cert and --key.";
 
 /// Answer of a server, with the time that it took.
-type Answer = Result<(ServerView, Duration), String>;
+type Answer = Result<(ServerView, Duration), NoAnswer>;
+
+/// Reason why one server has not answered. A command usually goes on, and shows the reason in its report.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{0}")]
+pub struct NoAnswer(pub String);
 
 /// Server of the cluster, and what it knows.
 pub struct Member {
@@ -113,7 +121,7 @@ impl Member {
 
 /// Asks the servers with these addresses, and all that they name. The time limit of the client is that of
 /// each answer.
-pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Survey, String> {
+pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Survey> {
     let (mut answers, claims) = ask_all(client, addresses.clone()).await;
     addresses.sort();
     addresses.dedup();
@@ -129,14 +137,15 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Surve
     let lists = || views().map(|(_, view)| &view.servers).filter(|servers| !servers.is_empty());
     let usual = || lists().max_by_key(|list| lists().filter(|other| other == list).count());
     let Some(list) = leading.map(|view| &view.servers).or_else(usual).cloned() else {
-        return Err(why_no_list(&answers));
+        bail!(why_no_list(&answers));
     };
     let mut members = Vec::new();
     let mut strangers = Vec::new();
     for server in &list {
         let position = answers.iter().position(|(address, _)| *address == server.address);
         let answer = position.map(|position| answers.swap_remove(position).1);
-        let answer = answer.unwrap_or_else(|| Err("too many servers were named to ask all of them".into()));
+        let answer =
+            answer.unwrap_or_else(|| Err(NoAnswer("too many servers were named to ask all of them".into())));
         let foreign = foreign_at(&server.address).cloned();
         members.push(Member { server: server.clone(), answer, foreign });
     }
@@ -167,7 +176,7 @@ fn why_no_list(answers: &[(String, Answer)]) -> String {
         reasons.collect()
     };
     match certificate::cause_among(&reasons(": ")) {
-        Some(cause) if cause.contains("does not permit this request") => cause,
+        Some(cause) if foreign_messages::is_not_permitted(&cause) => cause,
         Some(cause) => format!("{cause}. {CERTIFICATE_ADVICE}"),
         None => format!(
             "{}. Start a server of the cluster, or name another one after -s",
@@ -270,11 +279,9 @@ pub async fn ask(client: &Client, address: &str) -> Answer {
     match asking.await {
         Ok(answer) => Ok(answer),
         Err(Error::NotCommitted(cause)) => {
-            let text = cause.to_string();
-            let prefix = format!("cannot connect to {address}: ");
-            Err(text.strip_prefix(&prefix).unwrap_or(&text).to_owned())
+            Err(NoAnswer(foreign_messages::without_address(&cause.to_string(), address).to_owned()))
         }
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(NoAnswer(error.to_string())),
     }
 }
 

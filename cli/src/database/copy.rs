@@ -1,5 +1,6 @@
 //! `dqlite database copy`: a backup of one database into a temporary file, and its restore into another.
 
+use anyhow::{Result, bail};
 use serde::Serialize;
 
 use super::list::{demand_existing, shown};
@@ -51,17 +52,17 @@ struct Copied<'a> {
 }
 
 impl Arguments {
-    pub(super) fn run(&self) -> Result<(), String> {
+    pub(super) fn run(&self) -> Result<()> {
         let Arguments { cluster, source, target, way, extensions, yes, json } = self;
         let origin = shown(source);
         if source == target {
-            return Err(format!("{origin} cannot be copied onto itself: give the copy another name"));
+            bail!("{origin} cannot be copied onto itself: give the copy another name");
         }
         refuse_link_as_database(target)?;
         extensions.load()?;
         let client = cluster.client()?;
         if runtime()?.block_on(demand_existing(cluster, &client, source))?.is_none() {
-            return Err(format!("{origin} has no tables, so there is nothing to copy"));
+            bail!("{origin} has no tables, so there is nothing to copy");
         }
         let file = Partial::temporary()?;
         let position = copy(&client.database(source), &file, !json)?;

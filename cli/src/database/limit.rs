@@ -1,5 +1,6 @@
 //! `dqlite database limit`: writes a row of the table in which the leader finds the size limits.
 
+use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::result_codes::{AUTH, READONLY};
 use dqlite::tooling::rights::Pattern;
 use dqlite::tooling::size_limits::LIMITS_DATABASE;
@@ -8,7 +9,7 @@ use dqlite::{Client, Error, params};
 use serde::Serialize;
 
 use super::list::{databases, shown, size_text};
-use crate::cluster::arguments::{ClusterArguments, explain, explain_read, runtime};
+use crate::cluster::arguments::{ClusterArguments, explained, explained_read, runtime};
 use crate::output::{print_json, print_warning, printable};
 
 const SCHEMA: &str =
@@ -48,18 +49,18 @@ struct Limited<'a> {
     size_limit: Option<u64>,
 }
 
-fn size_limit(text: &str) -> Result<SizeLimit, String> {
+fn size_limit(text: &str) -> Result<SizeLimit> {
     if text.eq_ignore_ascii_case("none") {
         return Ok(SizeLimit(None));
     }
     let size = size_in(text, 1).ok().filter(|size| *size >= SIZE_MIN && i64::try_from(*size).is_ok());
-    Ok(SizeLimit(Some(size.ok_or("expected a size of at least 8KiB, as in 500MB or 2GiB, or none")?)))
+    Ok(SizeLimit(Some(size.context("expected a size of at least 8KiB, as in 500MB or 2GiB, or none")?)))
 }
 
 impl Arguments {
-    pub(super) fn run(&self) -> Result<(), String> {
+    pub(super) fn run(&self) -> Result<()> {
         if self.database == LIMITS_DATABASE {
-            return Err(format!("{LIMITS_DATABASE} holds the limits, and cannot have one itself"));
+            bail!("{LIMITS_DATABASE} holds the limits, and cannot have one itself");
         }
         let pattern = self.database.contains('*').then(|| Pattern::parse(&self.database));
         if let Some(Err(problem)) = &pattern {
@@ -76,9 +77,9 @@ impl Arguments {
         }
         runtime.block_on(self.store(&client)).map_err(|error| match error {
             Error::Sql(refusal) if matches!(refusal.code, AUTH | READONLY) => {
-                "nothing was changed: a size limit needs the right admin".into()
+                anyhow!("nothing was changed: a size limit needs the right admin")
             }
-            error => explain(&error),
+            error => explained(error),
         })?;
         let listed = runtime.block_on(databases(&client)).ok();
         let found = listed.iter().flatten().find(|found| found.name == self.database);
@@ -110,7 +111,7 @@ impl Arguments {
     }
 
     /// Fails if the leader would ignore the limit, and warns of other such servers.
-    async fn check_servers(&self, client: &Client, is_pattern: bool) -> Result<(), String> {
+    async fn check_servers(&self, client: &Client, is_pattern: bool) -> Result<()> {
         // Each of these columns came with the release that enforces such a limit.
         let (table, column, old) = match is_pattern {
             false => (
@@ -122,18 +123,15 @@ impl Arguments {
                 ("dqlite_totals", "calls", "runs C dqlite or a release up to 0.1.2, which ignores patterns")
             }
         };
-        let leader = client.leader().await.map_err(|error| explain_read(&error))?;
+        let leader = client.leader().await.map_err(explained_read)?;
         let hasty = self.cluster.hasty(client);
-        for server in client.servers().await.map_err(|error| explain_read(&error))? {
+        for server in client.servers().await.map_err(explained_read)? {
             let is_old = match hasty.status_of(&server.address, table).await {
                 Ok(rows) => rows.iter().any(|row| row.columns().all(|name| name != column)),
                 Err(error) => matches!(error, Error::Sql(_)),
             };
             if is_old && server.id == leader.id {
-                return Err(format!(
-                    "nothing was changed: the leader {} {old} while it leads. Upgrade it",
-                    server.address
-                ));
+                bail!("nothing was changed: the leader {} {old} while it leads. Upgrade it", server.address);
             } else if is_old {
                 eprintln!("{} {old} while it leads", printable(&server.address));
             }

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::{Cause, Client, Error, Row, params};
 use serde::Serialize;
 
-use crate::cluster::arguments::{ClusterArguments, explain_read, runtime};
+use crate::cluster::arguments::{ClusterArguments, explained_read, runtime};
 use crate::import::restore::content_of;
 use crate::output::progress::megabytes;
 use crate::output::table::aligned;
@@ -50,13 +51,13 @@ struct List {
 }
 
 impl Arguments {
-    pub(super) fn run(&self) -> Result<(), String> {
+    pub(super) fn run(&self) -> Result<()> {
         let client = self.cluster.client()?;
         let databases = runtime()?.block_on(databases(&client)).map_err(|error| match error {
             Error::Sql(refusal) => {
-                format!("the leader gives no list of databases, as with C dqlite: {}", refusal.message)
+                anyhow!("the leader gives no list of databases, as with C dqlite: {}", refusal.message)
             }
-            error => explain_read(&error),
+            error => explained_read(error),
         })?;
         if self.json {
             print_json(&List { databases });
@@ -137,21 +138,21 @@ pub async fn demand_existing(
     cluster: &ClusterArguments,
     client: &Client,
     name: &str,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>> {
     let content = content_of(&client.database(name)).await?;
     if content.is_some() {
         return Ok(content);
     }
     let databases = match databases(client).await {
         Ok(databases) => databases,
-        Err(Error::Sql(_)) => return Err(format!("{} does not exist, or has no tables", shown(name))),
-        Err(error) => return Err(explain_read(&error)),
+        Err(Error::Sql(_)) => bail!("{} does not exist, or has no tables", shown(name)),
+        Err(error) => return Err(explained_read(error)),
     };
     if databases.iter().any(|database| database.name == name) {
         return Ok(None);
     }
     let command = cluster.command("database list", "");
-    Err(format!("there is no database {}. To list all: {command}", shown(name)))
+    Err(anyhow!("there is no database {}. To list all: {command}", shown(name)))
 }
 
 /// Returns a name for a terminal. It has quotes if its beginning and end could be mistaken.

@@ -6,6 +6,7 @@ pub mod list;
 pub mod naming;
 mod removal;
 
+use crate::error::render;
 use crate::output::{Outcome, failed, printable};
 
 pub use removal::{drop_database, drop_unused_lock};
@@ -37,5 +38,5 @@ pub fn run(arguments: &Arguments) -> Outcome {
         Verb::Reset(reset) => (reset.run(), reset.common.json),
         Verb::Drop(drop) => (drop.run(), drop.common.json),
     };
-    done.map_or_else(|problem| failed(json, &printable(&problem)), |()| Outcome::Good)
+    done.map_or_else(|problem| failed(json, &printable(&render(&problem))), |()| Outcome::Good)
 }

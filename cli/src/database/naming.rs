@@ -78,7 +78,7 @@ pub fn unknown_verb(shell: &Command, arguments: &[OsString]) -> Option<String> {
 /// Names the command that was probably `meant`, if the cluster says that it has no database of this name.
 pub fn hint_unless_existing(cluster: &ClusterArguments, name: &str, meant: &str) {
     let listed = cluster.client().and_then(|client| {
-        runtime()?.block_on(databases(&cluster.hasty(&client))).map_err(|error| error.to_string())
+        runtime()?.block_on(databases(&cluster.hasty(&client))).map_err(anyhow::Error::from)
     });
     if listed.is_ok_and(|listed| listed.iter().all(|database| database.name != name)) {
         let program = program_name();

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::lock_database::lock_database_of;
 use dqlite::tooling::page_copy::PAGE_SIZE;
 use dqlite::tooling::rights::Right;
@@ -10,9 +11,9 @@ use serde::Serialize;
 
 use super::list::{databases, demand_existing, shown};
 use crate::backup::partial::Partial;
-use crate::cluster::arguments::{ClusterArguments, explain, runtime};
+use crate::cluster::arguments::{ClusterArguments, explained, needing, runtime};
 use crate::cluster::locks::{IS_SILENT, rows_of};
-use crate::failure::needing;
+
 use crate::import::restore::{Destination, Existing, content_of};
 use crate::import::source::Source;
 use crate::import::{Way, may_have_c_server};
@@ -66,13 +67,13 @@ struct Removed<'a> {
 
 impl RemovalArguments {
     /// Returns words for the tables and views of the database. Fails if it does not exist.
-    async fn content(&self, client: &Client) -> Result<Option<String>, String> {
+    async fn content(&self, client: &Client) -> Result<Option<String>> {
         let content = demand_existing(&self.cluster, client, &self.database).await;
-        content.map_err(|problem| needing(Right::ReadWrite, &problem))
+        content.map_err(|problem| needing(Right::ReadWrite, problem))
     }
 
     /// Fails unless the operator agrees that the database meets this fate.
-    fn ask(&self, fate: &str, content: Option<String>) -> Result<(), String> {
+    fn ask(&self, fate: &str, content: Option<String>) -> Result<()> {
         let content = content.unwrap_or("no tables".into());
         let question = format!("{} has {content}, and will be {fate}.", shown(&self.database));
         consent::demand(&Consent { yes: self.yes, json: self.json }, &question)
@@ -90,7 +91,7 @@ impl RemovalArguments {
 impl ResetArguments {
     /// Restores an empty file. Unlike dropping each table, that needs no module of the database's program,
     /// and frees the memory of the servers.
-    pub(super) fn run(&self) -> Result<(), String> {
+    pub(super) fn run(&self) -> Result<()> {
         let RemovalArguments { cluster, database, .. } = &self.common;
         let client = cluster.client()?;
         let runtime = runtime()?;
@@ -101,11 +102,11 @@ impl ResetArguments {
         let encoding: String =
             runtime.block_on(db.query_one("PRAGMA encoding", params![])).or_else(|error| match error {
                 Error::Sql(_) => Ok("UTF-8".into()),
-                error => Err(explain(&error)),
+                error => Err(explained(error)),
             })?;
         let file = Partial::temporary()?;
         let path = &file.path;
-        write_empty(path, &encoding).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        write_empty(path, &encoding).with_context(|| format!("cannot write {}", path.display()))?;
         let source = Source::open(path, false)?;
         Destination::new(cluster, database)?.fill(
             &source,
@@ -129,7 +130,7 @@ fn write_empty(path: &Path, encoding: &str) -> rusqlite::Result<()> {
 }
 
 impl DropArguments {
-    pub(super) fn run(&self) -> Result<(), String> {
+    pub(super) fn run(&self) -> Result<()> {
         let RemovalArguments { cluster, database, .. } = &self.common;
         let client = cluster.client()?;
         let runtime = runtime()?;
@@ -142,11 +143,11 @@ impl DropArguments {
         runtime.block_on(delete(&db))?;
         // To an old leader in C the pragma is unknown, and SQLite passes over those.
         if self.force && runtime.block_on(content_of(&db))?.is_some() {
-            return Err(format!(
+            bail!(
                 "{} still has tables: either the leader cannot delete databases, or a program has created it \
                  again",
                 shown(database)
-            ));
+            );
         }
         runtime.block_on(drop_lock(&client, database));
         self.common.print("deleted");
@@ -155,7 +156,7 @@ impl DropArguments {
 }
 
 /// Deletes a database without a question, unless a server may run C dqlite.
-pub async fn drop_database(client: &Client, name: &str) -> Result<(), String> {
+pub async fn drop_database(client: &Client, name: &str) -> Result<()> {
     check_servers(client, name).await?;
     delete(&client.database(name)).await?;
     drop_lock(client, name).await;
@@ -190,11 +191,11 @@ pub async fn drop_unused_lock(client: &Client, name: &str) -> Result<(), Error> 
     Ok(())
 }
 
-async fn check_servers(client: &Client, name: &str) -> Result<(), String> {
+async fn check_servers(client: &Client, name: &str) -> Result<()> {
     if !may_have_c_server(client).await {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "{} was not deleted: a server runs C dqlite, or has not told the leader its library. C dqlite before \
          1.18.5 fails after a deletion. If no server has such a release, add --force. `database reset` is \
          safe with all",
@@ -202,14 +203,16 @@ async fn check_servers(client: &Client, name: &str) -> Result<(), String> {
     ))
 }
 
-async fn delete(db: &Database) -> Result<(), String> {
+async fn delete(db: &Database) -> Result<()> {
     let name = shown(db.name());
     let deleted =
         db.transaction(
             |mut transaction| async move { transaction.execute_batch("PRAGMA delete_database").await },
         );
     deleted.await.map_err(|error| match error {
-        Error::Unknown(cause) => format!("{name} may have been deleted. `database list` tells: {cause}"),
-        error => format!("{name} was not deleted: {}", explain(&error)),
+        Error::Unknown(cause) => {
+            anyhow!(cause).context(format!("{name} may have been deleted. `database list` tells"))
+        }
+        error => explained(error).context(format!("{name} was not deleted")),
     })
 }

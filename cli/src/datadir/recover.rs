@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::census::guess::lists_overlap;
 use dqlite::tooling::data_directory::identity::mark_recovered;
 use dqlite::tooling::data_directory::{
@@ -17,6 +18,7 @@ use super::report::{harmless, print_servers, reason, return_to_owner, servers_js
 use super::servers;
 use super::steps::{self, Place};
 use crate::cluster::json::ServerJson;
+use crate::error::{Reword, render};
 use crate::output::consent::{self, Consent};
 use crate::output::{Outcome, Undone, print_json, program_name};
 
@@ -104,8 +106,8 @@ enum Purpose {
 /// executed.
 pub fn run(arguments: &Arguments) -> Outcome {
     let options = &arguments.consent;
-    let wrong_usage = |problem: String| {
-        refuse(options, &problem);
+    let wrong_usage = |problem: anyhow::Error| {
+        refuse(options, &render(&problem));
         Outcome::Unusable
     };
     let configuration = match servers::configuration(arguments.servers.clone()) {
@@ -118,7 +120,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
     };
     let kept = match choose(&candidates, arguments.keep.as_deref(), &configuration) {
         Ok(kept) => kept,
-        Err(problem) => return refuse(options, &problem),
+        Err(problem) => return refuse(options, &render(&problem)),
     };
     if let Err(problem) = servers::check_addresses(&configuration, kept.configuration()) {
         return wrong_usage(problem);
@@ -137,7 +139,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
             plan.say(options, Some(recovered));
             Outcome::Good
         }
-        Err(problem) => refuse(options, &problem),
+        Err(problem) => refuse(options, &render(&problem)),
     }
 }
 
@@ -146,36 +148,36 @@ fn choose<'a>(
     candidates: &'a [Candidate],
     wanted: Option<&Path>,
     new: &Configuration,
-) -> Result<&'a Candidate, String> {
+) -> Result<&'a Candidate> {
     if let [_, _, ..] = candidates
         && let Some(second) = candidates.iter().find(|candidate| candidate.identity.claim.is_some())
     {
-        return Err(format!(
+        bail!(
             "{} has a second cluster, whose log cannot be compared with the others. Leave it out, and keep \
              it: what it has acknowledged is nowhere else",
             second.directory.display()
-        ));
+        );
     }
     let best = candidates.iter().max_by_key(|candidate| (candidate.rank(), candidate.owner(new).is_some()));
-    let best = best.ok_or("none of the directories holds any data")?;
+    let best = best.context("none of the directories holds any data")?;
     let is_foreign = |other: &&Candidate| {
         best.configuration()
             .zip(other.configuration())
             .is_some_and(|(one, other)| !lists_overlap(one.ids_and_addresses(), other.ids_and_addresses()))
     };
     if let Some(other) = candidates.iter().find(is_foreign) {
-        return Err(format!(
+        bail!(
             "{} and {} belong to different clusters: their lists have no server in common. Name only the \
              directories of one cluster; '{} check DIR' shows the servers of each",
             best.directory.display(),
             other.directory.display(),
             crate::output::program_name()
-        ));
+        );
     }
     let Some(wanted) = wanted else { return Ok(best) };
     match candidates.iter().find(|candidate| real(&candidate.directory) == real(wanted)) {
-        None => Err("the directory of --keep is not one of those after --from".into()),
-        Some(found) if found.rank() < best.rank() => Err(format!(
+        None => Err(anyhow!("the directory of --keep is not one of those after --from")),
+        Some(found) if found.rank() < best.rank() => Err(anyhow!(
             "{} is behind {}: what only the latter has would be lost. Leave --keep out",
             found.shown(),
             best.shown()
@@ -186,25 +188,26 @@ fn choose<'a>(
 
 /// Writes the servers of a `cluster.yaml` into the directory of a stopped node without a question, for the
 /// command `.reconfigure` of the shell.
-pub fn reconfigure(directory: &Path, list: &Path) -> Result<(), String> {
-    let in_list = |problem: String| format!("{}: {problem}", list.display());
-    list.metadata().map_err(|error| in_list(error.to_string()))?;
-    let listed = read_configuration(list).map_err(|error| error.to_string())?.unwrap_or_default();
+pub fn reconfigure(directory: &Path, list: &Path) -> Result<()> {
+    let in_list = || list.display().to_string();
+    list.metadata().with_context(in_list)?;
+    let listed = read_configuration(list)?.unwrap_or_default();
     if listed.is_empty() {
-        return Err(format!("{} has no servers", list.display()));
+        bail!("{} has no servers", list.display());
     }
     let server =
         |dqlite::Server { id, address, role }| Server { id: ServerId(id), address, role: role.into() };
-    let configuration = servers::configuration(listed.into_iter().map(server).collect()).map_err(in_list)?;
+    let configuration =
+        servers::configuration(listed.into_iter().map(server).collect()).with_context(in_list)?;
     let shown = directory.display();
-    let found = data_directory::inspect(directory).map_err(|error| format!("{shown}: {}", reason(&error)))?;
+    let found = data_directory::inspect(directory).map_err(|error| anyhow!("{shown}: {}", reason(&error)))?;
     let contents = intact(directory, found)?;
     if contents.last_index == Index(0) {
-        return Err(format!("{shown} holds no data"));
+        bail!("{shown} holds no data");
     }
     let identity = Identity::of(directory);
     let kept = Candidate { directory: directory.to_owned(), contents, identity };
-    servers::check_addresses(&configuration, kept.configuration()).map_err(in_list)?;
+    servers::check_addresses(&configuration, kept.configuration()).with_context(in_list)?;
     write(&kept, &configuration, Purpose::Successor)?;
     if let Some(own) = kept.identity.server() {
         let id = own.id;
@@ -225,9 +228,9 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<(), String> {
 }
 
 /// Writes a new list of servers into the log of a directory, and into the files beside it.
-fn write(kept: &Candidate, configuration: &Configuration, purpose: Purpose) -> Result<Recovered, String> {
+fn write(kept: &Candidate, configuration: &Configuration, purpose: Purpose) -> Result<Recovered> {
     let directory = &kept.directory;
-    let failed = |error| format!("{}: {}", directory.display(), reason(&error));
+    let failed = |error| anyhow!("{}: {}", directory.display(), reason(&error));
     let mut locked = Directory::open(directory).and_then(|directory| directory.lock()).map_err(failed)?;
     let recovered = match purpose {
         Purpose::Successor => locked.recover(configuration, AutoRecovery::Off),
@@ -240,7 +243,7 @@ fn write(kept: &Candidate, configuration: &Configuration, purpose: Purpose) -> R
             .and_then(|()| {
                 kept.identity.forms.iter().try_for_each(|form| form.write(directory, own, &listed))
             })
-            .map_err(|error| format!("{error}. The log has the new list already: run the command again"))?;
+            .reword(|error| format!("{error}. The log has the new list already: run the command again"))?;
         Ok(recovered)
     });
     return_to_owner(directory);
@@ -265,7 +268,7 @@ fn candidates(arguments: &Arguments) -> Result<Vec<Candidate>, Outcome> {
         }
         let found = data_directory::inspect(directory)
             .map_err(|error| unreadable(directory, &error, options.json))?;
-        let contents = intact(directory, found).map_err(|problem| refuse(options, &problem))?;
+        let contents = intact(directory, found).map_err(|problem| refuse(options, &render(&problem)))?;
         if contents.last_index > Index(0) {
             let identity = Identity::of(directory);
             candidates.push(Candidate { directory: directory.clone(), contents, identity });
@@ -275,7 +278,7 @@ fn candidates(arguments: &Arguments) -> Result<Vec<Candidate>, Outcome> {
 }
 
 /// Returns what is in a directory, unless it is damaged.
-fn intact(directory: &Path, found: Inspection) -> Result<Contents, String> {
+fn intact(directory: &Path, found: Inspection) -> Result<Contents> {
     let damage = match found.contents {
         Ok(contents) if contents.set_aside.is_empty() => return Ok(contents),
         Ok(contents) => contents.notes.join("; "),
@@ -283,7 +286,7 @@ fn intact(directory: &Path, found: Inspection) -> Result<Contents, String> {
     };
     let shown = directory.display();
     let program = program_name();
-    Err(format!("{shown} is damaged: {damage}. First: {program} check {}", path_word(directory)))
+    Err(anyhow!("{shown} is damaged: {damage}. First: {program} check {}", path_word(directory)))
 }
 
 impl Plan<'_> {

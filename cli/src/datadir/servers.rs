@@ -5,46 +5,47 @@
 //! than 0. A new address must not mean all interfaces, and must be `HOST:PORT` or `@NAME` unless no old one
 //! has that form.
 
+use anyhow::{Context, Result, bail};
 use dqlite::tooling::data_directory::{Configuration, Role, Server, ServerId, canonical, is_wildcard};
 
 /// Parses `ID@ADDRESS` or `ID@ADDRESS:ROLE`.
-pub fn parse(text: &str) -> Result<Server, String> {
-    let wrong = || "it does not have the form ID@ADDRESS or ID@ADDRESS:ROLE".to_owned();
-    let (id, rest) = text.split_once('@').ok_or_else(wrong)?;
+pub fn parse(text: &str) -> Result<Server> {
+    let wrong = "it does not have the form ID@ADDRESS or ID@ADDRESS:ROLE";
+    let (id, rest) = text.split_once('@').context(wrong)?;
     let id = id.parse().ok().filter(|id| *id != 0);
     let id =
-        id.ok_or_else(|| format!("{}: the id is a decimal number above 0, as check prints it", wrong()))?;
+        id.with_context(|| format!("{wrong}: the id is a decimal number above 0, as check prints it"))?;
     let (address, role) = match rest.rsplit_once(':') {
         Some((address, "voter")) => (address, Role::Voter),
         Some((address, "stand-by" | "standby")) => (address, Role::Standby),
         Some((address, "spare")) => (address, Role::Spare),
         // Neither a port nor the end of an IPv6 address in brackets.
         Some((_, end)) if end.starts_with(|c: char| c.is_ascii_alphabetic()) && !end.ends_with(']') => {
-            return Err(format!("{end} is not voter, stand-by or spare"));
+            bail!("{end} is not voter, stand-by or spare");
         }
         _ => (rest, Role::Voter),
     };
     if address.is_empty() || address.contains(|c: char| c.is_whitespace() || c.is_control()) {
-        return Err(wrong());
+        bail!(wrong);
     }
     Ok(Server { id: ServerId(id), address: address.to_owned(), role })
 }
 
 /// Returns the configuration with these servers, unless two are the same or none votes.
-pub fn configuration(servers: Vec<Server>) -> Result<Configuration, String> {
+pub fn configuration(servers: Vec<Server>) -> Result<Configuration> {
     let spelling = |server: &Server| canonical(&server.address).unwrap_or_else(|_| server.address.clone());
     let mut configuration = Configuration::default();
     for server in servers {
         if configuration.contains(server.id) {
-            return Err(format!("two servers have the id {}", server.id));
+            bail!("two servers have the id {}", server.id);
         }
         if configuration.servers.iter().any(|other| spelling(other) == spelling(&server)) {
-            return Err(format!("two servers have the address {}", server.address));
+            bail!("two servers have the address {}", server.address);
         }
         configuration.servers.push(server);
     }
     if configuration.voters().next().is_none() {
-        return Err("at least one server must be a voter, because only a voter can be the leader".into());
+        bail!("at least one server must be a voter, because only a voter can be the leader");
     }
     Ok(configuration)
 }
@@ -53,7 +54,7 @@ pub fn configuration(servers: Vec<Server>) -> Result<Configuration, String> {
 ///
 /// A program with a connect function may give any meaning to an address. Its directory shows that by old
 /// addresses that are not HOST:PORT, and then only blanks and wildcards are refused.
-pub fn check_addresses(new: &Configuration, old: Option<&Configuration>) -> Result<(), String> {
+pub fn check_addresses(new: &Configuration, old: Option<&Configuration>) -> Result<()> {
     let old = old.map_or(&[][..], |old| &old.servers);
     let has_own_form = !old.is_empty() && old.iter().all(|server| canonical(&server.address).is_err());
     for Server { id, address, .. } in &new.servers {
@@ -65,9 +66,7 @@ pub fn check_addresses(new: &Configuration, old: Option<&Configuration>) -> Resu
             Err(cause) if !has_own_form || address.contains(char::is_whitespace) => cause,
             _ => continue,
         };
-        return Err(format!(
-            "server {id} has the address {address:?}: {cause}. Expected HOST:PORT, as in 10.0.0.1:9001"
-        ));
+        bail!("server {id} has the address {address:?}: {cause}. Expected HOST:PORT, as in 10.0.0.1:9001");
     }
     Ok(())
 }
@@ -80,8 +79,9 @@ pub fn listed(configuration: &Configuration) -> Vec<dqlite::Server> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::render;
 
-    fn list(servers: &[&str]) -> Result<Configuration, String> {
+    fn list(servers: &[&str]) -> Result<Configuration> {
         configuration(servers.iter().map(|server| parse(server).unwrap()).collect())
     }
 
@@ -91,10 +91,10 @@ mod tests {
         for (new, cause) in
             [("1@10.0.0.2", "port"), ("1@10.0.0.999:1", "host"), ("1@0.0.0.0:1", "interfaces")]
         {
-            assert!(check(new, "1@10.0.0.1:1").unwrap_err().contains(cause), "{new}");
-            assert_eq!(check(new, new), Ok(()));
+            assert!(render(&check(new, "1@10.0.0.1:1").unwrap_err()).contains(cause), "{new}");
+            check(new, new).unwrap();
         }
-        assert_eq!(check("1@/run/b.socket", "1@/run/a.socket"), Ok(()));
-        assert!(list(&["1@DB:1", "2@db:1"]).unwrap_err().contains("two servers have the address"));
+        check("1@/run/b.socket", "1@/run/a.socket").unwrap();
+        assert!(render(&list(&["1@DB:1", "2@db:1"]).unwrap_err()).contains("two servers have the address"));
     }
 }

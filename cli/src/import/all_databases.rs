@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
+use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::size_limits::LIMITS_DATABASE;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -21,6 +22,7 @@ use crate::backup::partial::Partial;
 use crate::backup::state;
 use crate::backup::time::{NEWEST, utc};
 use crate::cluster::arguments::ClusterArguments;
+use crate::error::render;
 use crate::output::consent::{self, Consent};
 use crate::output::progress::{Progress, counted, megabytes};
 use crate::output::{Outcome, print_json, printable, program_name};
@@ -130,14 +132,14 @@ fn named(items: &[Item], has_fate: impl Fn(&Fate) -> bool) -> Option<String> {
 
 impl AllDatabases<'_> {
     /// Restores the databases, and prints the result.
-    pub fn run(&self) -> Result<Outcome, String> {
+    pub fn run(&self) -> Result<Outcome> {
         let archives = archive::archives(self.location, self.key, false)?;
         let item = |(database, open)| Item { database, open, fate: Fate::Pending };
         let mut items: Vec<Item> = archives.into_iter().map(item).collect();
         // A database may be larger than its limit, so the limits come last.
         items.sort_by_key(|item| item.database == LIMITS_DATABASE);
         let destinations = (0..WORKERS).map(|_| Destination::new(self.cluster, ""));
-        let destinations = destinations.collect::<Result<Vec<_>, _>>()?;
+        let destinations = destinations.collect::<Result<Vec<_>>>()?;
         destinations[0].check_cluster()?;
         let shared = &Shared { destinations, total: items.len(), told: 0.into(), outage: OnceLock::new() };
         if !self.consent.yes {
@@ -154,7 +156,7 @@ impl AllDatabases<'_> {
         self.report(&items, shared.outage.get())
     }
 
-    fn pass(&self, pass: Pass, items: &mut [Item], shared: &Shared) -> Result<(), String> {
+    fn pass(&self, pass: Pass, items: &mut [Item], shared: &Shared) -> Result<()> {
         let is_open = |item: &&mut Item| matches!(item.fate, Fate::Pending | Fate::Differs);
         let queue = &Mutex::new(items.iter_mut().filter(is_open));
         let next = || queue.lock().next().filter(|_| shared.outage.get().is_none());
@@ -163,9 +165,9 @@ impl AllDatabases<'_> {
                 item.fate =
                     self.attend(pass, item, &cluster.sibling(&item.database)).unwrap_or_else(|error| {
                         if let Err(outage) = cluster.check_cluster().and_then(|()| self.check_storage()) {
-                            let _ = shared.outage.set(outage);
+                            let _ = shared.outage.set(render(&outage));
                         }
-                        Fate::Failed { error }
+                        Fate::Failed { error: render(&error) }
                     });
                 self.tell(item, shared);
             }
@@ -173,17 +175,17 @@ impl AllDatabases<'_> {
         thread::scope(|scope| {
             shared.destinations.iter().try_for_each(|cluster| {
                 let thread = thread::Builder::new().spawn_scoped(scope, || work(cluster));
-                thread.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
+                thread.map(drop).context("cannot start a thread")
             })
         })
     }
 
-    fn check_storage(&self) -> Result<(), String> {
+    fn check_storage(&self) -> Result<()> {
         archive::archives(self.location, self.key, false).map(drop)
     }
 
     /// Does the work of a pass for one database.
-    fn attend(&self, pass: Pass, item: &Item, destination: &Destination) -> Result<Fate, String> {
+    fn attend(&self, pass: Pass, item: &Item, destination: &Destination) -> Result<Fate> {
         if pass == Pass::Compare && destination.tables()?.is_none() {
             return Ok(Fate::Pending);
         }
@@ -200,10 +202,7 @@ impl AllDatabases<'_> {
         if is_deleted {
             return Ok(Fate::Absent { reason: format!("it was deleted by index {index}") });
         }
-        let with_state = |problem: String| {
-            problem.replace(&*file.path.to_string_lossy(), &format!("the state of index {index}"))
-        };
-        let source = Source::of(&file, false).map_err(with_state)?;
+        let source = Source::of(&file, &format!("the state of index {index}"), false)?;
         if source.objects.is_empty() {
             return Ok(Fate::Absent { reason: "it had no tables".into() });
         }
@@ -214,7 +213,7 @@ impl AllDatabases<'_> {
             Pass::Compare => destination.recognise(&source, &file.path, self.way),
             Pass::Restore => destination.fill(&source, &file.path, self.way, existing, shows_progress),
         };
-        match notes.map_err(with_state)? {
+        match notes? {
             Some(notes) => {
                 let tables = source.user_tables().count() as u64;
                 let size = source.size;
@@ -229,7 +228,7 @@ impl AllDatabases<'_> {
                 }))
             }
             None if pass == Pass::Compare => Ok(Fate::Differs),
-            None => Err("another client has created tables in it meanwhile. Stop that".into()),
+            None => Err(anyhow!("another client has created tables in it meanwhile. Stop that")),
         }
     }
 
@@ -252,7 +251,7 @@ impl AllDatabases<'_> {
         if matches!(fate, Fate::Failed { .. }) { eprintln!("{line}") } else { println!("{line}") }
     }
 
-    fn report(&self, items: &[Item], outage: Option<&String>) -> Result<Outcome, String> {
+    fn report(&self, items: &[Item], outage: Option<&String>) -> Result<Outcome> {
         let done = items.iter().filter_map(|item| match &item.fate {
             Fate::Done(done) => Some(done),
             _ => None,
@@ -287,6 +286,9 @@ impl AllDatabases<'_> {
                 println!("{note}");
             }
         }
-        error.map_or(Ok(Outcome::Good), Err)
+        match error {
+            Some(error) => bail!(error),
+            None => Ok(Outcome::Good),
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Way of a database that the program has fetched itself, from a backup or from a cluster, through a
 //! temporary file into a database of a cluster.
 
+use anyhow::{Context, Result, anyhow, bail};
 use serde::Serialize;
 
 use super::pages::Way;
@@ -44,25 +45,19 @@ impl Delivered {
 
 impl Delivery<'_> {
     /// Checks the file, and restores it.
-    pub fn run(&self, file: &Partial) -> Result<Delivered, String> {
-        self.restore(file).map_err(|problem| problem.replace(&*file.path.to_string_lossy(), self.origin))
-    }
-
-    fn restore(&self, file: &Partial) -> Result<Delivered, String> {
+    pub fn run(&self, file: &Partial) -> Result<Delivered> {
         let path = &file.path;
         let Delivery { cluster, database, origin, way, .. } = *self;
         let shows_progress = !self.consent.json;
-        let source = Source::of(file, shows_progress)?;
+        let source = Source::of(file, origin, shows_progress)?;
         if source.objects.is_empty() {
-            return Err(format!(
-                "{origin} has no tables, as after `database reset` or `drop`. Nothing was changed"
-            ));
+            bail!("{origin} has no tables, as after `database reset` or `drop`. Nothing was changed");
         }
         let tables = source.user_tables().count() as u64;
         let delivered = |notes| Delivered { tables, size: source.size, notes };
         let destination = Destination::new(cluster, database)?;
         let mut existing = Existing::Kept;
-        if let Some(content) = destination.content(&source, path)? {
+        if let Some(content) = destination.content(&source)? {
             // The command may be a retry of one whose end nobody has seen.
             if let Some(notes) = destination.recognise(&source, path, way)? {
                 return Ok(delivered(notes));
@@ -71,17 +66,17 @@ impl Delivery<'_> {
             existing = Existing::Replaced;
         }
         let notes = destination.fill(&source, path, way, existing, shows_progress)?;
-        notes.map(delivered).ok_or_else(|| {
+        notes.map(delivered).with_context(|| {
             format!("{database} was not changed: another client has created tables in it meanwhile")
         })
     }
 
     /// Fails unless the file may take the place of this `content`.
-    fn allow_replacement(&self, content: &str) -> Result<(), String> {
+    fn allow_replacement(&self, content: &str) -> Result<()> {
         let Delivery { database, origin, .. } = self;
         let found = format!("{database} has {content}");
         match self.refusal {
-            Some(advice) => Err(format!("{found}. Nothing was changed. {advice}")),
+            Some(advice) => Err(anyhow!("{found}. Nothing was changed. {advice}")),
             None => consent::demand(&self.consent, &format!("{found}, which {origin} will replace.")),
         }
     }

@@ -5,6 +5,7 @@
 //! column that is NOT NULL or the INTEGER PRIMARY KEY is refused before anything changes, even if the column
 //! has a default. CHECK applies only here: new tables take the rows as they are.
 
+use anyhow::anyhow;
 use dqlite::{Transaction, params};
 
 use super::reading::{self, one, query};
@@ -85,7 +86,7 @@ pub async fn check_nulls(
         );
         if source.db.query_row(&sql, [], |row| row.get(0)).map_err(unreadable)? {
             let skip = if is_id { "" } else { ", or leave them out with --conflicts skip" };
-            return Err(format!(
+            return Err(anyhow!(
                 "nothing was loaded, because the file has rows with NULL in {name}.{required}, which the \
                  existing table cannot store. Give them a value in a copy of the file{skip}"
             )

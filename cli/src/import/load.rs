@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, anyhow};
 use clap::ValueEnum;
 use dqlite::tooling::rights::Right;
 use dqlite::{Client, Database, Error, Transaction, params};
@@ -25,9 +26,10 @@ use super::schema::{MISSING_PARENTS, VirtualRows, all, key};
 use super::source::{Kind, Source, Table, unreadable};
 use super::target::{self, about, begin};
 use super::{compare, reading};
-use crate::cluster::arguments::{ClusterArguments, explain, runtime};
+use crate::cluster::arguments::{ClusterArguments, explained, runtime};
+use crate::error::{Reword, render};
 use crate::extensions::ExtensionArguments;
-use crate::failure::{Failure, needing};
+use crate::failure::Failure;
 use crate::files::warn_of_link_as_database;
 use crate::halfway::Leftover;
 use crate::output::progress::{Progress, counted};
@@ -118,7 +120,8 @@ pub fn run(arguments: Arguments) -> Outcome {
         let client = cluster.builder()?.setup("PRAGMA foreign_keys = OFF").build();
         let load =
             Load { db: client.database(&database), source, conflicts, duplicates, shows_progress: !json };
-        runtime()?.block_on(load.run(&client, &file, &way)).map_err(|failure| failure.to_string())
+        let loaded = runtime()?.block_on(load.run(&client, &file, &way));
+        Ok(loaded.map_err(|failure| failure.needing(Right::ReadWrite))?)
     });
     match loaded {
         Ok(loaded) if json => print_json(&loaded),
@@ -134,7 +137,7 @@ pub fn run(arguments: Arguments) -> Outcome {
             }
             notes.iter().for_each(|note| eprintln!("{note}"));
         }
-        Err(problem) => return failed(json, &needing(Right::ReadWrite, &problem)),
+        Err(problem) => return failed(json, &render(&problem)),
     }
     Outcome::Good
 }
@@ -181,7 +184,7 @@ impl Load {
         let source = &self.source;
         let file = path.display().to_string();
         if plan::names(&source.objects).contains(plan::TABLE) {
-            return Err(format!(
+            return Err(anyhow!(
                 "{file} was copied during a load, and has its table dqlite_load: use restore"
             )
             .into());
@@ -196,8 +199,8 @@ impl Load {
             }
             Copied::NeedsSql(reason) => reason,
         };
-        source.check_for_sql(path, &reason)?;
-        Ok(self.add_through_sql(path, loaded).await.map_err(|failure| with_reason(&failure, &reason))?)
+        source.check_for_sql(&reason)?;
+        self.add_through_sql(path, loaded).await.map_err(|failure| with_reason(failure, &reason))
     }
 
     fn progress(&self, verb: &str) -> Progress {
@@ -214,7 +217,7 @@ impl Load {
         }
         loaded.skipped = if was_there { loaded.rows } else { 0 };
         let missing = missing_parents(self.source.missing_parents());
-        loaded.notes.extend(missing.err().map(|text| format!("As in the file: {text}")));
+        loaded.notes.extend(missing.err().map(|error| format!("As in the file: {}", render(&error))));
         loaded
     }
 
@@ -230,7 +233,7 @@ impl Load {
              continues there. To give up, drop that table. The loaded tables and rows then stay",
             self.db.name()
         ));
-        let halfway = |failure: Failure| Failure::Text(left.after(&failure.to_string()));
+        let halfway = |failure: Failure| Failure::Other(left.after(failure.needing(Right::ReadWrite)));
         let plan = retry(async |_| self.prepare(&identity, path).await).await.map_err(|failure| {
             if matches!(failure, Failure::Client(Error::Unknown(_))) { halfway(failure) } else { failure }
         })?;
@@ -261,13 +264,13 @@ impl Load {
             let differences = compare::listed(&compared.differences);
             let text = "A trigger, a constraint or another client has changed rows. A repeated load \
                         would add the changed rows again";
-            return Err(format!(
+            return Err(anyhow!(
                 "the load has ended, but the database differs from the file: {differences}. {text}"
             )
             .into());
         }
         if !stale.is_empty() {
-            return Err(format!("the rows were loaded, but {}", compare::listed(&stale)).into());
+            return Err(anyhow!("the rows were loaded, but {}", compare::listed(&stale)).into());
         }
         for table in source.user_tables() {
             loaded.tables += 1;
@@ -278,8 +281,10 @@ impl Load {
         loaded.skipped += compared.conflicts;
         loaded.notes.extend(compared.notes);
         match checked {
-            Err(Failure::Text(text)) if is_copy => loaded.notes.push(format!("As in the file: {text}")),
-            checked => checked.map_err(|failure| format!("the rows were loaded, but {failure}"))?,
+            Err(Failure::Other(error)) if is_copy => {
+                loaded.notes.push(format!("As in the file: {}", render(&error)))
+            }
+            checked => checked.reword(|failure| format!("the rows were loaded, but {failure}"))?,
         }
         Ok(loaded)
     }
@@ -310,7 +315,7 @@ impl Load {
         work: impl AsyncFn(&mut Transaction) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let attempt = async |_| {
-            let mut reader = self.db.begin_read().await.map_err(|error| explain(&error))?;
+            let mut reader = self.db.begin_read().await.map_err(explained)?;
             let result = work(&mut reader).await;
             reader.rollback().await;
             result
@@ -340,7 +345,7 @@ impl Load {
         if is_complete || overlaps.is_empty() {
             return Ok(());
         }
-        Err(Failure::Text(format!(
+        Err(Failure::Other(anyhow!(
             "nothing was loaded, because rows are there already: {}. To add only the others, run the command \
              again with --conflicts skip or replace. To add all, use --duplicates",
             compare::listed(&overlaps)
@@ -449,12 +454,12 @@ impl Load {
             if may_be_done && done == [rows.end] {
                 return Ok(None);
             }
-            return Err(Failure::Text("the same file is loaded by another command at this time".into()));
+            return Err(Failure::Other(anyhow!("the same file is loaded by another command at this time")));
         }
         if let Err(error) = route.insert(&mut transaction, batch).await {
             transaction.rollback().await;
             return Err(match error {
-                Failure::Client(Error::Sql(refusal)) => Failure::Text(format!(
+                Failure::Client(Error::Sql(refusal)) => Failure::Other(anyhow!(
                     "{name}, between rows {} and {} of the file: {}. Earlier rows were loaded. {}",
                     rows.start + 1,
                     rows.end,
@@ -544,9 +549,9 @@ impl Load {
         let mut missing = Vec::new();
         for Table { name, .. } in self.source.tables.iter().filter(|table| plan.step(table).is_some()) {
             let found: Result<Vec<(String, i64)>, _> = self.db.query_as(MISSING_PARENTS, params![name]).await;
-            let found = found.map_err(|error| {
-                format!("the foreign keys of {name} cannot be checked: {}", explain(&error))
-            })?;
+            let found = found
+                .map_err(explained)
+                .with_context(|| format!("the foreign keys of {name} cannot be checked"))?;
             missing.extend(found.into_iter().map(|(parent, rows)| (name.as_str(), parent, rows)));
         }
         Ok(missing_parents(missing)?)
@@ -579,7 +584,7 @@ impl Load {
         }
         if !differences.is_empty() {
             let differences = compare::listed(&differences);
-            return Err(format!(
+            return Err(anyhow!(
                 "the load cannot end, because the schema differs from the file: {differences}"
             )
             .into());
@@ -610,10 +615,10 @@ impl Route<'_> {
 }
 
 /// Fails if there are tables, each with a parent and the number of its rows that refer to no row of that.
-fn missing_parents(missing: Vec<(&str, String, i64)>) -> Result<(), String> {
+fn missing_parents(missing: Vec<(&str, String, i64)>) -> Result<()> {
     let tell = |(name, parent, rows)| format!("{rows} rows of {name} refer to missing rows of {parent}");
     let told = missing.into_iter().map(tell).collect::<Vec<_>>().join(", ");
-    if told.is_empty() { Ok(()) } else { Err(format!("{told}. To list them: PRAGMA foreign_key_check")) }
+    if told.is_empty() { Ok(()) } else { Err(anyhow!("{told}. To list them: PRAGMA foreign_key_check")) }
 }
 
 /// Returns the advice for rows that SQLite has refused with this extended code.

@@ -11,6 +11,7 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow};
 use clap::parser::ValueSource;
 
 use crate::backup::archive::Target;
@@ -74,7 +75,7 @@ impl Operands {
     }
 
     /// Returns what is to be done. Warns of a positional argument that may be meant otherwise.
-    pub fn job(&self, servers: Option<ValueSource>) -> Result<Job<'_>, String> {
+    pub fn job(&self, servers: Option<ValueSource>) -> Result<Job<'_>> {
         self.moment.tell_how_to_repeat();
         if let Some((first, second)) = self.first.as_ref().zip(self.second.as_ref()) {
             return self.positional_job(first, second, servers);
@@ -88,7 +89,7 @@ impl Operands {
             }
             (_, Some((location, target)), _, Some(file)) => Ok(Job::BackupToFile { location, target, file }),
             (_, Some((location, target)), ..) if self.all => Ok(Job::BackupToCluster { location, target }),
-            _ => Err("name a source and a destination, as --help shows".into()),
+            _ => Err(anyhow!("name a source and a destination, as --help shows")),
         }
     }
 
@@ -97,7 +98,7 @@ impl Operands {
         first: &'a str,
         second: &'a Path,
         servers: Option<ValueSource>,
-    ) -> Result<Job<'a>, String> {
+    ) -> Result<Job<'a>> {
         let Some(target) = self.moment.target() else {
             warn_of_link_as_database(first);
             return Ok(Job::FileToDatabase { file: second, database: first });
@@ -112,7 +113,7 @@ impl Operands {
             }
             return Ok(Job::BackupToFile { location: first, target, file: second });
         }
-        let database = second.to_str().ok_or("the name of the database is not UTF-8")?;
+        let database = second.to_str().context("the name of the database is not UTF-8")?;
         refuse_link_as_database(database)?;
         Ok(Job::BackupToDatabase { location: first, target, database, replaces: self.replace })
     }

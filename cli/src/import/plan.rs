@@ -18,6 +18,7 @@ use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::path::Path;
 
+use anyhow::{Context, anyhow};
 use crc_fast::{CrcAlgorithm, Digest};
 use dqlite::{Error, Transaction, params};
 
@@ -79,7 +80,7 @@ pub async fn extended<'a>(
             Kind::Virtual(VirtualRows::Opaque) => {
                 let text =
                     "exists, and the file has no rows that could be added to it. Load into a new database";
-                return Err(format!("the virtual table {name} {text}").into());
+                return Err(anyhow!("the virtual table {name} {text}").into());
             }
             _ => tables.push(table),
         }
@@ -87,7 +88,7 @@ pub async fn extended<'a>(
         let has =
             |name: &str| columns.iter().any(|column| column.hidden < 2 && key(&column.name) == key(name));
         if let Some(column) = table.columns.iter().find(|column| !has(&column.name)) {
-            return Err(format!("the existing table {name} has no column {}", column.name).into());
+            return Err(anyhow!("the existing table {name} has no column {}", column.name).into());
         }
     }
     Ok(tables)
@@ -102,13 +103,13 @@ impl Plan {
         let database = match &file {
             file if file == identity => DATABASE,
             file if file.len() == 16 && checksum(path).is_some_and(|checksum| checksum == *file) => "",
-            _ => return Err(Failure::Text(OTHER_FILE.into())),
+            _ => return Err(Failure::Other(anyhow!(OTHER_FILE))),
         };
         let mut steps: HashMap<_, _> = rows
             .into_iter()
             .map(|(_, name, is_new, rows)| (key(&name), TableProgress { is_new, rows }))
             .collect();
-        let database = steps.remove(database).ok_or_else(|| OTHER_FILE.to_owned())?;
+        let database = steps.remove(database).context(OTHER_FILE)?;
         Ok(Plan { file, was_empty: database.is_new, duplicates: database.rows == 1, steps })
     }
 
@@ -153,7 +154,7 @@ impl Plan {
         if let Some(trigger) =
             new.clone().filter(is_trigger).find(|trigger| taken.contains(&key(&trigger.name)))
         {
-            return Err(format!(
+            return Err(anyhow!(
                 "trigger {} exists already, for another table than in the file",
                 trigger.name
             )
@@ -176,7 +177,7 @@ impl Plan {
             let name = key(&table.name);
             let Some(step) = self.steps.get_mut(&name) else { continue };
             if !method.creates(table) {
-                return Err(format!(
+                return Err(anyhow!(
                     "the load cannot continue, because the virtual table {} was dropped. Load the file into \
                      a new database",
                     table.name
@@ -230,7 +231,7 @@ impl Plan {
 async fn check_is_writable(transaction: &mut Transaction, table: &str) -> Result<(), Failure> {
     match transaction.execute(&format!("DELETE FROM {} WHERE 0", identifier(table)), params![]).await {
         Err(Error::Sql(refusal)) => {
-            Err(format!("{}, because {NEEDS_WRITABLE_SCHEMA}", refusal.message).into())
+            Err(anyhow!("{}, because {NEEDS_WRITABLE_SCHEMA}", refusal.message).into())
         }
         written => Ok(written.map(drop)?),
     }

@@ -1,6 +1,7 @@
 //! `dqlite restore --from-backup --to-database`: gives a database of a running cluster a state of a
 //! continuous backup.
 
+use anyhow::Result;
 use serde::Serialize;
 
 use super::delivery::{Delivered, Delivery};
@@ -42,7 +43,7 @@ struct Recovered<'a> {
 
 impl Recovery<'_> {
     /// Restores the state, and prints the result.
-    pub fn run(self) -> Result<(), String> {
+    pub fn run(self) -> Result<()> {
         let Recovery { cluster, archive, target, database, way, replaces, consent } = self;
         let json = consent.json;
         let contents = archive.contents()?;

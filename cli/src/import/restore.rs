@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
+use anyhow::{Context, Result, anyhow, bail};
 use clap::parser::ValueSource;
 use dqlite::tooling::rights::Right;
 use dqlite::{Client, Database, Error, Transaction, params};
@@ -24,9 +25,10 @@ use super::{compare, reading};
 use crate::backup::encryption::{self, Key, KeyArgument};
 use crate::backup::partial::Partial;
 use crate::backup::state;
-use crate::cluster::arguments::{ClusterArguments, explain, explain_read, runtime};
+use crate::cluster::arguments::{ClusterArguments, explain, explained, explained_read, needing, runtime};
+use crate::error::render;
 use crate::extensions::ExtensionArguments;
-use crate::failure::{Failure, needing};
+use crate::failure::Failure;
 use crate::output::consent::{self, Consent};
 use crate::output::progress::{Progress, counted, megabytes};
 use crate::output::{Outcome, failed, print_json, printable, program_name};
@@ -95,7 +97,7 @@ struct Restored<'a> {
 pub fn run(arguments: Arguments, servers: Option<ValueSource>) -> Outcome {
     let key = match arguments.extensions.load().and_then(|()| arguments.encryption.load()) {
         Ok(key) => key,
-        Err(problem) => return failed(arguments.json, &problem),
+        Err(problem) => return failed(arguments.json, &render(&problem)),
     };
     let Arguments { cluster, operands, way, .. } = &arguments;
     let json = arguments.json;
@@ -114,7 +116,7 @@ pub fn run(arguments: Arguments, servers: Option<ValueSource>) -> Outcome {
             recovery.run().map(|()| Outcome::Good)
         }
     });
-    done.unwrap_or_else(|problem| failed(json, &printable(&problem)))
+    done.unwrap_or_else(|problem| failed(json, &printable(&render(&problem))))
 }
 
 /// Restores a file, and prints the result.
@@ -122,10 +124,8 @@ fn restore_file(arguments: &Arguments, file: &Path, key: Option<&Key>, database:
     let name = file.to_string_lossy();
     let restored = match key {
         Some(key) => decrypt(file, key).and_then(|plain| {
-            let source = Source::of(&plain, !arguments.json);
-            let restored =
-                source.and_then(|source| restore(arguments, &source, &plain.path, &name, database));
-            restored.map_err(|problem| problem.replace(&*plain.path.to_string_lossy(), &name))
+            let source = Source::of(&plain, &name, !arguments.json)?;
+            restore(arguments, &source, &plain.path, &name, database)
         }),
         None => Source::open(file, !arguments.json)
             .and_then(|source| restore(arguments, &source, file, &name, database)),
@@ -141,13 +141,13 @@ fn restore_file(arguments: &Arguments, file: &Path, key: Option<&Key>, database:
             notes.iter().for_each(|note| eprintln!("{note}"));
         }
         Ok(None) => return Outcome::Bad,
-        Err(problem) => return failed(arguments.json, &problem),
+        Err(problem) => return failed(arguments.json, &render(&problem)),
     }
     Outcome::Good
 }
 
 /// Returns a temporary file with the plaintext of an encrypted one.
-fn decrypt(path: &Path, key: &Key) -> Result<Partial, String> {
+fn decrypt(path: &Path, key: &Key) -> Result<Partial> {
     let plain = Partial::temporary()?.without_name()?;
     let copy = || {
         let file = File::open(path)?;
@@ -159,7 +159,7 @@ fn decrypt(path: &Path, key: &Key) -> Result<Partial, String> {
         io::copy(&mut key.decrypt_any(file)?, &mut out).map_err(encryption::changed)?;
         out.flush()
     };
-    copy().map_err(|error| format!("cannot decrypt {} into TMPDIR: {error}", path.display()))?;
+    copy().with_context(|| format!("cannot decrypt {} into TMPDIR", path.display()))?;
     Ok(plain)
 }
 
@@ -170,10 +170,10 @@ fn restore<'a>(
     file: &Path,
     name: &str,
     database: &'a str,
-) -> Result<Option<Restored<'a>>, String> {
+) -> Result<Option<Restored<'a>>> {
     let Arguments { cluster, way, yes, json, .. } = arguments;
     let destination = Destination::new(cluster, database)?;
-    let content = destination.content(source, file)?;
+    let content = destination.content(source)?;
     if let Some(content) = &content {
         let question = format!("All content of {database} will be replaced, {content}.");
         if !consent::is_given(&Consent { yes: *yes, json: *json }, &question) {
@@ -181,7 +181,7 @@ fn restore<'a>(
         }
     }
     let existing = if *yes || content.is_some() { Existing::Replaced } else { Existing::Kept };
-    let notes = destination.fill(source, file, way, existing, !json)?.ok_or_else(|| {
+    let notes = destination.fill(source, file, way, existing, !json)?.with_context(|| {
         format!("{database} was not restored: another client has created tables in it meanwhile")
     })?;
     let tables = source.user_tables().count() as u64;
@@ -204,7 +204,7 @@ pub struct Destination {
 
 impl Destination {
     /// Returns a database of a cluster. Connects later.
-    pub fn new(cluster: &ClusterArguments, database: &str) -> Result<Destination, String> {
+    pub fn new(cluster: &ClusterArguments, database: &str) -> Result<Destination> {
         // The rows are copied as they are, also those that were stored in spite of a constraint.
         let setup = "PRAGMA foreign_keys = OFF; PRAGMA ignore_check_constraints = ON";
         let client = cluster.builder()?.setup(setup).build();
@@ -217,31 +217,28 @@ impl Destination {
     }
 
     /// Fails unless the cluster has a leader.
-    pub fn check_cluster(&self) -> Result<(), String> {
-        self.runtime.block_on(self.client.leader()).map(drop).map_err(|error| explain_read(&error))
+    pub fn check_cluster(&self) -> Result<()> {
+        self.runtime.block_on(self.client.leader()).map(drop).map_err(explained_read)
     }
 
     /// Returns words for its tables and views, if it has any.
-    pub fn tables(&self) -> Result<Option<String>, String> {
-        self.runtime.block_on(content_of(&self.db)).map_err(|problem| needing(Right::ReadWrite, &problem))
+    pub fn tables(&self) -> Result<Option<String>> {
+        self.runtime.block_on(content_of(&self.db)).map_err(|problem| needing(Right::ReadWrite, problem))
     }
 
     /// Does the same, and refuses a file without tables if it has some.
-    pub fn content(&self, source: &Source, file: &Path) -> Result<Option<String>, String> {
+    pub fn content(&self, source: &Source) -> Result<Option<String>> {
         let content = self.tables()?;
         if content.is_some() && source.objects.is_empty() {
             // A copy that lacks its write-ahead log can look like this.
             let database = self.db.name();
-            return Err(format!(
-                "{}: the file has no tables, and would only empty {database}",
-                file.display()
-            ));
+            bail!("{}: the file has no tables, and would only empty {database}", source.name);
         }
         Ok(content)
     }
 
     /// Returns the notes of [`Destination::fill`] if it has the pages of `source` already. Replaces nothing.
-    pub fn recognise(&self, source: &Source, path: &Path, way: &Way) -> Result<Option<Vec<String>>, String> {
+    pub fn recognise(&self, source: &Source, path: &Path, way: &Way) -> Result<Option<Vec<String>>> {
         let copy = Copy { client: &self.client, db: &self.db, source, path, way, replaces: false };
         Ok(match self.runtime.block_on(copy.run(&mut Progress::new("", false)))? {
             Copied::Done { notes, .. } => Some(notes),
@@ -258,7 +255,7 @@ impl Destination {
         way: &Way,
         existing: Existing,
         shows_progress: bool,
-    ) -> Result<Option<Vec<String>>, String> {
+    ) -> Result<Option<Vec<String>>> {
         let Destination { client, db, runtime } = self;
         let replaces = existing == Existing::Replaced;
         let progress = || Progress::new(&format!("restoring {}", db.name()), shows_progress);
@@ -268,19 +265,19 @@ impl Destination {
             Copied::NeedsSql(reason) => reason,
         };
         if source.size > SIZE_MAX {
-            return Err(too_large(source, path, &reason));
+            return Err(too_large(source, &reason));
         }
         if !replaces && runtime.block_on(content_of(db))?.is_some() {
             return Ok(None);
         }
-        source.check_for_sql(path, &reason)?;
+        source.check_for_sql(&reason)?;
         let replaced = runtime.block_on(replace_through_sql(db, source, progress));
-        replaced.map(Some).map_err(|failure| with_reason(&failure, &reason))
+        replaced.map(Some).map_err(|failure| with_reason(failure, &reason).into())
     }
 }
 
 /// Returns words for the tables and views of the database, if it has any.
-pub async fn content_of(db: &Database) -> Result<Option<String>, String> {
+pub async fn content_of(db: &Database) -> Result<Option<String>> {
     let sql =
         "SELECT type, count(*) FROM sqlite_master WHERE type IN ('table', 'view') GROUP BY 1 ORDER BY 1";
     match db.query_as::<(String, u64)>(sql, params![]).await {
@@ -292,19 +289,19 @@ pub async fn content_of(db: &Database) -> Result<Option<String>, String> {
         Err(Error::Sql(refusal)) if is_refused_schema(&refusal.message) => {
             Ok(Some("with a schema that the SQLite of the leader does not understand".into()))
         }
-        Err(error) => Err(explain(&error)),
+        Err(error) => Err(explained(error)),
     }
 }
 
 /// Returns the refusal of a file that is too large for SQL, which is needed for this `reason`.
-fn too_large(source: &Source, file: &Path, reason: &str) -> String {
+fn too_large(source: &Source, reason: &str) -> anyhow::Error {
     let size = megabytes(source.size);
     let most = megabytes(SIZE_MAX);
     let program = program_name();
-    format!(
+    anyhow!(
         "{} has {size} MB, and one transaction can have {most}. Its pages are not copied, because {reason}. \
          Load it into a new database: {program} load --help",
-        file.display()
+        source.name
     )
 }
 
@@ -325,7 +322,7 @@ async fn replace_through_sql(
         };
         drop(progress);
         if !matches!(error, Error::NotCommitted(_)) || attempt == ATTEMPTS_MAX {
-            return Err(format!("{database} keeps its old content: {}", explain(&error)).into());
+            return Err(explained(error).context(format!("{database} keeps its old content")).into());
         }
         eprintln!("The transaction begins again: {}", explain(&error));
         attempt += 1;
@@ -337,7 +334,7 @@ async fn replace(db: &Database, source: &Source, progress: &mut Progress) -> Res
     let mut transaction = begin(db).await?;
     let before = schema_version(&mut transaction).await?;
     let notes = fill(&mut transaction, source, progress).await.map_err(|failure| match failure {
-        Failure::Text(text) => format!("{} keeps its old content: {text}", db.name()).into(),
+        Failure::Other(error) => error.context(format!("{} keeps its old content", db.name())).into(),
         Failure::Inexact(text) => Failure::Inexact(format!("{} keeps its old content: {text}", db.name())),
         failure => failure,
     })?;
@@ -347,7 +344,7 @@ async fn replace(db: &Database, source: &Source, progress: &mut Progress) -> Res
         Err(Error::Unknown(cause)) => match committed_schema_version(db).await {
             Ok(version) if version == before => Err(Error::NotCommitted(cause).into()),
             Ok(version) if version == after => Ok(notes),
-            unknown => Err(Failure::Text(format!(
+            unknown => Err(Failure::Other(anyhow!(
                 "{} has either all of the old content or all of the new one. Run it again: {}",
                 db.name(),
                 unknown.map_or_else(|failure| failure.to_string(), |_| cause.to_string())

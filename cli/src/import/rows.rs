@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+use anyhow::anyhow;
 use dqlite::{Error, Transaction, Value};
 use rusqlite::types::ValueRef;
 
@@ -115,7 +116,7 @@ pub fn rows_per_statement(table: &str, columns: usize, accepts_many: bool) -> Re
     let parameters = if accepts_many { MANY_PARAMETERS } else { PARAMETERS };
     if columns > parameters {
         let text = "has more columns than the leader accepts: update the servers to dqlite 1.12 or later";
-        return Err(Failure::Text(format!("{table} {text}")));
+        return Err(Failure::Other(anyhow!("{table} {text}")));
     }
     Ok(parameters / columns)
 }

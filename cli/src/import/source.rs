@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::path::Path;
 
+use anyhow::{Context, Result, anyhow, bail};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, OpenFlags, Statement, ffi};
 
@@ -20,6 +21,7 @@ use super::schema::{
 use super::schema::{VirtualRows, all, key};
 use crate::backup::encryption::is_encrypted;
 use crate::backup::partial::Partial;
+use crate::error::Reword;
 use crate::failure::Failure;
 use crate::files::is_link_file;
 use crate::output::progress::Progress;
@@ -28,6 +30,9 @@ use crate::sqlite_file::{CheckedFile, check};
 
 /// Plain SQLite file. All reads see the same committed state, whatever other programs write.
 pub struct Source {
+    /// Name of the file in messages. For a temporary file it says where the content comes from, because the
+    /// path would mean nothing to the user.
+    pub name: String,
     pub db: Connection,
     /// Everything in the schema that has a statement.
     pub objects: Vec<Object>,
@@ -70,33 +75,41 @@ pub enum Kind {
 
 impl Source {
     /// Opens a file and checks all of it. An error says what is wrong with it.
-    pub fn open(path: &Path, shows_progress: bool) -> Result<Source, String> {
-        Source::open_with(path, None, shows_progress)
+    pub fn open(path: &Path, shows_progress: bool) -> Result<Source> {
+        Source::open_as(path, &path.to_string_lossy(), shows_progress)
     }
 
-    /// Does the same for a temporary file, which may have no name.
-    pub fn of(file: &Partial, shows_progress: bool) -> Result<Source, String> {
-        let reader = file.take_reader().map_err(|problem| format!("{} {problem}", file.path.display()))?;
-        Source::open_with(&file.path, reader, shows_progress)
+    /// Does the same for a file that messages call `name`.
+    pub fn open_as(path: &Path, name: &str, shows_progress: bool) -> Result<Source> {
+        Source::open_with(path, name, None, shows_progress)
     }
 
-    fn open_with(path: &Path, reader: Option<Connection>, shows_progress: bool) -> Result<Source, String> {
+    /// Does the same for a temporary file, which may have no name in its directory.
+    pub fn of(file: &Partial, name: &str, shows_progress: bool) -> Result<Source> {
+        let reader = file.take_reader().reword(|problem| format!("{name} {problem}"))?;
+        Source::open_with(&file.path, name, reader, shows_progress)
+    }
+
+    fn open_with(
+        path: &Path,
+        name: &str,
+        reader: Option<Connection>,
+        shows_progress: bool,
+    ) -> Result<Source> {
         if is_link_file(path) {
             let problem = "is a link to a database of a cluster, and has no data: `backup` copies that";
-            return Err(format!("{} {problem}", path.display()));
+            bail!("{name} {problem}");
         }
         if path.is_file() && File::open(path).is_ok_and(|file| is_encrypted(&file)) {
             let remedy = "`restore` takes its key with --encryption-key, and `age --decrypt` opens it";
-            return Err(format!("{} is encrypted: {remedy}", path.display()));
+            bail!("{name} is encrypted: {remedy}");
         }
         let _progress = Progress::new(&format!("checking {}", path.display()), shows_progress);
-        let read = connect(path, reader).and_then(|(db, verdict)| {
-            Source::read(db, verdict).map_err(|error| unreadable(error).to_string())
-        });
-        read.map_err(|problem| format!("{}: {problem}", path.display()))
+        let (db, verdict) = connect(path, reader).with_context(|| name.to_owned())?;
+        Source::read(db, name, verdict).map_err(unreadable).with_context(|| name.to_owned())
     }
 
-    fn read(db: Connection, mut verdict: CheckedFile) -> rusqlite::Result<Source> {
+    fn read(db: Connection, name: &str, mut verdict: CheckedFile) -> rusqlite::Result<Source> {
         let objects = all(&db, OBJECTS, [], |row| {
             let mut text = |column| -> rusqlite::Result<String> {
                 let text = String::from_utf8_lossy(row.get_ref(column)?.as_bytes()?);
@@ -136,15 +149,15 @@ impl Source {
         let page_size = pragma("page_size")? as u32;
         let page_count = pragma("page_count")? as u32;
         let size = (u64::from(page_count) - pragma("freelist_count")? as u64) * u64::from(page_size);
-        Ok(Source { db, objects, tables, header, size, page_size, page_count, verdict })
+        Ok(Source { name: name.into(), db, objects, tables, header, size, page_size, page_count, verdict })
     }
 
-    /// Fails if the file at `path` cannot be copied through SQL, which is needed for this `reason`.
-    pub fn check_for_sql(&self, path: &Path, reason: &str) -> Result<(), String> {
+    /// Fails if the file cannot be copied through SQL, which is needed for this `reason`.
+    pub fn check_for_sql(&self, reason: &str) -> Result<()> {
         let Some(missing) = &self.verdict.unreadable else { return Ok(()) };
-        let path = path.display();
-        Err(format!(
-            "{path}: only your program can read it, and not SQLite version {}: {missing}. Its pages are not \
+        let name = &self.name;
+        Err(anyhow!(
+            "{name}: only your program can read it, and not SQLite version {}: {missing}. Its pages are not \
              copied, because {reason}. If an SQLite extension has what is missing, name it with --extension",
             rusqlite::version()
         ))
@@ -281,53 +294,52 @@ impl Table {
 }
 
 /// Opens a file for reading unless it has a `reader`, begins a transaction, and checks the file.
-fn connect(path: &Path, reader: Option<Connection>) -> Result<(Connection, CheckedFile), String> {
+fn connect(path: &Path, reader: Option<Connection>) -> Result<(Connection, CheckedFile)> {
     const NO_STREAM: &str = "SQLite cannot read a pipe, a device or standard input. Save it as a file first";
     match std::fs::metadata(path) {
-        Err(_) if path == Path::new("-") => return Err(NO_STREAM.into()),
-        Err(error) => return Err(error.to_string()),
-        Ok(found) if found.is_dir() => return Err("this is a directory: name an SQLite file".into()),
-        Ok(found) if !found.is_file() => return Err(NO_STREAM.into()),
+        Err(_) if path == Path::new("-") => bail!(NO_STREAM),
+        Err(error) => return Err(error.into()),
+        Ok(found) if found.is_dir() => bail!("this is a directory: name an SQLite file"),
+        Ok(found) if !found.is_file() => bail!(NO_STREAM),
         // SQLite takes an empty file for an empty database, with which `restore` would only delete.
-        Ok(found) if found.len() == 0 => return Err("the file is empty".into()),
+        Ok(found) if found.len() == 0 => bail!("the file is empty"),
         Ok(_) => {}
     }
     // SQLite gives other meanings to relative names such as `:memory:` and `file:a`.
-    let path = std::path::absolute(path).map_err(|error| error.to_string())?;
+    let path = std::path::absolute(path)?;
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let db = reader
-        .map_or_else(|| Connection::open_with_flags(path, flags), Ok)
-        .map_err(|error| error.to_string())?;
+    let db = reader.map_or_else(|| Connection::open_with_flags(path, flags), Ok)?;
     db.execute_batch("BEGIN").map_err(obstacle)?;
     // The first read takes the lock, and waits some seconds for it.
     db.query_row("PRAGMA schema_version", [], |_| Ok(())).map_err(obstacle)?;
-    let verdict = check(&db, false).map_err(|problem| format!("the file {problem}"))?;
+    let verdict = check(&db, false).reword(|problem| format!("the file {problem}"))?;
     Ok((db, verdict))
 }
 
 /// Explains why the first read of a file has failed.
-fn obstacle(error: rusqlite::Error) -> String {
-    let Some(ffi::Error { code, extended_code }) = error.sqlite_error() else { return error.to_string() };
+fn obstacle(error: rusqlite::Error) -> anyhow::Error {
+    let Some(&ffi::Error { code, extended_code }) = error.sqlite_error() else { return error.into() };
     match code {
         ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked => {
-            "another program has locked the file. Try again when its transaction has ended".into()
+            anyhow!("another program has locked the file. Try again when its transaction has ended")
         }
-        _ if *extended_code == ffi::SQLITE_READONLY_ROLLBACK => {
-            "a program has ended in the middle of a transaction, which only a writer can roll back. Keep the \
-             journal beside the file, and run: sqlite3 FILE 'PRAGMA quick_check'"
-                .into()
+        _ if extended_code == ffi::SQLITE_READONLY_ROLLBACK => {
+            anyhow!(
+                "a program has ended in the middle of a transaction, which only a writer can roll back. Keep \
+                 the journal beside the file, and run: sqlite3 FILE 'PRAGMA quick_check'"
+            )
         }
-        ErrorCode::ReadOnly | ErrorCode::CannotOpen => format!(
+        ErrorCode::ReadOnly | ErrorCode::CannotOpen => anyhow!(
             "{error}. SQLite needs to write beside a file with a write-ahead log. Copy the file and its -wal \
              to a directory of your own"
         ),
-        ErrorCode::NotADatabase => format!("{error}. To execute SQL text, give it to the shell as its input"),
-        ErrorCode::DatabaseCorrupt => format!("the file is damaged: {error}"),
-        _ => error.to_string(),
+        ErrorCode::NotADatabase => anyhow!("{error}. To execute SQL text, give it to the shell as its input"),
+        ErrorCode::DatabaseCorrupt => anyhow!(error).context("the file is damaged"),
+        _ => error.into(),
     }
 }
 
 /// Converts an error of a read of the file.
 pub fn unreadable(error: rusqlite::Error) -> Failure {
-    format!("the file cannot be read: {error}").into()
+    anyhow!(error).context("the file cannot be read").into()
 }

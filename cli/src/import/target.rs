@@ -4,6 +4,7 @@
 //! written into the schema. A leader that does not allow this gets the rows of the virtual table instead, and
 //! builds the storage again.
 
+use anyhow::anyhow;
 use dqlite::{Database, Error, Transaction, Value, params};
 
 use super::reading;
@@ -12,8 +13,9 @@ use super::schema::{
     CREATE_SEQUENCES, CREATE_STATISTICS, HEADER, Object, RELOAD, SEQUENCES, VirtualRows, all, key,
 };
 use super::source::{Kind, Source, Table, unreadable};
-use crate::cluster::arguments::explain;
+use crate::cluster::arguments::explained;
 use crate::failure::Failure;
+use crate::foreign_messages;
 use crate::quoting::identifier;
 
 /// Remedy for a leader that does not let this client write the schema.
@@ -77,7 +79,7 @@ impl Method {
 
 /// Begins a transaction. An error is final, because the client has waited for a leader and for other writers.
 pub async fn begin(db: &Database) -> Result<Transaction, Failure> {
-    db.begin().await.map_err(|error| explain(&error).into())
+    db.begin().await.map_err(|error| explained(error).into())
 }
 
 /// Executes a statement that changes the table of the schema, and lets the connection read that table again.
@@ -92,7 +94,7 @@ pub async fn edit_schema(transaction: &mut Transaction, sql: &str) -> Result<(),
 /// Adds to a refusal of SQLite what was refused.
 pub fn about(kind: &str, name: &str, failure: impl Into<Failure>) -> Failure {
     match failure.into() {
-        Failure::Client(Error::Sql(refusal)) => format!("{kind} {name}: {}", refusal.message).into(),
+        Failure::Client(Error::Sql(refusal)) => anyhow!("{kind} {name}: {}", refusal.message).into(),
         failure => failure,
     }
 }
@@ -101,7 +103,7 @@ pub fn about(kind: &str, name: &str, failure: impl Into<Failure>) -> Failure {
 pub async fn create(transaction: &mut Transaction, source: &Source, table: &Table) -> Result<(), Failure> {
     let Table { name, sql, kind, .. } = table;
     if *kind == Kind::Virtual(VirtualRows::Opaque) {
-        return Err(format!(
+        return Err(anyhow!(
             "the virtual table {name} can only be copied as it is, but {NEEDS_WRITABLE_SCHEMA}"
         )
         .into());
@@ -142,7 +144,7 @@ pub async fn create_objects<'a>(
     for Object { name, .. } in adopted {
         match reading::columns(transaction, name).await {
             // Other reasons are those of the file, such as a missing table with the content.
-            Err(Error::Sql(refusal)) if !refusal.message.contains("no such module") => {}
+            Err(Error::Sql(refusal)) if !foreign_messages::is_missing_module(&refusal.message) => {}
             opened => drop(opened.map_err(|error| about("table", name, error))?),
         }
     }

@@ -5,7 +5,10 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 
+use anyhow::{Context, Result};
 use rustix::fs::{XattrFlags, fsetxattr, getxattr, listxattr};
+
+use crate::error::Reword;
 
 /// Largest extended attribute in Linux, and the longest list of their names, in bytes.
 const ATTRIBUTE_SIZE_MAX: usize = 64 << 10;
@@ -19,8 +22,8 @@ pub struct Access {
 
 impl Access {
     /// Reads those of a file.
-    pub fn of(path: &Path) -> Result<Access, String> {
-        let metadata = path.metadata().map_err(|error| format!("{}: {error}", path.display()))?;
+    pub fn of(path: &Path) -> Result<Access> {
+        let metadata = path.metadata().with_context(|| path.display().to_string())?;
         let mut names = vec![0; ATTRIBUTE_SIZE_MAX];
         // Not every file system has attributes.
         let length = listxattr(path, &mut names[..]).unwrap_or(0);
@@ -39,8 +42,8 @@ impl Access {
     }
 
     /// Gives a file the owner and the group, or returns the refusal of a move of the file at `path`.
-    pub fn demand_owner(&self, file: &File, path: &Path) -> Result<(), String> {
-        self.give_owner(file).map_err(|error| {
+    pub fn demand_owner(&self, file: &File, path: &Path) -> Result<()> {
+        self.give_owner(file).reword(|error| {
             let shown = path.display();
             format!(
                 "{shown} would lose its owner or group ({error}): run the command as its owner, or as root"

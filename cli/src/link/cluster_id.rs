@@ -4,6 +4,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use dqlite::tooling::census::ClusterId;
 use dqlite::tooling::link_files::{CLUSTER_PARAMETER, Uri};
 use dqlite::{Client, Error};
@@ -19,7 +20,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 const SCRATCH: &str = "dqlite link: first write";
 
 /// Adds the id to a URI as soon as the cluster has one. Otherwise warns.
-pub fn add_when_settled(cluster: &ClusterArguments, uri: &mut Uri) -> Result<(), String> {
+pub fn add_when_settled(cluster: &ClusterArguments, uri: &mut Uri) -> Result<()> {
     match runtime()?.block_on(await_id(&cluster.client()?, WAIT.min(cluster.timeout()))) {
         Ok(Some(id)) => uri.set(CLUSTER_PARAMETER, &id.to_string()),
         Ok(None) | Err(_) => print_warning(

@@ -3,6 +3,7 @@
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::link_files::{CLUSTER_PARAMETER, COPIES, Options, Session, Uri, is_link};
 use dqlite::tooling::rights::Right;
 use serde::Serialize;
@@ -14,8 +15,10 @@ use super::move_in::{Move, Moved};
 use super::parameters::Parameters;
 use super::writing::{DATABASE_START, Prepared, read_start};
 use crate::cluster::arguments::ClusterArguments;
-use crate::failure::needing;
+
+use crate::error::render;
 use crate::files::{beside, link_uri};
+use crate::foreign_messages;
 use crate::output::consent::{self, Consent};
 use crate::output::{Outcome, failed, print_json, print_warning, printable, program_name};
 
@@ -97,12 +100,12 @@ impl Arguments {
             (None, Some(database), Some(file)) => self.link(database, file),
             _ => unreachable!("clap demands a database and a file"),
         };
-        done.map_or_else(|problem| failed(self.json, &printable(&problem)), |()| Outcome::Good)
+        done.map_or_else(|problem| failed(self.json, &printable(&render(&problem))), |()| Outcome::Good)
     }
 
-    fn link(&self, database: &str, file: &Path) -> Result<(), String> {
+    fn link(&self, database: &str, file: &Path) -> Result<()> {
         let mut uri = self.uri(database)?;
-        let options = Options::parse(&uri.name, uri.pairs()).map_err(|error| error.message)?;
+        let options = Options::parse(&uri.name, uri.pairs()).map_err(|error| anyhow!(error.message))?;
         // SQLite follows symbolic links, so they stay.
         let path = file.canonicalize().unwrap_or_else(|_| file.into());
         let has_data = self.moves && has_data_to_move(&path, &uri)?;
@@ -113,8 +116,10 @@ impl Arguments {
         let met =
             Session::open(&options).and_then(|mut session| Ok((session.begin_read()?, session.cluster())));
         let right = if has_data { Right::WritePages } else { Right::ReadOnly };
-        let (view, cluster) =
-            met.map_err(|error| format!("{}. No link file was written", needing(right, &error.message)))?;
+        let (view, cluster) = met.map_err(|error| {
+            let problem = foreign_messages::with_needed_right(&error.message, right);
+            anyhow!("{problem}. No link file was written")
+        })?;
         if let Some(cluster) = cluster
             && !self.parameters.names_cluster()
         {
@@ -140,7 +145,7 @@ impl Arguments {
             let replaced = check_place(&path)?;
             warn_of_dropped_parameters(&path, &uri);
             let written = Prepared::new(&path, &mut uri, replaced.as_ref()).and_then(Prepared::publish);
-            written.map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+            written.with_context(|| format!("cannot write {}", path.display()))?;
         }
         let file = &file.to_string_lossy();
         let database_exists = view.exists || has_data;
@@ -152,7 +157,7 @@ impl Arguments {
     }
 
     /// Asks before a link gets another database. A script gets a warning instead, because 0.1.0 has let it.
-    fn confirm_other_database(&self, path: &Path, database: &str) -> Result<(), String> {
+    fn confirm_other_database(&self, path: &Path, database: &str) -> Result<()> {
         let Some(old) = link_uri(path).map(|uri| uri.name).filter(|old| old != database) else {
             return Ok(());
         };
@@ -186,12 +191,12 @@ impl Arguments {
     }
 
     /// Returns the URI, as the extension will read it.
-    fn uri(&self, database: &str) -> Result<Uri, String> {
+    fn uri(&self, database: &str) -> Result<Uri> {
         let mut uri = self.parameters.uri(&self.cluster, database)?;
         if self.refuse_copies && uri.parameter(COPIES).is_none() {
             uri.set(COPIES, "refuse");
         }
-        Uri::from_link(format!("{uri}\n").as_bytes())
+        Uri::from_link(format!("{uri}\n").as_bytes()).map_err(anyhow::Error::msg)
     }
 }
 
@@ -212,45 +217,45 @@ fn warn_of_dropped_parameters(path: &Path, new: &Uri) {
 
 /// Whether `--move` finds a database at this path. It also accepts an empty file, and the link that it has
 /// written before.
-fn has_data_to_move(path: &Path, uri: &Uri) -> Result<bool, String> {
+fn has_data_to_move(path: &Path, uri: &Uri) -> Result<bool> {
     let shown = path.display();
-    let start = read_start(path)?.ok_or_else(|| format!("there is no file {shown} to move"))?;
+    let start = read_start(path)?.with_context(|| format!("there is no file {shown} to move"))?;
     let is_same = |old: Uri| old.name == uri.name && old.parameter("servers") == uri.parameter("servers");
     if is_link(&start) && !Uri::from_link(&start).is_ok_and(is_same) {
-        return Err(format!(
+        bail!(
             "{shown} is a link to another database or to other servers. Nothing was changed: --move-back \
              makes it a file, which can be moved"
-        ));
+        );
     }
     Ok(start.starts_with(DATABASE_START))
 }
 
 /// Checks that a link file may be put here. Returns the rights of the file that it replaces.
-fn check_place(path: &Path) -> Result<Option<Access>, String> {
+fn check_place(path: &Path) -> Result<Option<Access>> {
     let shown = path.display();
     let start = read_start(path)?;
     if start.as_ref().is_some_and(|start| start.starts_with(DATABASE_START)) {
-        return Err(format!(
+        bail!(
             "{shown} is a SQLite database, and stays as it is. To move it into the cluster, stop its \
              program, and add --move. `{} restore` only copies it",
             program_name()
-        ));
+        );
     }
     // With them, a SQLite without the extension would write the pages of an old database over the link.
     for companion in ["-wal", "-journal"].map(|suffix| beside(path, suffix)) {
         if companion.metadata().is_ok_and(|metadata| metadata.len() > 0) {
-            return Err(format!(
+            bail!(
                 "{} may have transactions of a local database. Stop its program, and move it to another \
                  directory together with that database",
                 companion.display()
-            ));
+            );
         }
     }
     match start {
         None => Ok(None),
         Some(start) if start.is_empty() || is_link(&start) => Access::of(path).map(Some),
         Some(_) => {
-            Err(format!("{shown} exists and is no link file. It stays as it is: give it another name"))
+            Err(anyhow!("{shown} exists and is no link file. It stays as it is: give it another name"))
         }
     }
 }

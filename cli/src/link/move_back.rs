@@ -13,6 +13,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::link_files::{LINGER, Options, Uri, is_link, record_path};
 use dqlite::tooling::page_copy::{Current, PAGE_SIZE, PageCopy};
 use dqlite::{Client, Error};
@@ -24,7 +25,8 @@ use crate::backup::archive::Digest;
 use crate::backup::copy::copy;
 use crate::backup::partial::{JournalMode, Partial};
 use crate::backup::signals;
-use crate::cluster::arguments::{ClusterArguments, explain_read, runtime};
+use crate::cluster::arguments::{ClusterArguments, explained_read, runtime};
+use crate::error::{Reword, followed_by};
 use crate::files::remove_companions;
 use crate::import::Header;
 use crate::output::progress::{counted, megabytes};
@@ -61,7 +63,7 @@ struct MovedBack {
 
 impl MoveBack<'_> {
     /// Replaces the link, and prints the result.
-    pub fn run(&self) -> Result<(), String> {
+    pub fn run(&self) -> Result<()> {
         let path = self.file.canonicalize().unwrap_or_else(|_| self.file.into());
         let mut result =
             MovedBack { result: "done", file: self.file.to_string_lossy().into(), ..MovedBack::default() };
@@ -84,11 +86,11 @@ impl MoveBack<'_> {
         Ok(())
     }
 
-    fn replace(&self, path: &Path, uri: &Uri, result: &mut MovedBack) -> Result<(), String> {
+    fn replace(&self, path: &Path, uri: &Uri, result: &mut MovedBack) -> Result<()> {
         let shown = path.display();
-        let stays = |problem: String| format!("{}. {shown} stays a link", problem.trim_end_matches('.'));
-        let unwritable = |error: io::Error| stays(format!("cannot write the file: {error}"));
-        let changed = || stays(format!("{} was written meanwhile. Stop its programs first", uri.name));
+        let stays = |problem: anyhow::Error| followed_by(problem, &format!("{shown} stays a link"));
+        let unwritable = |error: io::Error| stays(anyhow!(error).context("cannot write the file"));
+        let changed = || stays(anyhow!("{} was written meanwhile. Stop its programs first", uri.name));
         let client = self.client(path, uri).map_err(stays)?;
         let db = client.database(&uri.name);
         let runtime = runtime()?;
@@ -103,7 +105,7 @@ impl MoveBack<'_> {
         let (before, header) = runtime.block_on(lock(&mut PageCopy::new(&db))).map_err(stays)?;
         // An empty file would pass for the data of a database whose name is mistyped in the link.
         if !before.exists {
-            return Err(stays(format!(
+            return Err(stays(anyhow!(
                 "the cluster has no database {}, so there is nothing to move. `database list` shows the \
                  names. To begin with an empty file instead, remove the link and {}",
                 uri.name,
@@ -116,7 +118,7 @@ impl MoveBack<'_> {
             copy(&db, &partial, !self.json).map_err(stays)?;
         }
         let verdict = partial.check(JournalMode::Wal, false);
-        result.unchecked = verdict.map_err(|problem| stays(format!("the copy {problem}")))?.unchecked;
+        result.unchecked = verdict.reword(|problem| format!("the copy {problem}")).map_err(stays)?.unchecked;
         if !header.is_empty() && digest(&partial.file).map_err(unwritable)? != before.version.digest {
             return Err(changed());
         }
@@ -126,14 +128,13 @@ impl MoveBack<'_> {
             return Err(changed());
         }
         if read_link(path)?.as_ref() != Some(uri) {
-            return Err(format!("another program has replaced {shown} meanwhile. Nothing was changed"));
+            bail!("another program has replaced {shown} meanwhile. Nothing was changed");
         }
         access.give_rights(&partial.file).map_err(unwritable)?;
         // A link works without its record, but a record beside a database means that the link was lost.
         remove_record(path).map_err(unwritable)?;
         remove_companions(path);
-        let size =
-            partial.rename().map_err(|error| format!("cannot write {shown}: {error}. Run it again"))?;
+        let size = partial.rename().reword(|error| format!("cannot write {shown}: {error}. Run it again"))?;
         result.moved = true;
         result.database = Some(uri.name.clone());
         result.size = Some(size);
@@ -141,8 +142,8 @@ impl MoveBack<'_> {
     }
 
     /// Returns a client of the cluster that the link names. Its relative paths start at its directory.
-    fn client(&self, path: &Path, uri: &Uri) -> Result<Client, String> {
-        let options = Options::parse(&uri.name, uri.pairs()).map_err(|error| error.message)?;
+    fn client(&self, path: &Path, uri: &Uri) -> Result<Client> {
+        let options = Options::parse(&uri.name, uri.pairs()).map_err(|error| anyhow!(error.message))?;
         let whole = |file: &str| path.with_file_name("").join(file);
         let server = |server: &str| match server.trim().strip_prefix("file://") {
             Some(file) => format!("file://{}", whole(file).display()),
@@ -152,35 +153,35 @@ impl MoveBack<'_> {
         let tls = uri.parameter("cert").map(whole).zip(uri.parameter("key").map(whole));
         let client = ClusterArguments::new(servers, tls, self.timeout).client()?;
         if let Some(cluster) = options.cluster() {
-            client.keep_to(cluster).map_err(|error| explain_read(&error))?;
+            client.keep_to(cluster).map_err(explained_read)?;
         }
         Ok(client)
     }
 }
 
 /// Returns the URI of a link, or `None` for a database that no record claims.
-fn read_link(path: &Path) -> Result<Option<Uri>, String> {
+fn read_link(path: &Path) -> Result<Option<Uri>> {
     let shown = path.display();
     let start = read_start(path)?;
     let record = record_path(path);
     match start {
         Some(start) if is_link(&start) => {
-            Uri::from_link(&start).map(Some).map_err(|problem| format!("{shown}: {problem}"))
+            Uri::from_link(&start).map(Some).map_err(anyhow::Error::msg).with_context(|| shown.to_string())
         }
-        _ if record.exists() => Err(format!(
+        _ if record.exists() => Err(anyhow!(
             "{shown} is no link any more, but {} has the one that it was. Give a file in its place another \
              name, write the link again with `{} link`, and repeat this command",
             record.display(),
             program_name()
         )),
         Some(start) if start.starts_with(DATABASE_START) => Ok(None),
-        Some(_) => Err(format!("{shown} is no link file")),
-        None => Err(format!("there is no file {shown}")),
+        Some(_) => Err(anyhow!("{shown} is no link file")),
+        None => Err(anyhow!("there is no file {shown}")),
     }
 }
 
 /// Fails if the leader has connections to the database.
-async fn check_unused(client: &Client, database: &str) -> Result<(), String> {
+async fn check_unused(client: &Client, database: &str) -> Result<()> {
     let count = async || {
         let rows = client.status_of(&client.leader().await?.address, "dqlite_connections").await?;
         let names = rows.iter().filter_map(|row| row.get::<String>("database").ok());
@@ -188,25 +189,25 @@ async fn check_unused(client: &Client, database: &str) -> Result<(), String> {
     };
     let deadline = Instant::now() + CLOSING_TIME;
     loop {
-        let count = count().await.map_err(|error| explain_read(&error))?;
+        let count = count().await.map_err(explained_read)?;
         if count == 0 {
             return Ok(());
         }
         if Instant::now() >= deadline {
-            return Err(format!(
+            bail!(
                 "{database} has {} of other clients, which `status --table connections` shows. Stop its \
                  programs and its continuous backup first, or add --yes if they do not write",
                 counted(count, "connection")
-            ));
+            );
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
 /// Takes the write lock of the database. Returns its state and its first page.
-async fn lock(holder: &mut PageCopy) -> Result<(Current, Header), String> {
-    let locked = holder.lock().await.map_err(|error| explain_read(&error))?;
-    let (current, page) = locked.ok_or(
+async fn lock(holder: &mut PageCopy) -> Result<(Current, Header)> {
+    let locked = holder.lock().await.map_err(explained_read)?;
+    let (current, page) = locked.context(
         "the database cannot be locked: the leader is C dqlite or an older release, or the certificate of \
          the link lacks the right admin or write-pages. `backup` copies it without a lock",
     )?;

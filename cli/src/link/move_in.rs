@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow};
 use dqlite::tooling::link_files::Uri;
 use dqlite::tooling::page_copy::PageCopy;
 
@@ -14,7 +15,8 @@ use super::original::Original;
 use super::writing::Prepared;
 use crate::backup::partial::Partial;
 use crate::backup::signals;
-use crate::cluster::arguments::{ClusterArguments, explain_read, runtime};
+use crate::cluster::arguments::{ClusterArguments, explained_read, runtime};
+use crate::error::{Reword, followed_by};
 use crate::files::{beside, remove_companions};
 use crate::halfway::{Leftover, uninterrupted};
 use crate::import::Way;
@@ -46,19 +48,19 @@ pub struct Moved {
 
 impl Move<'_> {
     /// Moves the file into the database of this URI, to which it adds the path of the link.
-    pub fn run(&self, uri: &mut Uri) -> Result<Moved, String> {
+    pub fn run(&self, uri: &mut Uri) -> Result<Moved> {
         let shown = self.path.display();
-        let stays = |problem: String| format!("{}. {shown} was not moved", problem.trim_end_matches('.'));
+        let stays = |problem: anyhow::Error| followed_by(problem, &format!("{shown} was not moved"));
         let original = Original::lock(self.path).map_err(stays)?;
         let mut left = None;
         let prepared = self.prepare(&original, uri, &mut left).map_err(stays);
         let (moved, link) =
-            prepared.map_err(|problem| left.iter().fold(problem, |problem, left| left.after(&problem)))?;
+            prepared.map_err(|problem| left.iter().fold(problem, |problem, left| left.after(problem)))?;
         // They have no transactions any more, and SQLite must not take them for those of the link.
         remove_companions(self.path);
         drop(left);
         let replaced = uninterrupted(|| link.publish().and(original.retire()));
-        replaced.map_err(|error| {
+        replaced.reword(|error| {
             format!(
                 "{} has all of the file, and so has {}, but {shown} cannot be written: {error}. Run it again",
                 uri.name,
@@ -74,14 +76,14 @@ impl Move<'_> {
         original: &Original,
         uri: &mut Uri,
         left: &mut Option<Leftover>,
-    ) -> Result<(Moved, Prepared), String> {
+    ) -> Result<(Moved, Prepared)> {
         let access = Access::of(self.path)?;
         let kept = self.name_of_copy();
-        let unwritable = |error| format!("cannot write {}: {error}", kept.display());
+        let unwritable = || format!("cannot write {}", kept.display());
         let mut copy = Partial::create(&kept)?;
         signals::remove_at_the_end(copy.path.clone())?;
         access.demand_owner(&copy.file, self.path)?;
-        original.copy_to(&copy.file).map_err(unwritable)?;
+        original.copy_to(&copy.file).with_context(unwritable)?;
         self.check_writable(&uri.name)?;
         let notes = self.restore(&uri.name, &copy.path)?;
         *left = Some(Leftover::new(format!(
@@ -93,23 +95,22 @@ impl Move<'_> {
             cluster_id::add_when_settled(self.cluster, uri)?;
         }
         let link = Prepared::new(self.path, uri, Some(&access));
-        let link = link.map_err(|error| format!("cannot write the link: {error}"))?;
+        let link = link.context("cannot write the link")?;
         original.check_alone()?;
-        access.give_rights(&copy.file).and_then(|()| copy.rename()).map_err(unwritable)?;
+        access.give_rights(&copy.file).and_then(|()| copy.rename()).with_context(unwritable)?;
         Ok((Moved { kept, notes }, link))
     }
 
     /// Fails if the program could not write through the link. A restore would still succeed, through SQL.
-    fn check_writable(&self, database: &str) -> Result<(), String> {
+    fn check_writable(&self, database: &str) -> Result<()> {
         let db = self.cluster.client()?.database(database);
         match runtime()?.block_on(async { PageCopy::new(&db).lock().await }) {
             Ok(Some(_)) => Ok(()),
-            Ok(None) => {
-                Err("a SQLite program could not write with this certificate: it lacks the right admin, or \
+            Ok(None) => Err(anyhow!(
+                "a SQLite program could not write with this certificate: it lacks the right admin, or \
                      write-pages for this database"
-                    .into())
-            }
-            Err(error) => Err(explain_read(&error)),
+            )),
+            Err(error) => Err(explained_read(error)),
         }
     }
 
@@ -125,17 +126,16 @@ impl Move<'_> {
     }
 
     /// Gives the database the content of the copy, which nobody else knows. Returns the notes of that.
-    fn restore(&self, database: &str, copy: &Path) -> Result<Vec<String>, String> {
-        let named = |problem: String| problem.replace(&*copy.to_string_lossy(), &self.path.to_string_lossy());
-        let source = Source::open(copy, self.shows_progress).map_err(named)?;
+    fn restore(&self, database: &str, copy: &Path) -> Result<Vec<String>> {
+        let source = Source::open_as(copy, &self.path.to_string_lossy(), self.shows_progress)?;
         let destination = Destination::new(self.cluster, database)?;
-        let existing = match destination.content(&source, self.path)? {
+        let existing = match destination.content(&source)? {
             Some(_) if self.replaces => Existing::Replaced,
             _ => Existing::Kept,
         };
         let way = Way::repeatable();
-        let notes = destination.fill(&source, copy, &way, existing, self.shows_progress).map_err(named)?;
-        notes.ok_or_else(|| {
+        let notes = destination.fill(&source, copy, &way, existing, self.shows_progress)?;
+        notes.with_context(|| {
             format!(
                 "the database {database} exists, and differs from the file. Name another one, or save it \
                  with `backup` and let --yes replace it"

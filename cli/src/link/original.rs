@@ -9,6 +9,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow, bail};
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use crate::output::printable;
@@ -26,16 +27,15 @@ pub struct Original {
 
 impl Original {
     /// Locks the file at this canonical path, rolls back a hot journal, and merges a write-ahead log.
-    pub fn lock(path: &Path) -> Result<Original, String> {
+    pub fn lock(path: &Path) -> Result<Original> {
         let shown = path.display();
         let file = OpenOptions::new().read(true).write(true).open(path);
-        let file =
-            file.map_err(|error| format!("{shown} cannot be locked without writing to it: {error}"))?;
+        let file = file.with_context(|| format!("{shown} cannot be locked without writing to it"))?;
         check_alone(path, &file)?;
         let db = connect(path).map_err(|error| match error.sqlite_error_code() {
-            Some(ErrorCode::DatabaseBusy) => format!("another program uses {shown}. Stop it first"),
-            Some(ErrorCode::DatabaseCorrupt) => format!("{shown} is damaged: {error}"),
-            _ => format!("{shown}: {error}"),
+            Some(ErrorCode::DatabaseBusy) => anyhow!("another program uses {shown}. Stop it first"),
+            Some(ErrorCode::DatabaseCorrupt) => anyhow!(error).context(format!("{shown} is damaged")),
+            _ => anyhow!(error).context(shown.to_string()),
         })?;
         Ok(Original { path: path.into(), _db: db, file })
     }
@@ -46,7 +46,7 @@ impl Original {
     }
 
     /// Fails if the file has another name or another user by now.
-    pub fn check_alone(&self) -> Result<(), String> {
+    pub fn check_alone(&self) -> Result<()> {
         check_alone(&self.path, &self.file)
     }
 
@@ -77,20 +77,20 @@ fn connect(path: &Path) -> rusqlite::Result<Connection> {
     Ok(db)
 }
 
-fn check_alone(path: &Path, file: &File) -> Result<(), String> {
+fn check_alone(path: &Path, file: &File) -> Result<()> {
     let shown = path.display();
-    let open = file.metadata().map_err(|error| format!("{shown}: {error}"))?;
+    let open = file.metadata().with_context(|| shown.to_string())?;
     if !path.symlink_metadata().is_ok_and(|named| is_same(&named, &open)) {
-        return Err(format!("another program has removed or replaced {shown} meanwhile. Stop it first"));
+        bail!("another program has removed or replaced {shown} meanwhile. Stop it first");
     }
     if open.nlink() > 1 {
-        return Err(format!(
+        bail!(
             "{shown} has other hard links, which would not lead to the cluster. Remove them, or make them \
              symbolic links"
-        ));
+        );
     }
     match holder(path, &open) {
-        Some(process) => Err(format!("{process} has {shown} open. Stop it first")),
+        Some(process) => Err(anyhow!("{process} has {shown} open. Stop it first")),
         None => Ok(()),
     }
 }

@@ -3,6 +3,7 @@
 use std::path::{Path, absolute};
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow};
 use dqlite::tooling::link_files::{Uri, VFS_NAME};
 
 use crate::cluster::arguments::ClusterArguments;
@@ -20,11 +21,13 @@ pub struct Parameters {
     parameters: Vec<(String, String)>,
 }
 
-fn parameter(text: &str) -> Result<(String, String), String> {
+fn parameter(text: &str) -> Result<(String, String)> {
     match text.split_once('=') {
-        Some(("vfs" | "servers" | "cert" | "key" | "timeout", _)) => Err("other options set this one".into()),
+        Some(("vfs" | "servers" | "cert" | "key" | "timeout", _)) => {
+            Err(anyhow!("other options set this one"))
+        }
         Some((name, value)) => Ok((name.into(), value.into())),
-        None => Err("expected NAME=VALUE, as in cache_size=256MiB".into()),
+        None => Err(anyhow!("expected NAME=VALUE, as in cache_size=256MiB")),
     }
 }
 
@@ -40,16 +43,16 @@ impl Parameters {
     }
 
     /// Returns the URI of a database. Its paths are absolute, so that a link file can be moved.
-    pub fn uri(&self, cluster: &ClusterArguments, database: &str) -> Result<Uri, String> {
+    pub fn uri(&self, cluster: &ClusterArguments, database: &str) -> Result<Uri> {
         let whole = |path: &Path| {
-            let whole = absolute(path).map_err(|error| format!("{}: {error}", path.display()))?;
-            whole.into_os_string().into_string().map_err(|path| format!("{} is not UTF-8", path.display()))
+            let whole = absolute(path).with_context(|| path.display().to_string())?;
+            whole.into_os_string().into_string().map_err(|path| anyhow!("{} is not UTF-8", path.display()))
         };
         let server = |server: &String| match server.strip_prefix("file://") {
             Some(path) => Ok(format!("file://{}", whole(Path::new(path))?)),
             None => Ok(server.clone()),
         };
-        let servers = cluster.servers().iter().map(server).collect::<Result<Vec<_>, String>>()?;
+        let servers = cluster.servers().iter().map(server).collect::<Result<Vec<_>>>()?;
         let mut uri = Uri { name: database.into(), parameters: Vec::new() };
         uri.set("vfs", VFS_NAME);
         uri.set("servers", &servers.join(","));

@@ -5,28 +5,30 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf, absolute};
 
+use anyhow::{Context, Result, bail};
 use dqlite::tooling::link_files::{DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Uri, record_path};
 use tempfile::NamedTempFile;
 
 use super::access::Access;
+use crate::error::into_io;
 use crate::halfway::remove_at_the_end;
 
 /// First bytes of every SQLite database.
 pub const DATABASE_START: &[u8] = b"SQLite format 3\0";
 
 /// Returns as much of a regular file as a link may have, and one byte more. `None` if there is no such name.
-pub fn read_start(path: &Path) -> Result<Option<Vec<u8>>, String> {
+pub fn read_start(path: &Path) -> Result<Option<Vec<u8>>> {
     let shown = path.display();
     let metadata = match path.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        found => found.map_err(|error| format!("{shown}: {error}"))?,
+        found => found.with_context(|| shown.to_string())?,
     };
     if !metadata.is_file() {
-        return Err(format!("{shown} is not a regular file: name the file of the program's database"));
+        bail!("{shown} is not a regular file: name the file of the program's database");
     }
     let mut start = Vec::new();
     let read = File::open(path).and_then(|file| file.take(LINK_BYTES_MAX as u64 + 1).read_to_end(&mut start));
-    read.map_err(|error| format!("{shown}: {error}"))?;
+    read.with_context(|| shown.to_string())?;
     Ok(Some(start))
 }
 
@@ -73,7 +75,7 @@ impl Prepared {
 fn write(directory: &Path, uri: &Uri, replaced: Option<&Access>) -> io::Result<NamedTempFile> {
     let mut file =
         tempfile::Builder::new().permissions(Permissions::from_mode(0o644)).tempfile_in(directory)?;
-    remove_at_the_end(file.path().into()).map_err(io::Error::other)?;
+    remove_at_the_end(file.path().into()).map_err(into_io)?;
     file.write_all(format!("{uri}\n").as_bytes())?;
     if let Some(replaced) = replaced {
         // Only who may write the link may write the database, so owner and mode stay. Without the right to

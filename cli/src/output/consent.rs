@@ -2,6 +2,8 @@
 
 use std::io::{IsTerminal, Write, stdin, stdout};
 
+use anyhow::{Result, anyhow, bail};
+
 use super::printable;
 
 /// Options of commands that ask before they change something.
@@ -17,11 +19,11 @@ pub struct Consent {
 
 /// Fails unless the operator agrees. A script gets the `question` in the error, and so learns what is at
 /// stake.
-pub fn demand(options: &Consent, question: &str) -> Result<(), String> {
+pub fn demand(options: &Consent, question: &str) -> Result<()> {
     if !options.yes && (options.json || !stdin().is_terminal()) {
-        return Err(format!("{question} Nothing was changed. To do it, run the same command with --yes"));
+        bail!("{question} Nothing was changed. To do it, run the same command with --yes");
     }
-    if is_given(options, &printable(question)) { Ok(()) } else { Err("the answer was not yes".into()) }
+    if is_given(options, &printable(question)) { Ok(()) } else { Err(anyhow!("the answer was not yes")) }
 }
 
 /// Whether the operator agrees, with `--yes` or by typing `yes` in a terminal.

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{self, Command};
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow};
 use clap::builder::NonEmptyStringValueParser as NonEmpty;
 use dqlite::tooling::units::duration;
 
@@ -12,6 +13,7 @@ use super::lock::supervisor::{self, Wanted};
 use super::preload::{libraries, preloading};
 use super::{inherited, launch};
 use crate::cluster::arguments::{ClusterArguments, TlsArguments, address_or_file};
+use crate::error::render;
 use crate::output::{Outcome, failed, print_warning};
 
 const LOCK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -57,9 +59,11 @@ pub struct Arguments {
     command: Vec<OsString>,
 }
 
-fn timeout(text: &str) -> Result<Duration, String> {
+fn timeout(text: &str) -> Result<Duration> {
     let is_allowed = |timeout: &Duration| (LOCK_TIMEOUT_MIN..=LOCK_TIMEOUT_MAX).contains(timeout);
-    Some(duration(text)?).filter(is_allowed).ok_or("expected 1s to 1h; a number alone is seconds".into())
+    Some(duration(text).map_err(anyhow::Error::msg)?)
+        .filter(is_allowed)
+        .context("expected 1s to 1h; a number alone is seconds")
 }
 
 impl Arguments {
@@ -78,12 +82,12 @@ impl Arguments {
                 match launch::check(program) {
                     Ok(()) => {
                         let directory = found.map(|(_, directory)| directory).unwrap_or_default();
-                        return failed(false, &self.run_locked(database, &directory));
+                        return failed(false, &render(&self.run_locked(database, &directory)));
                     }
                     Err(error) => error,
                 }
             }
-            (_, found) => return failed(false, &found.err().unwrap_or_default()),
+            (_, found) => return failed(false, &found.err().as_ref().map(render).unwrap_or_default()),
         };
         let (problem, code) = launch::failure(program, &error);
         failed(false, &problem);
@@ -91,7 +95,7 @@ impl Arguments {
     }
 
     /// Returns only with the reason why the lock cannot be asked for.
-    fn run_locked(&self, database: &str, libraries: &Path) -> String {
+    fn run_locked(&self, database: &str, libraries: &Path) -> anyhow::Error {
         let files = self.tls.files().map(|(certificate, key)| (certificate.into(), key.into()));
         let client = match ClusterArguments::new(self.servers.clone(), files, self.lock_timeout).client() {
             Ok(client) => client,
@@ -107,6 +111,6 @@ impl Arguments {
         inherited::remove_variable("DQLITE_LOCK");
         let wanted = Wanted { client, database, timeout: self.lock_timeout };
         let Err(error) = supervisor::run(&wanted, libraries, &self.command);
-        format!("cannot supervise the program: {error}")
+        anyhow!(error).context("cannot supervise the program")
     }
 }

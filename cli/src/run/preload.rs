@@ -5,21 +5,23 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf, absolute};
 
+use anyhow::{Context, Result, bail};
+
 use crate::output::printable;
 
 const PRELOADED: &str = "preload.so";
 const EXTENSION: &str = "vfs.so";
 
 /// Returns the directory with both libraries: the given one, or that of this installation.
-pub fn libraries(given: Option<&Path>) -> Result<PathBuf, String> {
+pub fn libraries(given: Option<&Path>) -> Result<PathBuf> {
     let candidates = match given {
         Some(directory) => absolute(directory).map(|directory| vec![directory]),
         None => env::current_exe().map(|program| installed_beside(&program)),
     };
-    let candidates = candidates.map_err(|error| format!("cannot find the libraries: {error}"))?;
+    let candidates = candidates.context("cannot find the libraries")?;
     let is_complete =
         |directory: &&PathBuf| [PRELOADED, EXTENSION].iter().all(|name| directory.join(name).is_file());
-    candidates.iter().find(is_complete).cloned().ok_or_else(|| {
+    candidates.iter().find(is_complete).cloned().with_context(|| {
         format!(
             "{} lacks {PRELOADED} or {EXTENSION}. `make install` and the package dqlite-vfs install \
              them; --libraries names another directory",
@@ -43,11 +45,11 @@ fn installed_beside(program: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns the variables that add the library to those that the environment preloads already.
-pub fn preloading(directory: &Path) -> Result<Vec<(&'static str, OsString)>, String> {
+pub fn preloading(directory: &Path) -> Result<Vec<(&'static str, OsString)>> {
     let has =
         |characters: &[u8]| directory.as_os_str().as_bytes().iter().any(|byte| characters.contains(byte));
     if has(b":;") {
-        return Err(format!("the dynamic linker takes no path with : or ; such as {}", directory.display()));
+        bail!("the dynamic linker takes no path with : or ; such as {}", directory.display());
     }
     // LD_PRELOAD cannot have a path with a space, but the search path can.
     Ok(if has(b" ") {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::{Context, Result};
 use dqlite::tooling::node_settings::{
     CLIENT_THREADS_MAX, NETWORK_LATENCY_MAX_MS, SNAPSHOT_THRESHOLD, SNAPSHOT_TRAILING,
 };
@@ -144,19 +145,17 @@ fn number(count: u64) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-fn milliseconds(text: &str) -> Result<Duration, String> {
-    duration_in(text, Duration::from_millis(1))
+fn milliseconds(text: &str) -> Result<Duration> {
+    duration_in(text, Duration::from_millis(1)).map_err(anyhow::Error::msg)
 }
 
-fn latency(text: &str) -> Result<Duration, String> {
+fn latency(text: &str) -> Result<Duration> {
     let range = Duration::from_millis(1)..=Duration::from_millis(NETWORK_LATENCY_MAX_MS);
-    Some(milliseconds(text)?)
-        .filter(|latency| range.contains(latency))
-        .ok_or("it must be from 1ms to 1h".into())
+    Some(milliseconds(text)?).filter(|latency| range.contains(latency)).context("it must be from 1ms to 1h")
 }
 
-fn mebibytes(text: &str) -> Result<u64, String> {
-    size_in(text, 1 << 20)
+fn mebibytes(text: &str) -> Result<u64> {
+    size_in(text, 1 << 20).map_err(anyhow::Error::msg)
 }
 
 /// Names and their rights, from one `--allow`.
@@ -164,9 +163,10 @@ type Allowed = Vec<(String, Rights)>;
 
 /// Parses names and their rights, as in `shop=read-write:shop,blog,reports=read-only`. A comma begins the
 /// next name if `=` follows that, which no name of a database has.
-fn rights(argument: &str) -> Result<Allowed, String> {
+fn rights(argument: &str) -> Result<Allowed> {
     let pieces: Vec<&str> = argument.split(',').collect();
-    pieces.chunk_by(|_, next| !next.contains('=')).map(|pieces| parse_named(&pieces.join(","))).collect()
+    let named = pieces.chunk_by(|_, next| !next.contains('='));
+    named.map(|pieces| parse_named(&pieces.join(",")).map_err(anyhow::Error::msg)).collect()
 }
 
 /// Returns the rights of each name. Those of several options add up, except that `none` replaces what came
@@ -198,7 +198,7 @@ impl IfGiven for NodeBuilder {}
 
 impl Arguments {
     /// Returns the address of this node.
-    pub(super) fn own_address(&self) -> Result<String, String> {
+    pub(super) fn own_address(&self) -> Result<String> {
         self.address.clone().map_or_else(|| own_address::find(&self.cluster), Ok)
     }
 

@@ -10,6 +10,7 @@ use std::io::ErrorKind;
 use std::process::exit;
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow};
 use dqlite::tooling::starting::{self, Obstacle};
 use dqlite::{Event, Node, NodeError, Role, Server};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -21,6 +22,8 @@ use tokio::time::sleep;
 
 use crate::cluster::arguments::{role_name, runtime};
 use crate::cluster::status::REMOVED;
+use crate::error::render;
+use crate::foreign_messages;
 use crate::output::{Outcome, announce, failed};
 use crate::serve::notify::notify;
 
@@ -79,10 +82,7 @@ impl Arguments {
                 crate::output::program_name(),
                 self.join.join(",")
             ),
-            _ => text
-                .replace("`join`", "--join")
-                .replace("`cluster`", "--cluster")
-                .replace("`listen_on`", "--listen"),
+            _ => foreign_messages::with_option_names(&text),
         }
     }
 }
@@ -94,11 +94,12 @@ pub fn run(arguments: &Arguments) -> Outcome {
     let prepared = stop_signals().and_then(|stops| Ok((stops, runtime()?)));
     let (mut stops, runtime) = match prepared {
         Ok(prepared) => prepared,
-        Err(problem) => return failed(arguments.json, &problem),
+        Err(problem) => return failed(arguments.json, &render(&problem)),
     };
     match runtime.block_on(serve(arguments, &mut stops)) {
         Ok(()) => Outcome::Good,
-        Err(problem) => {
+        Err(error) => {
+            let problem = render(&error);
             notify(&format!("STATUS=Failed: {}", problem.replace('\n', " ")));
             failed(arguments.json, &problem)
         }
@@ -117,9 +118,9 @@ pub fn raise_descriptor_limit() {
 /// Returns a channel that changes at the first signal to stop. At the second one the process ends.
 ///
 /// SIGHUP does nothing. A node outlives its terminal, and reads changed certificates and rights by itself.
-fn stop_signals() -> Result<watch::Receiver<()>, String> {
+fn stop_signals() -> Result<watch::Receiver<()>> {
     let signals = Signals::new([SIGTERM, SIGINT, SIGHUP]);
-    let mut signals = signals.map_err(|error| format!("cannot wait for signals: {error}"))?;
+    let mut signals = signals.context("cannot wait for signals")?;
     let (sender, receiver) = watch::channel(());
     std::thread::spawn(move || {
         for (number, _) in signals.forever().filter(|signal| *signal != SIGHUP).enumerate() {
@@ -133,7 +134,7 @@ fn stop_signals() -> Result<watch::Receiver<()>, String> {
     Ok(receiver)
 }
 
-async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result<(), String> {
+async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result<()> {
     arguments.extensions.load()?;
     let address = arguments.own_address()?;
     if !arguments.join.is_empty() {
@@ -144,7 +145,7 @@ async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result
     }
     let node = tokio::select! {
         started = starting::start(arguments.node(&address)) => {
-            started.map_err(|(error, obstacle)| arguments.explain(&address, &error, obstacle))?
+            started.map_err(|(error, obstacle)| anyhow!(arguments.explain(&address, &error, obstacle)))?
         }
         _ = stops.changed() => {
             arguments.tell("stopped", "Stopped before the node was ready.");
@@ -159,11 +160,11 @@ async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result
     };
     notify("STOPPING=1\nSTATUS=Handing leadership and vote over");
     arguments.tell("stopping", "Stopping: leadership and vote go to another server, if there is one.");
-    let stopped = node.stop().await.map_err(|error| error.to_string());
+    let stopped = node.stop().await.map_err(anyhow::Error::from);
     match fault {
         // This text has its remedy.
-        Some(fault) if arguments.dir.join(starting::CLAIM_MARK).exists() => Err(fault),
-        Some(fault) => Err(format!("{fault}. Start the node again when this is mended")),
+        Some(fault) if arguments.dir.join(starting::CLAIM_MARK).exists() => Err(anyhow!(fault)),
+        Some(fault) => Err(anyhow!("{fault}. Start the node again when this is mended")),
         None => stopped,
     }
 }

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 
+use anyhow::anyhow;
 use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::{Error, params};
 
@@ -48,7 +49,7 @@ impl Shell {
         );
         let statements = self.texts(&sql, &params![table]).await?;
         if let (Some(table), true) = (table, statements.is_empty()) {
-            return Err(format!("there is no table {table}. Enter .tables for the list").into());
+            return Err(anyhow!("there is no table {table}. Enter .tables for the list").into());
         }
         Ok(statements.iter().try_for_each(|statement| writeln!(self.out, "{}", terminated(statement)))?)
     }

@@ -4,6 +4,8 @@
 use std::io::Write;
 use std::path::PathBuf;
 
+use anyhow::{Context, anyhow};
+
 use super::output::{MODES, Mode};
 use super::screen::Destination;
 use super::statements::Shell;
@@ -109,8 +111,8 @@ impl Shell {
             [".dump", ..] => self.dump(&arguments).await?,
             _ if self.set(&words)? || self.server_command(&words).await? => {}
             _ => {
-                let text = format!("no such command, or wrong arguments: {line}. Enter .help for the list");
-                return Err(text.into());
+                let error = anyhow!("no such command, or wrong arguments: {line}. Enter .help for the list");
+                return Err(error.into());
             }
         }
         Ok(Next::Continue)
@@ -122,7 +124,7 @@ impl Shell {
             [".mode"] => writeln!(self.out, "{MODES}")?,
             [".mode", name] | [".mode", name @ "insert", _] => {
                 let mode = Mode::parse(name, words.get(2).copied());
-                self.format.mode = mode.ok_or_else(|| format!("there is no mode {name}: use {MODES}"))?;
+                self.format.mode = mode.with_context(|| format!("there is no mode {name}: use {MODES}"))?;
                 self.format.separator = None;
                 self.format.row_separator = None;
             }
@@ -136,10 +138,10 @@ impl Shell {
             [".timer", setting] => self.shows_time = on_or_off(setting)?,
             [".print", ref text @ ..] => writeln!(self.out, "{}", unescaped(&text.join(" ")))?,
             [".bail", setting] if on_or_off(setting)? => {}
-            [".bail", _] => return Err(Failure::Text("a script always stops at its first error".into())),
+            [".bail", _] => return Err(Failure::Other(anyhow!("a script always stops at its first error"))),
             [".output"] | [".output", "stdout"] => self.out = Destination::stdout(),
             [".output" | ".once", path] if path.starts_with('|') => {
-                return Err(Failure::Text("the shell starts no programs: pipe its own output".into()));
+                return Err(Failure::Other(anyhow!("the shell starts no programs: pipe its own output")));
             }
             [name @ (".output" | ".once"), path] if !path.starts_with('-') => {
                 self.out = Destination::file(path)?;
@@ -155,7 +157,7 @@ fn on_or_off(setting: &str) -> Result<bool, Failure> {
     match &*setting.to_ascii_lowercase() {
         "on" | "yes" | "true" | "1" => Ok(true),
         "off" | "no" | "false" | "0" => Ok(false),
-        _ => Err(Failure::Text(format!("{setting} is neither on nor off"))),
+        _ => Err(Failure::Other(anyhow!("{setting} is neither on nor off"))),
     }
 }
 

@@ -7,6 +7,8 @@ use std::fs;
 use std::io::Read;
 use std::path::Path;
 
+use anyhow::{Context, Result, anyhow};
+
 use super::statements::Shell;
 use crate::backup::partial::Partial;
 use crate::failure::Failure;
@@ -18,21 +20,21 @@ impl Shell {
     /// complete.
     pub async fn copy(&mut self, database: String) -> Result<(), Failure> {
         if database.contains('/') {
-            return Err(format!("{database} is no name of a file: use the command backup").into());
+            return Err(anyhow!("{database} is no name of a file: use the command backup").into());
         }
         self.check_replacement(&database)?;
         let mut dump = self.client.database(&database).with_read_mode(self.read_mode).dump().await?;
         let mut partial = Partial::beside(Path::new(&database))?;
         remove_at_the_end(partial.path.clone())?;
         while let Some(piece) = dump.next().await? {
-            partial.append(&piece).map_err(|error| format!("{}: {error}", partial.path.display()))?;
+            partial.append(&piece).with_context(|| partial.path.display().to_string())?;
         }
-        partial.rename_with_wal().map_err(|error| format!("{database}: {error}").into())
+        Ok(partial.rename_with_wal().context(database)?)
     }
 
     /// Checks that the copy may take the place of a file. Scripts for go-dqlite rely on replacing their older
     /// copy, so that is all that a script may replace. A user in a terminal is asked.
-    fn check_replacement(&self, name: &str) -> Result<(), String> {
+    fn check_replacement(&self, name: &str) -> Result<()> {
         if fs::symlink_metadata(name).is_err() {
             return Ok(());
         }
@@ -44,7 +46,7 @@ impl Shell {
         if is_allowed {
             Ok(())
         } else {
-            Err(format!("the file {name} exists, and was not replaced. {remedy}"))
+            Err(anyhow!("the file {name} exists, and was not replaced. {remedy}"))
         }
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 use std::io::Write;
 
+use anyhow::anyhow;
 use dqlite::{Connection, Error, RowStream, Value, params};
 use rusqlite::types::ValueRef;
 
@@ -75,11 +76,11 @@ async fn choose(
         if names.iter().any(|name| key(name) == key(word)) {
             names = vec![word.clone()];
         } else if names.is_empty() {
-            return Err(format!("there is no table {word}. Enter .tables for the list").into());
+            return Err(anyhow!("there is no table {word}. Enter .tables for the list").into());
         }
         chosen.extend(names.iter().map(|name| key(name)));
     }
-    for (name, table) in schema::virtual_tables(all).map_err(|error| error.to_string())? {
+    for (name, table) in schema::virtual_tables(all).map_err(anyhow::Error::from)? {
         if chosen.contains(&name) {
             chosen.extend(table.storage);
         }

@@ -25,13 +25,16 @@ use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::sql_text::outline;
 use dqlite::{ReadMode, params};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use crate::cluster::arguments::{AgeArgument, ClusterArguments, explain_read, runtime};
+use crate::cluster::arguments::{AgeArgument, ClusterArguments, explained_read, runtime};
+use crate::error::render;
 use crate::failure::Failure;
+use crate::foreign_messages;
 use crate::halfway::Leftover;
 use crate::output::Outcome;
 use crate::output::progress::Progress;
@@ -85,7 +88,7 @@ pub fn run(arguments: Arguments, takes_servers: fn(&str) -> Option<bool>) -> Out
     let mut session = match start(&arguments, is_terminal) {
         Ok(session) => session,
         Err(problem) => {
-            eprintln!("Error: {problem}");
+            eprintln!("Error: {}", render(&problem));
             return Outcome::Unusable;
         }
     };
@@ -123,15 +126,15 @@ fn tell_command(arguments: &Arguments, takes_servers: fn(&str) -> Option<bool>) 
     eprintln!("This opens the database {name}. The command with this name {advice}");
 }
 
-fn start(arguments: &Arguments, is_terminal: bool) -> Result<Session<'_>, String> {
+fn start(arguments: &Arguments, is_terminal: bool) -> Result<Session<'_>> {
     if arguments.sql.is_none() && is_statement(&arguments.database) {
         let text = "the name of the database is missing. It stands before the statement";
-        return Err(format!("{text}: {} -s ADDRESS DATABASE SQL", crate::output::program_name()));
+        bail!("{text}: {} -s ADDRESS DATABASE SQL", crate::output::program_name());
     }
     let default = if is_terminal && io::stdout().is_terminal() { "table" } else { "tabular" };
     let format = arguments.format.as_deref().unwrap_or(default);
     let mode = Mode::parse(format, None);
-    let mode = mode.ok_or_else(|| format!("there is no format {format}: use {MODES}"))?;
+    let mode = mode.with_context(|| format!("there is no format {format}: use {MODES}"))?;
     Ok(Session {
         cluster: &arguments.cluster,
         runtime: runtime()?,
@@ -166,14 +169,12 @@ impl Session<'_> {
         if self.shell.read_mode != ReadMode::Leader {
             let database = self.shell.connection.database().with_timeout(timeout);
             let _searching = Progress::new("looking for a node with a copy", true);
-            self.runtime
-                .block_on(database.query("SELECT 1", params![]))
-                .map_err(|error| explain_read(&error))?;
+            self.runtime.block_on(database.query("SELECT 1", params![])).map_err(explained_read)?;
             return Ok("copy".into());
         }
         let client = self.shell.client.with_timeout(timeout);
         let _searching = Progress::new("looking for the leader", true);
-        Ok(self.runtime.block_on(client.connect_ahead()).map_err(|error| explain_read(&error))?)
+        Ok(self.runtime.block_on(client.connect_ahead()).map_err(explained_read)?)
     }
 
     /// Says after a failure what the input has committed before it.
@@ -190,7 +191,7 @@ impl Session<'_> {
 
     fn read_standard_input(&mut self) -> Result<(), Failure> {
         let input = io::stdin().as_fd().try_clone_to_owned();
-        let input = input.map_err(|error| format!("cannot read the input: {error}"))?;
+        let input = input.context("cannot read the input")?;
         self.read(&File::from(input), self.shell.encoding, "line ")
     }
 
@@ -204,7 +205,7 @@ impl Session<'_> {
     fn with_advice(&self, failure: Failure) -> Failure {
         let connection = &self.shell.connection;
         let is_missing = matches!(&failure, Failure::Client(dqlite::Error::Sql(refusal))
-            if refusal.message.starts_with("no such table"));
+            if foreign_messages::is_missing_table(&refusal.message));
         if !is_missing || connection.is_in_transaction() {
             return failure;
         }
@@ -214,7 +215,7 @@ impl Session<'_> {
             Ok([0]) => {
                 let name = database.name();
                 let command = self.cluster.command("status", "--table databases");
-                Failure::Text(format!(
+                Failure::Other(anyhow!(
                     "{failure}. The database {name} is empty. To list all databases: {command}"
                 ))
             }

@@ -6,6 +6,8 @@ use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write, stderr, stdout};
 
+use anyhow::{Context, Result};
+
 /// Standard output or a file.
 pub struct Destination {
     out: BufWriter<Box<dyn Write>>,
@@ -18,8 +20,8 @@ impl Destination {
     }
 
     /// Creates or empties a file.
-    pub fn file(path: &str) -> Result<Destination, String> {
-        File::create(path).map(Destination::new).map_err(|error| format!("{path}: {error}"))
+    pub fn file(path: &str) -> Result<Destination> {
+        File::create(path).map(Destination::new).with_context(|| path.to_owned())
     }
 
     fn new(out: impl Write + IsTerminal + 'static) -> Destination {

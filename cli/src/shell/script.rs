@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::{Seek, SeekFrom};
 use std::path::Path;
 
+use anyhow::{Context, anyhow};
 use dqlite::tooling::sql_text::first_words;
 
 use super::Session;
@@ -57,7 +58,7 @@ impl Input {
     }
 
     fn refuse(&self, problem: Problem) -> Failure {
-        self.at(problem.line, problem.text.into())
+        self.at(problem.line, anyhow!(problem.text).into())
     }
 
     /// Counts a piece, and refuses what no script has.
@@ -96,7 +97,7 @@ impl Session<'_> {
     /// the error, after `place`.
     pub fn read(&mut self, file: &File, encoding: Encoding, place: &str) -> Result<(), Failure> {
         let refuse = |problem: Problem, state: &str| {
-            Failure::Text(format!("{}. {state}", problem.text)).at(place, problem.line)
+            Failure::Other(anyhow!("{}. {state}", problem.text)).at(place, problem.line)
         };
         let untouched = |problem| refuse(problem, "Nothing of this input was executed");
         if file.metadata().is_ok_and(|found| found.is_file()) {
@@ -147,8 +148,8 @@ impl Session<'_> {
                 Some(b'.') => {
                     let done = match str::from_utf8(line) {
                         Ok(line) if piece.ends_line => self.command(line),
-                        Ok(_) => Err(Failure::Text("the command is too long".into())),
-                        Err(_) => Err(Failure::Text("the command is not UTF-8".into())),
+                        Ok(_) => Err(Failure::Other(anyhow!("the command is too long"))),
+                        Err(_) => Err(Failure::Other(anyhow!("the command is not UTF-8"))),
                     };
                     let goes_on = done.map_err(|failure| input.at(piece.line, failure))?;
                     self.count(input, self.shell.may_commit);
@@ -204,11 +205,10 @@ impl Session<'_> {
     }
 
     fn read_file(&mut self, path: &Path, encoding: Encoding) -> Result<(), Failure> {
-        let wrong = |problem: &dyn std::fmt::Display| format!("{}: {problem}", path.display());
         if self.depth == READ_DEPTH_MAX {
-            return Err(wrong(&"too many files read one another").into());
+            return Err(anyhow!("{}: too many files read one another", path.display()).into());
         }
-        let file = File::open(path).map_err(|error| wrong(&error))?;
+        let file = File::open(path).with_context(|| path.display().to_string())?;
         self.depth += 1;
         let result = self.read(&file, encoding, &format!("{}:", path.display()));
         self.depth -= 1;

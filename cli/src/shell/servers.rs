@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
+use anyhow::{Context, anyhow};
 use dqlite::tooling::data_directory::is_wildcard;
 use dqlite::{Role, Server};
 
@@ -24,20 +25,20 @@ impl Shell {
             }
             [".describe", address] => self.describe(address).await?,
             [".weight", address, weight] => {
-                let weight = weight.parse().map_err(|_| format!("{weight} is not a positive number"))?;
+                let weight = weight.parse().map_err(|_| anyhow!("{weight} is not a positive number"))?;
                 self.client.set_weight(address, weight).await?;
             }
             [".add", id, address] => {
-                let id = id.parse().map_err(|_| format!("{id} is not the id of a server, a number"))?;
+                let id = id.parse().map_err(|_| anyhow!("{id} is not the id of a server, a number"))?;
                 if is_wildcard(address) {
                     let remedy = "give the address at which the other servers reach it";
-                    return Err(format!("{address} means all interfaces of a machine: {remedy}").into());
+                    return Err(anyhow!("{address} means all interfaces of a machine: {remedy}").into());
                 }
                 self.client.add(id, address).await?;
             }
             [".assign", server, role] => {
                 let wanted = Role::ALL.into_iter().find(|known| role_name(*known) == role);
-                let wanted = wanted.ok_or_else(|| format!("{role} is not voter, stand-by or spare"))?;
+                let wanted = wanted.with_context(|| format!("{role} is not voter, stand-by or spare"))?;
                 self.client.assign(self.id_of(server).await?, wanted).await?;
             }
             [".transfer"] => self.client.transfer(None).await?,

@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::time::Instant;
 
+use anyhow::anyhow;
 use dqlite::tooling::sql_text::{first_words, outline};
 use dqlite::{Client, Connection, Error, ReadMode, Value, params};
 
@@ -136,7 +137,7 @@ impl Shell {
                     _ => failure.to_string(),
                 };
                 let text = text.trim_end_matches('.');
-                return format!("{text}. Statements fail until ROLLBACK ends the lost transaction").into();
+                return anyhow!("{text}. Statements fail until ROLLBACK ends the lost transaction").into();
             }
             self.roll_back().await;
         }
@@ -146,7 +147,7 @@ impl Shell {
             _ => {
                 let text = failure.to_string();
                 let text = text.trim_end_matches('.');
-                format!("{text}. The transaction was rolled back: repeat it from BEGIN").into()
+                anyhow!("{text}. The transaction was rolled back: repeat it from BEGIN").into()
             }
         }
     }
@@ -154,10 +155,10 @@ impl Shell {
     /// Cleans up after work that Ctrl-C has ended. Returns what is known about it.
     pub async fn interrupted(&mut self, had_transaction: bool) -> Failure {
         self.roll_back().await;
-        Failure::Text(match &self.left {
-            Some(left) => left.after("interrupted"),
-            None if had_transaction => "interrupted. The transaction was rolled back".into(),
-            None => "interrupted".into(),
+        Failure::Other(match &self.left {
+            Some(left) => left.after(anyhow!("interrupted")),
+            None if had_transaction => anyhow!("interrupted. The transaction was rolled back"),
+            None => anyhow!("interrupted"),
         })
     }
 }

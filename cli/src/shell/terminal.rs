@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use rustyline::completion::Completer;
 use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
@@ -59,7 +60,7 @@ fn with_dot(input: &str) -> Option<&'static str> {
 
 /// Reads and executes until the end of the input.
 pub fn run(session: &mut Session, leader: String) -> Result<(), Failure> {
-    let mut signals = Signals::new([SIGINT]).map_err(|error| format!("cannot wait for Ctrl-C: {error}"))?;
+    let mut signals = Signals::new([SIGINT]).context("cannot wait for Ctrl-C")?;
     let (sender, receiver) = watch::channel(());
     std::thread::spawn(move || signals.forever().for_each(|_| sender.send_replace(())));
     session.interrupts = Some(receiver);
@@ -67,7 +68,7 @@ pub fn run(session: &mut Session, leader: String) -> Result<(), Failure> {
     session.shell.is_interactive = true;
     // Tab shows all words that fit, as in other shells.
     let config = Config::builder().completion_type(CompletionType::List).build();
-    let editor = Editor::with_config(config).map_err(|error| format!("cannot use the terminal: {error}"))?;
+    let editor = Editor::with_config(config).context("cannot use the terminal")?;
     println!("Enter .help for help.");
     converse(session, editor, leader)
 }
@@ -129,7 +130,7 @@ fn converse(
                 }
                 break;
             }
-            Err(error) => return Err(format!("cannot read from the terminal: {error}").into()),
+            Err(error) => return Err(anyhow!(error).context("cannot read from the terminal").into()),
         }
         if input.is_empty() {
             // The statements of the next entry are counted anew.

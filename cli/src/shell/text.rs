@@ -3,7 +3,10 @@
 
 use std::io::{self, ErrorKind, Read};
 
+use anyhow::{Result, anyhow, bail};
 use encoding_rs::{Decoder, DecoderResult, UTF_8};
+
+use crate::error::render;
 
 /// Number of bytes that are read at once. A longer line is returned in several pieces.
 const PIECE_SIZE: usize = 64 << 10;
@@ -38,11 +41,11 @@ pub enum Encoding {
 
 impl Encoding {
     /// Returns the encoding with this name.
-    pub fn parse(name: &str) -> Result<Encoding, String> {
+    pub fn parse(name: &str) -> Result<Encoding> {
         match encoding_rs::Encoding::for_label_no_replacement(name.as_bytes()) {
             Some(encoding) => Ok(Encoding::Named(encoding)),
             None if name == "bytes" => Ok(Encoding::Bytes),
-            None => Err(format!(
+            None => Err(anyhow!(
                 "there is no encoding {name}. Examples: utf-8, utf-16le, windows-1252, macintosh, shift_jis, \
                  and bytes, which converts nothing"
             )),
@@ -107,7 +110,7 @@ impl<'a> Text<'a> {
             Encoding::Named(encoding) => Some(encoding.new_decoder()),
         };
         if encoding == Encoding::Detected {
-            check_beginning(&head).map_err(|text| Problem { line: 1, text })?;
+            check_beginning(&head).map_err(|error| Problem { line: 1, text: render(&error) })?;
         }
         text.append(&head);
         while text.buffer.starts_with(BYTE_ORDER_MARK) {
@@ -198,16 +201,16 @@ impl<'a> Text<'a> {
 }
 
 /// Refuses a file whose first bytes show that it is neither UTF-8 nor UTF-16 with a byte order mark.
-fn check_beginning(head: &[u8]) -> Result<(), String> {
+fn check_beginning(head: &[u8]) -> Result<()> {
     if let Some((_, problem)) = OTHER_FILES.iter().find(|(sign, _)| head.starts_with(sign)) {
-        return Err((*problem).into());
+        bail!(*problem);
     }
     let name = match head {
         [1..=0xfd, 0, 1..=0xff, 0, ..] => "utf-16le",
         [0, 1..=0xff, 0, 1..=0xff, ..] => "utf-16be",
         _ => return Ok(()),
     };
-    Err(format!("the text looks like UTF-16 without a byte order mark. If it is, use --encoding {name}"))
+    Err(anyhow!("the text looks like UTF-16 without a byte order mark. If it is, use --encoding {name}"))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 
+use anyhow::anyhow;
 use dqlite::tooling::sql_text::outline;
 use dqlite::{Watch, params};
 
@@ -16,11 +17,11 @@ impl Shell {
         // A statement that writes would wake itself for ever.
         if outline.statements != 1 || !outline.only_reads {
             let text = ".watch needs one statement that only reads, as in: .watch SELECT count(*) FROM jobs";
-            return Err(Failure::Text(text.into()));
+            return Err(Failure::Other(anyhow!(text)));
         }
         if self.connection.is_in_transaction() {
             let text = "a transaction sees no later commits: end it with COMMIT or ROLLBACK before .watch";
-            return Err(Failure::Text(text.into()));
+            return Err(Failure::Other(anyhow!(text)));
         }
         let database = self.connection.database().clone();
         let mut watch = Watch::new();

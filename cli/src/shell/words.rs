@@ -1,7 +1,9 @@
 //! Words of the shell's commands.
 
+use anyhow::{Context, Result};
+
 /// Returns the words of a command. One in quotes can have spaces, and its own quote if that is doubled.
-pub fn words(line: &str) -> Result<Vec<String>, String> {
+pub fn words(line: &str) -> Result<Vec<String>> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
     while let Some(first) = rest.chars().next() {
@@ -9,7 +11,7 @@ pub fn words(line: &str) -> Result<Vec<String>, String> {
         if first == '"' || first == '\'' {
             while let Some(inside) = rest.strip_prefix(first) {
                 let (part, after) =
-                    inside.split_once(first).ok_or(format!("a quote is never closed: {line}"))?;
+                    inside.split_once(first).with_context(|| format!("a quote is never closed: {line}"))?;
                 word += part;
                 word.push(first);
                 rest = after;

@@ -6,6 +6,7 @@ use std::path::Path;
 use rusqlite::OpenFlags;
 
 use super::*;
+use crate::error::render;
 
 const PAGE_SIZE: usize = 4096;
 const CONTENT: &str = "CREATE TABLE t (a UNIQUE, b, c AS (abs(b)) NOT NULL); CREATE INDEX i ON t (abs(b));
@@ -37,7 +38,7 @@ fn edit(path: &Path, name: &str, old: &str, new: &str) {
     db.execute_batch("PRAGMA writable_schema = ON").unwrap();
     let sql = "UPDATE sqlite_master SET sql = replace(sql, ?2, ?3), \
                type = iif(?3 LIKE 'VIRTUAL%', 'table', type) WHERE name = ?1 AND instr(sql, ?2)";
-    assert_eq!(db.execute(sql, [name, old, new]), Ok(1));
+    assert_eq!(db.execute(sql, [name, old, new]).unwrap(), 1);
 }
 
 /// Returns the root pages of all b-trees.
@@ -54,7 +55,7 @@ fn create(path: &Path, settings: &str) -> Vec<usize> {
 }
 
 /// Checks a file as `backup` and as `restore` do. Neither may change it.
-fn verdicts(path: &Path) -> [Result<CheckedFile, String>; 2] {
+fn verdicts(path: &Path) -> [Result<CheckedFile>; 2] {
     let before = fs::read(path).unwrap();
     let verdicts = [OpenFlags::SQLITE_OPEN_READ_WRITE, OpenFlags::SQLITE_OPEN_READ_ONLY]
         .map(|flags| check(&Connection::open_with_flags(path, flags).unwrap(), false));
@@ -65,7 +66,7 @@ fn verdicts(path: &Path) -> [Result<CheckedFile, String>; 2] {
 #[track_caller]
 fn assert_damaged(path: &Path, what: &str) {
     for verdict in verdicts(path) {
-        assert!(verdict.as_ref().is_err_and(|problem| problem.starts_with("is damaged")), "{what}");
+        assert!(verdict.as_ref().is_err_and(|problem| render(problem).starts_with("is damaged")), "{what}");
     }
 }
 
@@ -79,7 +80,7 @@ fn what_sqlite_does_not_understand_is_named_and_hides_no_damage() {
         let roots = create(&path, settings);
         edit(&path, name, old, new);
         for verdict in verdicts(&path) {
-            let unchecked = verdict.unwrap_or_else(|problem| panic!("{new}: {problem}")).unchecked;
+            let unchecked = verdict.unwrap_or_else(|problem| panic!("{new}: {}", render(&problem))).unchecked;
             assert!(unchecked.as_ref().is_some_and(|text| text.starts_with(named)), "{new}: {unchecked:?}");
         }
         let sound = fs::read(&path).unwrap();
@@ -137,7 +138,7 @@ fn false_reports_about_a_table_without_rowid_are_dropped_and_hide_no_true_ones()
     let sql =
         "PRAGMA writable_schema = ON; UPDATE sqlite_master SET sql = replace(sql, '(x)', '(x NOT NULL)')";
     open().execute_batch(sql).unwrap();
-    let problems = check(&open(), false).err().unwrap();
+    let problems = render(&check(&open(), false).err().unwrap());
     let mut problems: Vec<_> = problems.strip_prefix("is damaged: ").unwrap().split("; ").collect();
     problems.sort();
     assert_eq!(problems, ["NULL value in a.x", "NULL value in z.x"]);

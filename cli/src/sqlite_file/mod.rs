@@ -9,8 +9,10 @@ mod reports;
 mod stack;
 mod structure;
 
+use anyhow::Result;
 use rusqlite::{Connection, ErrorCode};
 
+use crate::foreign_messages;
 use crate::output::printable;
 use crate::quoting::{identifier, text};
 use definitions::Definition;
@@ -30,10 +32,12 @@ pub struct CheckedFile {
 }
 
 /// Reason why a file does not pass the check.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 enum Fault {
+    #[error("is damaged: {0}")]
     Damaged(String),
     /// The check itself has failed, for instance for lack of space.
+    #[error("cannot be checked: {0}")]
     Failed(String),
 }
 
@@ -62,11 +66,8 @@ pub fn unchecked_note(subject: &str, unchecked: &str) -> String {
 /// damage: SQLite stores it on request.
 ///
 /// An error continues a sentence about the file: "is damaged: ..." or "cannot be checked: ...".
-pub fn check(db: &Connection, is_quick: bool) -> Result<CheckedFile, String> {
-    examine(db, if is_quick { "quick_check" } else { "integrity_check" }).map_err(|fault| match fault {
-        Fault::Damaged(problem) => format!("is damaged: {problem}"),
-        Fault::Failed(problem) => format!("cannot be checked: {problem}"),
-    })
+pub fn check(db: &Connection, is_quick: bool) -> Result<CheckedFile> {
+    Ok(examine(db, if is_quick { "quick_check" } else { "integrity_check" })?)
 }
 
 fn examine(db: &Connection, pragma: &str) -> Result<CheckedFile, Fault> {
@@ -96,7 +97,7 @@ fn examine(db: &Connection, pragma: &str) -> Result<CheckedFile, Fault> {
                 unchecked.push(missing.clone());
             }
             // Rows can be read without their collations.
-            if !missing.contains("no such collation sequence") {
+            if !foreign_messages::is_missing_collation(&missing) {
                 unreadable.get_or_insert(missing);
             }
         }

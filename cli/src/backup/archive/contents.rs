@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::fmt;
 
+use anyhow::{Result, anyhow, bail};
 use dqlite::Position;
 
 use crate::backup::storage::Entry;
@@ -373,14 +374,14 @@ impl Contents {
     /// Returns the files that lead to a state, beginning with the newest copy before it. A time after the
     /// end of the backup gets the newest state. A state in a gap is an error, and so is a time in a span
     /// without known times.
-    pub fn plan(&self, target: Target) -> Result<Plan, String> {
+    pub fn plan(&self, target: Target) -> Result<Plan> {
         let is_early = |copy: &&Point| target.includes(copy.index(), copy.time_ms);
         let Some(copy) = self.copies.iter().rev().find(is_early) else {
             return Err(match (self.copies.first(), self.pieces.is_empty()) {
-                (Some(oldest), _) => format!("the backup begins later, with {oldest}"),
-                (None, true) => "the backup has no complete copy yet".into(),
+                (Some(oldest), _) => anyhow!("the backup begins later, with {oldest}"),
+                (None, true) => anyhow!("the backup has no complete copy yet"),
                 (None, false) => {
-                    "the backup has changes, but their copy is missing or not complete yet".into()
+                    anyhow!("the backup has changes, but their copy is missing or not complete yet")
                 }
             });
         };
@@ -388,7 +389,7 @@ impl Contents {
             && let Some(span) =
                 self.untimed().iter().find(|span| span.after.time_ms < time_ms && time_ms < span.last.time_ms)
         {
-            return Err(format!("the backup has {span}"));
+            bail!("the backup has {span}");
         }
         let plan = self.follow(*copy, target);
         let end = plan.end;
@@ -396,16 +397,17 @@ impl Contents {
             return Ok(plan);
         }
         match (self.interruptions().into_iter().find(|gap| gap.after.index() == end.index()), target) {
-            (Some(gap), _) if self.follows_deletion(gap) => Err(format!(
+            (Some(gap), _) if self.follows_deletion(gap) => Err(anyhow!(
                 "the database was deleted by {}, and its backup begins again with {}",
-                gap.after, gap.before
+                gap.after,
+                gap.before
             )),
-            (Some(gap), _) => Err(format!(
+            (Some(gap), _) => Err(anyhow!(
                 "the backup has {gap}. For the last state before the gap, use --index {}",
                 end.index()
             )),
             (None, Target::Index(index)) => {
-                Err(format!("the backup does not know index {index}: it ends with {end}"))
+                Err(anyhow!("the backup does not know index {index}: it ends with {end}"))
             }
             (None, Target::Time(_)) => Ok(plan),
         }

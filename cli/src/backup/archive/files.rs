@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, Write};
 use std::path::PathBuf;
 
+use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::census::ClusterId;
 use lz4_flex::frame::BlockMode;
 
@@ -39,15 +40,15 @@ pub struct Archive {
 impl Archive {
     /// Reads the small files of an open place. `set` has the progress of a set around it, if that is read.
     /// If the file with the name of the database is lost, the place must know that name.
-    pub(super) fn read(mut place: Place, set: Option<&SetProgress>) -> Result<Archive, String> {
+    pub(super) fn read(mut place: Place, set: Option<&SetProgress>) -> Result<Archive> {
         let location = &place.location;
         match place.text(DATABASE)? {
             Some(database) => place.database = database,
             None if place.is_empty() => {
-                return Err(format!("{location} is no continuous backup: nothing is there. Check the name"));
+                bail!("{location} is no continuous backup: nothing is there. Check the name");
             }
             None if !place.has_states => {
-                return Err(format!("{location} is no continuous backup: nothing of one is there"));
+                bail!("{location} is no continuous backup: nothing of one is there");
             }
             None if place.is_in_set => {}
             None => print_warning(&format!(
@@ -67,26 +68,22 @@ impl Archive {
     }
 
     /// Opens the backup of this database to continue it, or begins a new one.
-    pub fn write(location: &str, database: &str, access: Access) -> Result<Archive, String> {
+    pub fn write(location: &str, database: &str, access: Access) -> Result<Archive> {
         Archive::write_to(Place::at(location, access.part_size, access.key)?, database, access.waiting)
     }
 
-    pub(super) fn write_to(
-        mut place: Place,
-        database: &str,
-        waiting: &dyn Fn(&str),
-    ) -> Result<Archive, String> {
+    pub(super) fn write_to(mut place: Place, database: &str, waiting: &dyn Fn(&str)) -> Result<Archive> {
         place.database = database.into();
         let place = place.write(DATABASE, waiting, |place| {
             let location = &place.location;
             let found = place.text(DATABASE)?;
             if let Some(reason) = place.text(CLOSED)?.filter(|reason| reason != IN_SET) {
-                return Err(reason);
+                bail!(reason);
             }
             match found.filter(|found| found != database) {
                 // A mistyped name leaves a place without data, which may get another name.
                 Some(found) if !Contents::of(place.list()?).files.is_empty() => {
-                    Err(format!("{location} has a backup of {found:?}: use another place"))
+                    Err(anyhow!("{location} has a backup of {found:?}: use another place"))
                 }
                 _ => Ok(()),
             }
@@ -104,7 +101,7 @@ impl Archive {
     }
 
     /// Turns the note of the last writer into a file, and says in [`CLOSED`] whether this one is in a set.
-    fn take_over(&mut self) -> Result<(), String> {
+    fn take_over(&mut self) -> Result<()> {
         let is_in_set = self.place.is_in_set;
         let Some(notes) = self.place.notes() else {
             // A directory may be full, so the note only tells where to continue.
@@ -138,22 +135,22 @@ impl Archive {
     }
 
     /// Records the version that this program writes, which must precede the first copy or piece.
-    pub fn upgrade(&self) -> Result<(), String> {
+    pub fn upgrade(&self) -> Result<()> {
         self.place.upgrade()
     }
 
     /// Writes the small files again that outlast the states, so that none is older than the newest copy.
-    pub fn renew(&self) -> Result<(), String> {
+    pub fn renew(&self) -> Result<()> {
         self.place.renew(true)
     }
 
     /// Fails if another writer has taken over. Costs no request while all is well.
-    pub fn check_writer(&self) -> Result<(), String> {
+    pub fn check_writer(&self) -> Result<()> {
         self.place.check_writer()
     }
 
     /// Removes the folder of a backup without states, and so ends the writing.
-    pub fn remove_place(&self) -> Result<(), String> {
+    pub fn remove_place(&self) -> Result<()> {
         self.remove_incomplete();
         let is_own =
             |name: &str| [CLOSED, DIVERGED, CLUSTER, CREATED].contains(&name) || name.starts_with("deleted-");
@@ -194,7 +191,7 @@ impl Archive {
     }
 
     /// Prepares a folder of a set for writing again.
-    pub fn resume(&self) -> Result<(), String> {
+    pub fn resume(&self) -> Result<()> {
         self.place.resume()
     }
 
@@ -229,7 +226,7 @@ impl Archive {
     }
 
     /// Notes for later writers that the cluster has another history, or with `None` that it has this one.
-    pub fn set_diverged(&self, reason: Option<&str>) -> Result<(), String> {
+    pub fn set_diverged(&self, reason: Option<&str>) -> Result<()> {
         match reason {
             Some(reason) => self.place.add_text(DIVERGED, reason),
             None => self.place.remove(DIVERGED),
@@ -237,14 +234,14 @@ impl Archive {
     }
 
     /// Returns the id of the cluster, if the backup has recorded one.
-    pub fn cluster(&self) -> Result<Option<ClusterId>, String> {
+    pub fn cluster(&self) -> Result<Option<ClusterId>> {
         let cluster = self.place.text(CLUSTER)?.map(|text| text.trim().parse()).transpose();
         let file = self.place.shown(CLUSTER);
-        cluster.map_err(|_| format!("{file} is damaged: remove it, and the next backup writes it again"))
+        cluster.map_err(|_| anyhow!("{file} is damaged: remove it, and the next backup writes it again"))
     }
 
     /// Records the id of the cluster.
-    pub fn set_cluster(&self, cluster: ClusterId) -> Result<(), String> {
+    pub fn set_cluster(&self, cluster: ClusterId) -> Result<()> {
         self.place.add_text(CLUSTER, &format!("{cluster}\n"))
     }
 
@@ -259,7 +256,7 @@ impl Archive {
     }
 
     /// Creates the plain file in which a copy is received and checked.
-    pub fn begin_copy(&self) -> Result<Partial, String> {
+    pub fn begin_copy(&self) -> Result<Partial> {
         let private = self.place.private_directory();
         private.iter().try_for_each(|path| temporary::create_private(path)).map_err(at(self.location()))?;
         let partial = Partial::create(&private.unwrap_or_else(|| self.path("")).join("copy.db"))?;
@@ -267,7 +264,7 @@ impl Archive {
     }
 
     /// Lists the copies and pieces.
-    pub fn contents(&self) -> Result<Contents, String> {
+    pub fn contents(&self) -> Result<Contents> {
         let mut contents = Contents::of(self.place.list()?);
         let progress = self.note.filter(|note| note.extends(&contents));
         contents.progress = progress;
@@ -275,7 +272,7 @@ impl Archive {
     }
 
     /// Compresses a complete SQLite file, and adds it as a copy. Returns its digest.
-    pub fn add_copy(&self, from: &File, point: Point) -> Result<Digest, String> {
+    pub fn add_copy(&self, from: &File, point: Point) -> Result<Digest> {
         self.add_copy_by("copy.partial", point, |to| self.compress(from, to, point))
     }
 
@@ -285,7 +282,7 @@ impl Archive {
         name: &str,
         point: Point,
         write: impl FnOnce(&File) -> io::Result<()>,
-    ) -> Result<Digest, String> {
+    ) -> Result<Digest> {
         let partial = self.path(name);
         remove(&partial);
         let read_back = |file| {
@@ -303,13 +300,13 @@ impl Archive {
     }
 
     /// Begins a piece after this index.
-    pub fn begin_piece(&self, after: u64) -> Result<PieceWriter, String> {
+    pub fn begin_piece(&self, after: u64) -> Result<PieceWriter> {
         let path = self.path("changes.partial");
         PieceWriter::create(path.clone(), after, self.place.key).map_err(at(path.display()))
     }
 
     /// Stores a piece that has everything up to this point. `digest` is that of the database there.
-    pub fn add_piece(&self, mut writer: PieceWriter, end: Point, digest: u64) -> Result<Piece, String> {
+    pub fn add_piece(&self, mut writer: PieceWriter, end: Point, digest: u64) -> Result<Piece> {
         let piece = writer.until(end);
         let name = &piece.name();
         writer
@@ -331,13 +328,13 @@ impl Archive {
     }
 
     /// Records that the database had no tables up to this point.
-    pub fn add_creation(&self, point: Point) -> Result<(), String> {
+    pub fn add_creation(&self, point: Point) -> Result<()> {
         self.place.add_text(CREATED, &format!("{}\n", point.in_name()))
     }
 
     /// Returns the reason if the database is known to have no state at the target. That its backup begins
     /// later is no such reason: older states may be pruned, or were never stored.
-    pub fn absence(&self, contents: &Contents, target: Target) -> Result<Option<String>, String> {
+    pub fn absence(&self, contents: &Contents, target: Target) -> Result<Option<String>> {
         if let Some(deletion) = contents.deletion_before(target) {
             self.place.check_texts()?;
             return Ok(Some(format!("it was deleted by {deletion}")));
@@ -350,17 +347,17 @@ impl Archive {
     }
 
     /// Records that the database was deleted by this point.
-    pub fn add_deletion(&self, point: Point) -> Result<(), String> {
+    pub fn add_deletion(&self, point: Point) -> Result<()> {
         self.place.add_text(&point.deletion_name(), "The database was deleted\n")
     }
 
     /// Records a span without known times. Must be called before its transactions are stored.
-    pub fn add_untimed(&self, span: Untimed) -> Result<(), String> {
+    pub fn add_untimed(&self, span: Untimed) -> Result<()> {
         self.place.add_text(&span.name(), &format!("The backup has {span}\n"))
     }
 
     /// Removes a piece that another one covers.
-    pub fn remove_piece(&self, piece: Piece) -> Result<(), String> {
+    pub fn remove_piece(&self, piece: Piece) -> Result<()> {
         self.place.remove(&piece.name())
     }
 

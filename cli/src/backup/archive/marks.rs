@@ -6,6 +6,8 @@
 
 use std::io;
 
+use anyhow::Result;
+
 use super::contents::Contents;
 use super::naming::{DATABASE, DATABASES};
 use super::place::Place;
@@ -44,8 +46,8 @@ impl Place {
         &self,
         kind: &str,
         text: &str,
-        find: impl FnOnce() -> Result<Option<Mark>, String>,
-    ) -> Result<(), String> {
+        find: impl FnOnce() -> Result<Option<Mark>>,
+    ) -> Result<()> {
         let former = self.mark();
         if self.lacks_mark() {
             let mark = match self.mark_of_set().filter(|_| kind == DATABASE) {
@@ -67,7 +69,7 @@ impl Place {
     }
 
     /// Returns the mark of a backup of one database: that of its name, or else of its newest copy.
-    pub(super) fn find_mark(&self) -> Result<Option<Mark>, String> {
+    pub(super) fn find_mark(&self) -> Result<Option<Mark>> {
         let Some(key) = self.key else { return Ok(None) };
         if self.text(DATABASE)?.is_some() {
             return Ok(self.mark());

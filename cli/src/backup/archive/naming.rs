@@ -45,14 +45,19 @@ pub fn label(database: &str, name: &str) -> String {
     if UNBOUND.contains(&name) { name.into() } else { format!("{database}/{name}") }
 }
 
-/// Gives the files of an encrypted backup their plain names. The error is the name of a plain file.
-pub fn decrypted(mut entries: Vec<Entry>) -> Result<Vec<Entry>, String> {
+/// Name of a file that is not encrypted, although it is in an encrypted backup.
+#[derive(Debug, PartialEq, thiserror::Error)]
+#[error("{0} is not encrypted")]
+pub struct PlainFile(pub String);
+
+/// Gives the files of an encrypted backup their plain names.
+pub fn decrypted(mut entries: Vec<Entry>) -> Result<Vec<Entry>, PlainFile> {
     let list = encrypted(DATABASES);
     let is_set = entries.iter().any(|entry| entry.name == list || entry.name == SET_NOTE_FILE);
     for Entry { name, .. } in &mut entries {
         match name.strip_suffix(AGE) {
             Some(plain) if is_secret(plain, is_set) => name.truncate(plain.len()),
-            None if is_secret(name, is_set) && name != SET_NOTE_FILE => return Err(name.clone()),
+            None if is_secret(name, is_set) && name != SET_NOTE_FILE => return Err(PlainFile(name.clone())),
             _ => {}
         }
     }

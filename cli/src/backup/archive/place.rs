@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow, bail};
 use parking_lot::Mutex;
 use rustix::fs::{Advice, FlockOperation, fadvise, flock};
 
@@ -67,8 +68,8 @@ struct Writer {
 }
 
 /// Returns a problem with the name of the file that has it.
-pub fn at(place: impl Display) -> impl Fn(io::Error) -> String {
-    move |error| format!("{place}: {error}")
+pub fn at(place: impl Display) -> impl Fn(io::Error) -> anyhow::Error {
+    move |error| anyhow!(error).context(place.to_string())
 }
 
 /// Whether a new place may have this file: file systems, tools for buckets and interrupted starts leave it.
@@ -81,7 +82,7 @@ fn is_harmless(name: &str) -> bool {
 
 impl Place {
     /// Returns a place that is not open yet.
-    pub fn at(location: &str, part_size: u64, key: Option<&'static Key>) -> Result<Place, String> {
+    pub fn at(location: &str, part_size: u64, key: Option<&'static Key>) -> Result<Place> {
         Ok(Place::in_storage(location.into(), storage::at(location, part_size).map_err(at(location))?, key))
     }
 
@@ -111,7 +112,7 @@ impl Place {
     }
 
     /// Opens the place to read it.
-    pub fn read(mut self) -> Result<Place, String> {
+    pub fn read(mut self) -> Result<Place> {
         self.look()?;
         Ok(self)
     }
@@ -122,8 +123,8 @@ impl Place {
         self,
         kind: &str,
         waiting: &dyn Fn(&str),
-        check: impl Fn(&Place) -> Result<(), String>,
-    ) -> Result<Place, String> {
+        check: impl Fn(&Place) -> Result<()>,
+    ) -> Result<Place> {
         let mut place = self;
         let location = &place.location.clone();
         let work = place.storage.work_directory().map_err(at(location))?;
@@ -165,12 +166,12 @@ impl Place {
     }
 
     /// Fails if an encrypted small file was changed.
-    pub fn check_texts(&self) -> Result<(), String> {
+    pub fn check_texts(&self) -> Result<()> {
         self.secret_texts().iter().try_for_each(|name| self.text(name).map(drop))
     }
 
     /// Writes the [`LASTING`] files again. Unless all are due, writes only those that a directory has lost.
-    pub fn renew(&self, is_due: bool) -> Result<(), String> {
+    pub fn renew(&self, is_due: bool) -> Result<()> {
         let is_lost = |name: &str| self.notes().is_none() && !self.path(&self.stored(name)).exists();
         let lasting = self.lasting.lock().clone();
         let mut wanted = lasting.iter().filter(|(name, _)| is_due || is_lost(name));
@@ -178,11 +179,11 @@ impl Place {
     }
 
     /// Locks a file or a directory until the result is dropped.
-    fn lock(&self, path: &Path) -> Result<File, String> {
+    fn lock(&self, path: &Path) -> Result<File> {
         // NFS locks a file only if it is open for writing.
         let file = File::options().read(true).write(path.is_file()).open(path).map_err(at(path.display()))?;
         let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
-        locked.map(|()| file).map_err(|_| format!("another backup is writing to {}", self.location))
+        locked.map(|()| file).map_err(|_| anyhow!("another backup is writing to {}", self.location))
     }
 
     /// Gives up the descriptor of a folder, and its directory in `TMPDIR`, until [`Place::resume`].
@@ -194,7 +195,7 @@ impl Place {
     }
 
     /// Prepares a folder for writing again.
-    pub fn resume(&self) -> Result<(), String> {
+    pub fn resume(&self) -> Result<()> {
         if self.notes().is_some() {
             self.storage.work_directory().map_err(at(&self.location))?;
         }
@@ -204,13 +205,13 @@ impl Place {
 
     /// Records the version that this program writes. An existing place is opened without that, so that it can
     /// be pruned on a full disk.
-    pub fn upgrade(&self) -> Result<(), String> {
+    pub fn upgrade(&self) -> Result<()> {
         let version = if self.key.is_some() { ENCRYPTED_VERSION } else { PLAIN_VERSION };
         if self.version == version { Ok(()) } else { self.add_text(FORMAT, &format!("{version}\n")) }
     }
 
     /// Reads the names and the version. Returns all files.
-    fn look(&mut self) -> Result<Vec<Entry>, String> {
+    fn look(&mut self) -> Result<Vec<Entry>> {
         let location = &self.location;
         let stored = match self.storage.list() {
             Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => {
@@ -223,7 +224,7 @@ impl Place {
             && let Some(text) = self.read_text(FORMAT)?
         {
             let version = text.trim().parse().ok().filter(|found| (1..=ENCRYPTED_VERSION).contains(found));
-            self.version = version.ok_or_else(|| {
+            self.version = version.with_context(|| {
                 let shown: String = text.trim().chars().take(40).collect();
                 format!(
                     "{location} has the format {shown:?}, and this program knows the versions 1 to \
@@ -238,13 +239,13 @@ impl Place {
             && (kinds.into_iter().any(has) || has_states("") && !seems_encrypted);
         let is_encrypted = self.version == ENCRYPTED_VERSION || !is_plain && seems_encrypted;
         if is_encrypted && self.key.is_none() {
-            return Err(format!("{location} is encrypted: name its key with --encryption-key"));
+            bail!("{location} is encrypted: name its key with --encryption-key");
         }
         if is_plain && self.key.is_some() {
-            return Err(format!(
+            bail!(
                 "{location} is not encrypted. Leave out --encryption-key or DQLITE_ENCRYPTION_KEY to use it \
                  as it is. An encrypted backup needs a new place"
-            ));
+            );
         }
         let entries = self.with_plain_names(stored)?;
         let names = entries.iter().map(|entry| &entry.name);
@@ -254,7 +255,7 @@ impl Place {
         Ok(entries)
     }
 
-    fn check_kind(&mut self, kind: &str) -> Result<(), String> {
+    fn check_kind(&mut self, kind: &str) -> Result<()> {
         let entries = self.look()?;
         let location = &self.location;
         let is_left = |name: &str| self.is_in_set && LASTING.contains(&name);
@@ -262,17 +263,17 @@ impl Place {
             _ if self.has(kind) => Ok(()),
             _ if self.has_states && kind == DATABASE => Ok(()),
             _ if self.has_states || self.has(DATABASE) => {
-                Err(format!("{location} has a backup of one database: use another place"))
+                Err(anyhow!("{location} has a backup of one database: use another place"))
             }
             _ if self.has(DATABASES) => {
-                Err(format!("{location} has a backup of all databases: continue it with --all"))
+                Err(anyhow!("{location} has a backup of all databases: continue it with --all"))
             }
             Some(_)
                 if kind == DATABASES && (self.has(SET_NOTE_FILE) || self.has(FORMAT) && self.has(LOCK)) =>
             {
                 Ok(())
             }
-            Some(other) => Err(format!("{location} has other files, such as {other:?}: use a new directory")),
+            Some(other) => Err(anyhow!("{location} has other files, such as {other:?}: use a new directory")),
             None => Ok(()),
         }
     }
@@ -288,12 +289,12 @@ impl Place {
     }
 
     /// Reads a small file, if the place has it.
-    pub fn text(&self, name: &str) -> Result<Option<String>, String> {
+    pub fn text(&self, name: &str) -> Result<Option<String>> {
         if self.has(name) { self.read_text(name) } else { Ok(None) }
     }
 
     /// Reads a small file, unless it was removed or archived.
-    fn read_text(&self, name: &str) -> Result<Option<String>, String> {
+    fn read_text(&self, name: &str) -> Result<Option<String>> {
         let text = match self.storage.open(&self.stored(name)) {
             Err(error) if [ErrorKind::NotFound, ARCHIVED].contains(&error.kind()) => return Ok(None),
             file => file.and_then(|file| self.decode(name, file.take(TEXT_SIZE_MAX))),
@@ -337,14 +338,15 @@ impl Place {
     }
 
     /// Lists all files, by the names that they have without encryption.
-    pub fn list(&self) -> Result<Vec<Entry>, String> {
+    pub fn list(&self) -> Result<Vec<Entry>> {
         self.with_plain_names(self.storage.list().map_err(at(&self.location))?)
     }
 
-    fn with_plain_names(&self, stored: Vec<Entry>) -> Result<Vec<Entry>, String> {
-        let refusal = |name: &str, kind| format!("{} is {kind} backup: move it elsewhere", self.below(name));
+    fn with_plain_names(&self, stored: Vec<Entry>) -> Result<Vec<Entry>> {
+        let refusal = |name: &str, kind| anyhow!("{} is {kind} backup: move it elsewhere", self.below(name));
         if self.key.is_some() {
-            return naming::decrypted(stored).map_err(|name| refusal(&name, "a plain file in an encrypted"));
+            return naming::decrypted(stored)
+                .map_err(|naming::PlainFile(name)| refusal(&name, "a plain file in an encrypted"));
         }
         match naming::stray(&stored) {
             Some(entry) => Err(refusal(&entry.name, "an encrypted file in a plain")),
@@ -385,7 +387,7 @@ impl Place {
     }
 
     /// Stores a small file, or replaces it.
-    pub fn add_text(&self, name: &str, text: &str) -> Result<(), String> {
+    pub fn add_text(&self, name: &str, text: &str) -> Result<()> {
         let partial = self.path(&format!("{name}.partial"));
         let written = self.encode(name, text).and_then(|text| fs::write(&partial, text));
         written.inspect_err(|_| remove(&partial)).map_err(at(partial.display()))?;
@@ -396,12 +398,7 @@ impl Place {
     }
 
     /// Syncs a file, lets `check` read it back from the disk, and stores it under its name.
-    pub fn add<T>(
-        &self,
-        partial: &Path,
-        name: &str,
-        check: impl FnOnce(File) -> io::Result<T>,
-    ) -> Result<T, String> {
+    pub fn add<T>(&self, partial: &Path, name: &str, check: impl FnOnce(File) -> io::Result<T>) -> Result<T> {
         let checked = || {
             let file = File::open(partial)?;
             file.sync_all()?;
@@ -416,7 +413,7 @@ impl Place {
     }
 
     /// Removes a file if it exists.
-    pub fn remove(&self, name: &str) -> Result<(), String> {
+    pub fn remove(&self, name: &str) -> Result<()> {
         self.confirm()?;
         self.storage.remove(&self.stored(name)).map_err(at(self.shown(name)))?;
         self.names.lock().remove(name);
@@ -426,7 +423,7 @@ impl Place {
 
     /// Removes a place that has no states any more, and so ends the writing. What tells that it is a backup
     /// goes last. Files of other programs stay.
-    pub fn remove_itself(&self, is_own: impl Fn(&str) -> bool) -> Result<(), String> {
+    pub fn remove_itself(&self, is_own: impl Fn(&str) -> bool) -> Result<()> {
         let names = self.names.lock().clone();
         let own = names.iter().map(String::as_str).filter(|name| is_own(name));
         own.chain([DATABASE, FORMAT, LOCK]).try_for_each(|name| self.remove(name))?;
@@ -440,12 +437,12 @@ impl Place {
     }
 
     /// Fails if another writer has taken over. Costs no request while all is well.
-    pub fn check_writer(&self) -> Result<(), String> {
+    pub fn check_writer(&self) -> Result<()> {
         self.writer().lock.iter().try_for_each(|lock| lock.check()).map_err(at(&self.location))
     }
 
     /// Makes sure that no other writer can take over during the next write.
-    fn confirm(&self) -> Result<(), String> {
+    fn confirm(&self) -> Result<()> {
         self.writer().lock.iter().try_for_each(|lock| lock.confirm()).map_err(at(&self.location))
     }
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
+use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
 use super::contents::{Piece, Point, Progress};
@@ -109,7 +110,7 @@ impl SetProgress {
         end: Point,
         listed: Option<Point>,
         all: &BTreeMap<&str, Progress>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let marks = all.iter().map(|(name, Progress { piece, digest })| {
             (*name, Some((piece.after, *digest, (piece.end != end).then(|| numbers(piece.end)))))
         });
@@ -118,7 +119,7 @@ impl SetProgress {
         let gone = old.keys().map(String::as_str).filter(|name| !all.contains_key(name));
         let owned = |(name, mark): (&str, Option<Mark>)| (name.to_owned(), mark);
         let mut databases: BTreeMap<_, _> = changed.chain(gone.map(|name| (name, None))).map(owned).collect();
-        let text = |record: &Record| serde_json::to_string(record).map_err(|error| error.to_string());
+        let text = |record: &Record| serde_json::to_string(record);
         if databases.len() > NOTED_MAX {
             let version = milliseconds(SystemTime::now()).max(self.table.table.saturating_add(1));
             let all = marks.map(owned).collect();

@@ -10,12 +10,13 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use rustix::io::Errno;
+use anyhow::Result;
 
 use super::contents::{Contents, Piece, Point, Target};
 use super::files::Archive;
 use super::place::at;
 use crate::backup::storage::{Directory, Storage, temporary};
+use crate::error::Reword;
 
 /// Space in bytes that a file system may need beside the content of a file.
 const MARGIN: u64 = 64 << 10;
@@ -23,7 +24,7 @@ const MARGIN: u64 = 64 << 10;
 impl Archive {
     /// Replaces a copy, and the pieces after it up to this time, by a later copy, if that frees space.
     /// Returns the number of removed files.
-    pub fn rebase(&self, since_ms: u64) -> Result<usize, String> {
+    pub fn rebase(&self, since_ms: u64) -> Result<usize> {
         // The files of a bucket are not on this disk.
         if self.place.notes().is_some() {
             return Ok(0);
@@ -41,22 +42,22 @@ impl Archive {
         if pieces_size < (former_size / 2).max(MARGIN) || contents.deletion().is_some() {
             return Ok(0);
         }
-        let in_tmpdir = |problem| format!("{problem}. TMPDIR needs space for a copy, on another disk");
-        let unwritable = |error: io::Error| in_tmpdir(error.to_string());
-        let state = tempfile::tempfile().map_err(unwritable)?;
-        self.restore(&contents, Target::Index(end.index()), &state).map_err(in_tmpdir)?;
+        let in_tmpdir = |problem: &str| format!("{problem}. TMPDIR needs space for a copy, on another disk");
+
+        let state = tempfile::tempfile().reword(in_tmpdir)?;
+        self.restore(&contents, Target::Index(end.index()), &state).reword(in_tmpdir)?;
         let stash = stash_of(self.location(), former)?;
-        temporary::create_private(&stash.0).map_err(unwritable)?;
+        temporary::create_private(&stash.0).reword(in_tmpdir)?;
         let stashed = stash_copy(&stash, move |copy| self.compress(&state, copy, end), end, pieces_size);
         // This also removes a copy that is incomplete.
         let stored = self.store_stash(&contents, former)?;
-        stashed.map_err(unwritable)?;
+        stashed.reword(in_tmpdir)?;
         stored.map_or(Ok(0), |count| Ok(count + self.prune(since_ms)?))
     }
 
     /// Stores the copy that an interrupted [`Archive::rebase`] has left. If there was one, returns the number
     /// of removed files.
-    pub fn finish_rebase(&self) -> Result<Option<usize>, String> {
+    pub fn finish_rebase(&self) -> Result<Option<usize>> {
         if self.place.notes().is_some() {
             return Ok(None);
         }
@@ -66,7 +67,7 @@ impl Archive {
 
     /// Stores the successor of a copy if its stash has a complete one, and removes the stash. Returns the
     /// number of removed pieces if it has stored a copy.
-    fn store_stash(&self, contents: &Contents, former: Point) -> Result<Option<usize>, String> {
+    fn store_stash(&self, contents: &Contents, former: Point) -> Result<Option<usize>> {
         let stash = stash_of(self.location(), former)?;
         if !temporary::is_own(&stash.0) {
             return Ok(None);
@@ -79,9 +80,10 @@ impl Archive {
             let copy = stash.0.join(&file.name);
             let mut pieces = contents.follow(former, Target::Index(end.index())).pieces;
             pieces.retain(|piece| piece.end.order() <= end.order());
-            let advise =
-                |problem| format!("{problem}. Make room, and keep {} for the next start", copy.display());
-            count = Some(self.store_in_place_of(&copy, file.size + MARGIN, end, &pieces).map_err(advise)?);
+            let advise = |problem: &str| {
+                format!("{problem}. Make room, and keep {} for the next start", copy.display())
+            };
+            count = Some(self.store_in_place_of(&copy, file.size + MARGIN, end, &pieces).reword(advise)?);
         }
         fs::remove_dir_all(&stash.0).map_err(at(stash.0.display()))?;
         Ok(count)
@@ -89,13 +91,7 @@ impl Archive {
 
     /// Stores a copy, for which it removes as few of these pieces as it must, the newest first. Returns their
     /// number.
-    fn store_in_place_of(
-        &self,
-        copy: &Path,
-        size: u64,
-        end: Point,
-        pieces: &[Piece],
-    ) -> Result<usize, String> {
+    fn store_in_place_of(&self, copy: &Path, size: u64, end: Point, pieces: &[Piece]) -> Result<usize> {
         let write = |mut to: &File| io::copy(&mut File::open(copy)?, &mut to).map(drop);
         let mut remaining = pieces.to_vec();
         loop {
@@ -121,7 +117,7 @@ impl Archive {
 }
 
 /// Returns the stash for the successor of a copy. Another backup in the same place has another one.
-fn stash_of(location: &str, former: Point) -> Result<Directory, String> {
+fn stash_of(location: &str, former: Point) -> Result<Directory> {
     let place = fs::canonicalize(location).map_err(at(location))?;
     Ok(Directory(temporary::directory_of(place.join(former.copy_name()).as_os_str().as_encoded_bytes())))
 }
@@ -153,8 +149,27 @@ fn stash_copy(
 }
 
 /// Whether a problem is a full disk or an exhausted quota.
-pub fn is_full_disk(problem: &str) -> bool {
-    [Errno::NOSPC, Errno::DQUOT]
-        .into_iter()
-        .any(|errno| problem.contains(&io::Error::from(errno).to_string()))
+pub fn is_full_disk(problem: &anyhow::Error) -> bool {
+    let mut causes = problem.chain().filter_map(|link| link.downcast_ref::<io::Error>());
+    causes.any(|cause| matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+    use rustix::io::Errno;
+
+    use super::*;
+    use crate::error::followed_by;
+
+    #[test]
+    fn a_full_disk_is_recognised_by_its_cause_and_not_by_its_message() {
+        for errno in [Errno::NOSPC, Errno::DQUOT] {
+            assert!(is_full_disk(&at("backup")(errno.into())));
+            let in_tmpdir = at("backup")(temporary::unwritable(errno.into()));
+            assert!(is_full_disk(&followed_by(in_tmpdir, "Make room")));
+            assert!(!is_full_disk(&anyhow!(io::Error::from(errno).to_string())));
+        }
+        assert!(!is_full_disk(&at("backup")(Errno::IO.into())));
+    }
 }

@@ -6,11 +6,15 @@ use std::fs::File;
 use std::io::{self, BufWriter, ErrorKind, Seek, Write};
 use std::os::unix::fs::FileExt;
 
+use anyhow::{Result, anyhow};
+
 use super::contents::{Contents, Piece, Plan, Point, Target};
 use super::digest::{Digest, DigestChange, PAGE_SIZE};
 use super::files::Archive;
 use super::piece::{CopyReader, PieceReader};
+use super::place::at;
 use crate::backup::encryption::Plaintext;
+use crate::error::render;
 
 /// Number of older copies that are tried if a newer one is damaged.
 const FALLBACKS_MAX: usize = 3;
@@ -21,20 +25,20 @@ const REPLACEMENTS_MAX: u32 = 3;
 #[derive(Debug)]
 pub enum Unreadable {
     /// A file of the backup is missing or wrong. The text names it.
-    Damaged(String),
+    Damaged(anyhow::Error),
     /// The storage does not answer, or the result cannot be written.
-    Failed(String),
+    Failed(anyhow::Error),
 }
 
-impl From<Unreadable> for String {
-    fn from(unreadable: Unreadable) -> String {
-        let (Unreadable::Damaged(text) | Unreadable::Failed(text)) = unreadable;
-        text
+impl From<Unreadable> for anyhow::Error {
+    fn from(unreadable: Unreadable) -> anyhow::Error {
+        let (Unreadable::Damaged(error) | Unreadable::Failed(error)) = unreadable;
+        error
     }
 }
 
 fn unwritable(error: io::Error) -> Unreadable {
-    Unreadable::Failed(format!("cannot write the state: {error}"))
+    Unreadable::Failed(anyhow!(error).context("cannot write the state"))
 }
 
 /// State that was written into a file.
@@ -82,10 +86,10 @@ impl Archive {
     fn open_file(&self, name: &str) -> Result<Plaintext, Unreadable> {
         let place = self.place.shown(name);
         let file = self.place.storage.open(&self.place.stored(name)).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => Unreadable::Damaged(format!("{place} is missing")),
-            _ => Unreadable::Failed(format!("{place}: {error}")),
+            ErrorKind::NotFound => Unreadable::Damaged(anyhow!("{place} is missing")),
+            _ => Unreadable::Failed(at(&place)(error)),
         })?;
-        self.place.plaintext(name, file).map_err(|error| Unreadable::Damaged(format!("{place}: {error}")))
+        self.place.plaintext(name, file).map_err(|error| Unreadable::Damaged(at(&place)(error)))
     }
 
     /// Opens a piece, or the longer one by which a running backup has replaced it since it was listed.
@@ -104,11 +108,11 @@ impl Archive {
 
     pub(super) fn damaged(&self, name: &str) -> impl Fn(io::Error) -> Unreadable + use<> {
         let place = self.place.shown(name);
-        move |error| Unreadable::Damaged(format!("{place} is damaged: {error}"))
+        move |error| Unreadable::Damaged(anyhow!(error).context(format!("{place} is damaged")))
     }
 
     /// Writes the database into a file as it was. If the nearest copy is damaged, begins with an older one.
-    pub fn restore(&self, contents: &Contents, target: Target, file: &File) -> Result<Restored, String> {
+    pub fn restore(&self, contents: &Contents, target: Target, file: &File) -> Result<Restored> {
         let mut plan = contents.plan(target)?;
         let nearest = plan.copy;
         let end = plan.end;
@@ -120,8 +124,9 @@ impl Archive {
                 Err(Unreadable::Damaged(problem)) => problem,
                 begun => break begun?,
             };
-            plan = fallbacks.next().ok_or_else(|| problem.clone())?;
-            eprintln!("{problem}. An older copy takes its place");
+            let Some(fallback) = fallbacks.next() else { return Err(problem) };
+            plan = fallback;
+            eprintln!("{}. An older copy takes its place", render(&problem));
         };
         plan.pieces.iter().try_for_each(|piece| replay.apply(*piece))?;
         Ok(Restored { known_ms: end.time_ms, ..replay.written })

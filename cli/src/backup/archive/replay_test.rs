@@ -6,6 +6,7 @@ use dqlite::{Change, Position};
 use super::*;
 use crate::backup::archive::open_one;
 use crate::backup::archive::place::Access;
+use crate::error::render;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 const BEGIN_MS: u64 = 1_800_000_000_000;
@@ -30,7 +31,7 @@ fn at_index(index: u64) -> Point {
     Point::new(index, 1, BEGIN_MS + index * 1000)
 }
 
-fn write(location: &str, database: &str) -> Result<Archive, String> {
+fn write(location: &str, database: &str) -> Result<Archive> {
     Archive::write(location, database, Access { part_size: 0, key: None, waiting: &|_| () })
 }
 
@@ -58,7 +59,7 @@ fn add_piece(
 }
 
 /// Returns the first byte of each page of a state, and its index.
-fn restore(archive: &Archive, target: Target) -> Result<(Vec<u8>, u64), String> {
+fn restore(archive: &Archive, target: Target) -> Result<(Vec<u8>, u64)> {
     let file = tempfile::NamedTempFile::new().unwrap();
     let restored = archive.restore(&archive.contents()?, target, file.as_file())?;
     let content = fs::read(file.path()).unwrap();
@@ -110,17 +111,19 @@ fn every_index_and_time_gives_the_state_of_that_moment() {
         (20, vec![7], 18),
     ];
     for (index, pages, last) in states {
-        let expected = Ok((pages, last));
-        assert_eq!(restore(&archive, Target::Index(index)), expected, "index {index}");
+        let expected = (pages, last);
+        assert_eq!(restore(&archive, Target::Index(index)).unwrap(), expected, "index {index}");
         assert_eq!(
-            restore(&archive, Target::Time(at_index(index).time_ms + 999)),
+            restore(&archive, Target::Time(at_index(index).time_ms + 999)).unwrap(),
             expected,
             "time of {index}"
         );
     }
-    assert_eq!(restore(&archive, Target::Time(u64::MAX)), Ok((vec![7], 18)));
-    assert!(restore(&archive, Target::Index(21)).unwrap_err().contains("it ends with index 20"));
-    assert!(restore(&archive, Target::Index(9)).unwrap_err().contains("begins later, with index 10"));
+    assert_eq!(restore(&archive, Target::Time(u64::MAX)).unwrap(), (vec![7], 18));
+    assert!(render(&restore(&archive, Target::Index(21)).unwrap_err()).contains("it ends with index 20"));
+    assert!(
+        render(&restore(&archive, Target::Index(9)).unwrap_err()).contains("begins later, with index 10")
+    );
 }
 
 #[test]
@@ -137,7 +140,7 @@ fn a_damaged_file_is_named_and_never_a_state() {
             flipped[place] ^= 1;
             for damaged in [&flipped[..], &sound[..place], &sound[..sound.len() - 16]] {
                 fs::write(&path, damaged).unwrap();
-                let problem = restore(&archive, Target::Index(index)).unwrap_err();
+                let problem = render(&restore(&archive, Target::Index(index)).unwrap_err());
                 assert!(problem.contains(&name) && problem.contains("damaged"), "byte {place}: {problem}");
                 assert_eq!(verify(&archive), [problem]);
             }
@@ -151,7 +154,7 @@ fn a_damaged_file_is_named_and_never_a_state() {
 fn an_older_copy_takes_the_place_of_a_damaged_one() {
     let (_directory, archive) = example();
     fs::write(archive.path(&at_index(16).copy_name()), "damaged").unwrap();
-    assert_eq!(restore(&archive, Target::Index(17)), Ok((vec![6, 4, 5], 15)));
+    assert_eq!(restore(&archive, Target::Index(17)).unwrap(), (vec![6, 4, 5], 15));
     assert_eq!(verify(&archive).len(), 1);
 }
 
@@ -160,7 +163,7 @@ fn files_of_another_history_are_found_although_their_checksums_are_right() {
     let (_directory, archive) = example();
     let other = [first_page(9, 2), page(8)];
     let piece = add_piece(&archive, 20, &[change(21, &[(1, first_page(9, 2))])], 21, &other);
-    let problem = restore(&archive, Target::Index(21)).unwrap_err();
+    let problem = render(&restore(&archive, Target::Index(21)).unwrap_err());
     assert!(problem.contains(&piece.name()) && problem.contains("does not continue"), "{problem}");
     assert_eq!(verify(&archive), [problem]);
     archive.remove_piece(piece).unwrap();
@@ -173,7 +176,7 @@ fn pages_that_were_removed_come_back_as_zeros() {
     let (_directory, archive) = example();
     let pages = [first_page(8, 3), page(0), page(9)];
     add_piece(&archive, 20, &[change(21, &[(1, pages[0]), (3, pages[2]), (5, page(1))])], 21, &pages);
-    assert_eq!(restore(&archive, Target::Index(21)), Ok((vec![8, 0, 9], 21)));
+    assert_eq!(restore(&archive, Target::Index(21)).unwrap(), (vec![8, 0, 9], 21));
 }
 
 #[test]
@@ -189,13 +192,13 @@ fn a_gap_is_never_skipped() {
         (Target::Time(u64::MAX), "use --index 16"),
     ];
     for (target, text) in cases {
-        let problem = restore(&archive, target).unwrap_err();
+        let problem = render(&restore(&archive, target).unwrap_err());
         assert!(problem.contains(text), "{problem}");
     }
-    assert_eq!(restore(&archive, Target::Index(16)), Ok((vec![6, 4, 5], 16)));
-    assert_eq!(restore(&archive, time_of(10)), Ok((vec![1, 2], 10)));
+    assert_eq!(restore(&archive, Target::Index(16)).unwrap(), (vec![6, 4, 5], 16));
+    assert_eq!(restore(&archive, time_of(10)).unwrap(), (vec![1, 2], 10));
     add_copy(&archive, 19, &last());
-    assert_eq!(restore(&archive, Target::Time(u64::MAX)), Ok((vec![7], 19)));
+    assert_eq!(restore(&archive, Target::Time(u64::MAX)).unwrap(), (vec![7], 19));
     let gaps = archive.contents().unwrap().gaps();
     let gaps: Vec<_> = gaps.iter().map(|gap| (gap.after.index(), gap.before.index(), gap.is_open)).collect();
     assert_eq!(gaps, [(10, 16, false), (16, 19, false)]);
@@ -221,14 +224,14 @@ fn a_piece_that_a_running_backup_replaces_is_found_under_its_new_name() {
     archive.remove_piece(quiet).unwrap();
     let file = tempfile::tempfile().unwrap();
     assert_eq!(archive.restore(&listed, Target::Time(u64::MAX), &file).unwrap().index, 18);
-    assert_eq!(archive.verify(&listed, |_| ()), Ok(vec![]));
+    assert_eq!(archive.verify(&listed, |_| ()).unwrap(), Vec::<String>::new());
 }
 
 #[test]
 fn a_place_has_one_writer_one_database_and_a_known_version() {
     let (directory, archive) = example();
     let path = archive.location().to_owned();
-    let refusal = |path: &str, database| write(path, database).err().unwrap();
+    let refusal = |path: &str, database| render(&write(path, database).err().unwrap());
     assert!(refusal(&path, "app").contains("another backup"));
     let incomplete = archive.path("changes.partial");
     fs::write(&incomplete, "left by a crash").unwrap();
@@ -241,7 +244,10 @@ fn a_place_has_one_writer_one_database_and_a_known_version() {
     for version in ["4\n", "0", ""] {
         fs::write(format!("{path}/format"), version).unwrap();
         assert!(refusal(&path, "app").contains("knows the versions 1 to 3"));
-        assert!(open_one(&path, None).is_err_and(|problem| problem.contains("knows the versions 1 to 3")));
+        assert!(
+            open_one(&path, None)
+                .is_err_and(|problem| render(&problem).contains("knows the versions 1 to 3"))
+        );
     }
 }
 
@@ -259,9 +265,17 @@ fn a_new_place_may_have_what_file_systems_and_failed_starts_leave() {
 #[test]
 fn only_what_no_kept_state_needs_is_removed() {
     let (_directory, archive) = example();
-    assert_eq!(archive.prune(at_index(9).time_ms), Ok(0), "there is no older copy");
-    assert_eq!(archive.prune(at_index(15).time_ms), Ok(0), "the changes after the first copy are needed");
-    assert_eq!(archive.prune(at_index(16).time_ms + DAY_MS), Ok(1), "the piece has a change after the copy");
+    assert_eq!(archive.prune(at_index(9).time_ms).unwrap(), 0, "there is no older copy");
+    assert_eq!(
+        archive.prune(at_index(15).time_ms).unwrap(),
+        0,
+        "the changes after the first copy are needed"
+    );
+    assert_eq!(
+        archive.prune(at_index(16).time_ms + DAY_MS).unwrap(),
+        1,
+        "the piece has a change after the copy"
+    );
     for (index, pages) in [(16, vec![6, 4, 5]), (18, vec![7])] {
         assert_eq!(restore(&archive, Target::Index(index)).unwrap().0, pages);
     }
@@ -274,11 +288,11 @@ fn without_a_new_copy_an_old_one_is_removed_only_if_the_next_one_is_sound() {
     let path = archive.path(&at_index(16).copy_name());
     let sound = fs::read(&path).unwrap();
     fs::write(&path, &sound[..sound.len() - 1]).unwrap();
-    assert_eq!(archive.prune_checked(u64::MAX), Ok(0));
-    assert_eq!(restore(&archive, Target::Index(18)), Ok((vec![7], 18)));
+    assert_eq!(archive.prune_checked(u64::MAX).unwrap(), 0);
+    assert_eq!(restore(&archive, Target::Index(18)).unwrap(), (vec![7], 18));
     fs::write(&path, sound).unwrap();
-    assert_eq!([archive.prune_checked(u64::MAX), archive.prune_checked(u64::MAX)], [Ok(1), Ok(0)]);
-    assert_eq!(restore(&archive, Target::Index(18)), Ok((vec![7], 18)));
+    assert_eq!([archive.prune_checked(u64::MAX).unwrap(), archive.prune_checked(u64::MAX).unwrap()], [1, 0]);
+    assert_eq!(restore(&archive, Target::Index(18)).unwrap(), (vec![7], 18));
 }
 
 #[test]
@@ -289,7 +303,7 @@ fn the_time_after_a_deletion_is_no_gap_and_needs_older_files_only_if_pieces_lead
     add_copy(&archive, 30, &middle());
     let contents = archive.contents().unwrap();
     assert_eq!((contents.deletion(), contents.gaps()), (None, vec![]));
-    assert!(restore(&archive, Target::Index(25)).unwrap_err().contains("was deleted by index 20"));
+    assert!(render(&restore(&archive, Target::Index(25)).unwrap_err()).contains("was deleted by index 20"));
     let oldest = |index| archive.contents().unwrap().oldest_needed(at_index(index).time_ms).unwrap().index();
     assert_eq!([oldest(19), oldest(20)], [16, 30]);
     add_piece(&archive, 20, &[], 30, &last());
@@ -302,6 +316,6 @@ fn a_closed_backup_is_restored_and_never_continued() {
     let location = archive.location().to_owned();
     fs::write(archive.path("closed"), "another history").unwrap();
     drop(archive);
-    assert_eq!(write(&location, "app").err().unwrap(), "another history");
-    assert_eq!(restore(&open_one(&location, None).unwrap(), Target::Index(18)), Ok((vec![7], 18)));
+    assert_eq!(render(&write(&location, "app").err().unwrap()), "another history");
+    assert_eq!(restore(&open_one(&location, None).unwrap(), Target::Index(18)).unwrap(), (vec![7], 18));
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use anyhow::{Context, Result, bail};
 use dqlite::tooling::census::ClusterId;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use ring::digest::{SHA256, digest};
@@ -47,10 +48,10 @@ fn database_of(folder: &str) -> String {
     percent_decode_str(folder).decode_utf8_lossy().into_owned()
 }
 
-fn read_list(place: &Place) -> Result<Option<BTreeSet<String>>, String> {
+fn read_list(place: &Place) -> Result<Option<BTreeSet<String>>> {
     let parse = |text: String| serde_json::from_str(&text);
     let names = place.text(DATABASES)?.map(parse).transpose();
-    names.map_err(|error| format!("{} is damaged: {error}", place.shown(DATABASES)))
+    names.with_context(|| format!("{} is damaged", place.shown(DATABASES)))
 }
 
 /// Returns the databases of a set, or `None` if the place is none. An outdated list is completed from the
@@ -59,7 +60,7 @@ fn names(
     place: &Place,
     list: Option<BTreeSet<String>>,
     progress: &SetProgress,
-) -> Result<Option<BTreeSet<String>>, String> {
+) -> Result<Option<BTreeSet<String>>> {
     let noted = progress.databases().into_iter().flatten().cloned();
     if let Some(mut names) = list {
         let is_there = |name: &String| Folder::of(place, name).read(progress).is_ok();
@@ -86,7 +87,7 @@ fn names(
 }
 
 /// Opens a place to read it. A folder of a set may also be named by its database, without escapes.
-fn open(location: &str, key: Option<&'static Key>) -> Result<Place, String> {
+fn open(location: &str, key: Option<&'static Key>) -> Result<Place> {
     let mut place = Place::at(location, PART_SIZE, key)?.read()?;
     let (set, name) = location.trim_end_matches('/').rsplit_once('/').unwrap_or((".", location));
     let escaped = folder(name, key.is_some());
@@ -100,7 +101,7 @@ fn open(location: &str, key: Option<&'static Key>) -> Result<Place, String> {
 }
 
 /// Returns the databases and their progress if a place that is open for reading is a set.
-fn read_set(place: &Place) -> Result<Option<(BTreeSet<String>, SetProgress)>, String> {
+fn read_set(place: &Place) -> Result<Option<(BTreeSet<String>, SetProgress)>> {
     let list = read_list(place)?;
     if list.is_none() && (place.has_states || place.has(DATABASE)) {
         return Ok(None);
@@ -110,28 +111,24 @@ fn read_set(place: &Place) -> Result<Option<(BTreeSet<String>, SetProgress)>, St
 }
 
 /// Opens the backup of one database to read it.
-pub fn open_one(location: &str, key: Option<&'static Key>) -> Result<Archive, String> {
+pub fn open_one(location: &str, key: Option<&'static Key>) -> Result<Archive> {
     let place = open(location, key)?;
     if !place.has(DATABASE) && (place.has(DATABASES) || read_set(&place)?.is_some()) {
         let folder = place.below("DATABASE");
-        return Err(format!(
+        bail!(
             "{location} has a backup of all databases. Name the folder of one, as in {folder}, or use \
              `restore --all`"
-        ));
+        );
     }
     Archive::read(place, None)
 }
 
 /// Function that opens the backup of a database to read it.
-pub type Opener = Box<dyn Fn() -> Result<Arc<Archive>, String> + Send + Sync>;
+pub type Opener = Box<dyn Fn() -> Result<Arc<Archive>> + Send + Sync>;
 
 /// Returns the backups at a location by the names of their databases: the only one, or that of each. With
 /// `is_strict`, also those files of a set must be intact without which it can be restored.
-pub fn archives(
-    location: &str,
-    key: Option<&'static Key>,
-    is_strict: bool,
-) -> Result<Vec<(String, Opener)>, String> {
+pub fn archives(location: &str, key: Option<&'static Key>, is_strict: bool) -> Result<Vec<(String, Opener)>> {
     let place = open(location, key)?;
     let Some((names, progress)) = read_set(&place)? else {
         let archive = Arc::new(Archive::read(place, None)?);
@@ -176,17 +173,17 @@ impl Folder {
         self.long.filter(|long| is_used(long) && !is_used(&self.place)).unwrap_or(self.place)
     }
 
-    fn read(self, progress: &SetProgress) -> Result<Archive, String> {
+    fn read(self, progress: &SetProgress) -> Result<Archive> {
         let database = self.place.database.clone();
         let archive = Archive::read(self.into_place().read()?, Some(progress))?;
         if archive.database() != database {
-            return Err(format!("{} has the backup of {:?}", archive.location(), archive.database()));
+            bail!("{} has the backup of {:?}", archive.location(), archive.database());
         }
         Ok(archive)
     }
 
     /// Opens the backup to continue it, or begins a new one.
-    pub fn write(self, waiting: &dyn Fn(&str)) -> Result<Archive, String> {
+    pub fn write(self, waiting: &dyn Fn(&str)) -> Result<Archive> {
         let database = self.place.database.clone();
         Archive::write_to(self.into_place(), &database, waiting)
     }
@@ -220,7 +217,7 @@ pub struct DatabaseSet {
 
 impl DatabaseSet {
     /// Opens the backup to continue it, or begins a new one.
-    pub fn write(location: &str, access: Access) -> Result<DatabaseSet, String> {
+    pub fn write(location: &str, access: Access) -> Result<DatabaseSet> {
         let place = Place::at(location, access.part_size, access.key)?;
         let place = place.write(DATABASES, access.waiting, |place| read_list(place).map(drop))?;
         let list = read_list(&place)?;
@@ -237,7 +234,7 @@ impl DatabaseSet {
     }
 
     /// Writes the small files of the set again: all if they are due, or else those that are seen to be lost.
-    pub fn renew(&self, is_due: bool) -> Result<(), String> {
+    pub fn renew(&self, is_due: bool) -> Result<()> {
         if is_due {
             self.place.upgrade()?;
         }
@@ -270,7 +267,7 @@ impl DatabaseSet {
         end: Point,
         listed: Option<Point>,
         all: &BTreeMap<&str, Progress>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         self.progress.store(&self.place, end, listed, all)
     }
 
@@ -285,27 +282,27 @@ impl DatabaseSet {
     }
 
     /// Changes the list. A database is added before its folder, and removed after it.
-    pub fn change_list(&mut self, added: &[String], removed: &[String]) -> Result<(), String> {
+    pub fn change_list(&mut self, added: &[String], removed: &[String]) -> Result<()> {
         let mut names = self.names.clone();
         names.extend(added.iter().cloned());
         for name in removed {
             names.remove(name);
         }
-        let list = serde_json::to_string(&names).map_err(|error| error.to_string())?;
+        let list = serde_json::to_string(&names)?;
         self.place.add_kind(DATABASES, &format!("{list}\n"), || self.find_mark())?;
         self.names = names;
         Ok(())
     }
 
     /// Returns the mark of the first folder that has one.
-    fn find_mark(&self) -> Result<Option<Mark>, String> {
+    fn find_mark(&self) -> Result<Option<Mark>> {
         let folders = self.place.storage.folders().map_err(at(&self.place.location))?;
         let mut names = self.names.iter().cloned().chain(folders.iter().map(|name| database_of(name)));
         Ok(names.find_map(|name| self.folder(&name).into_place().read().ok()?.find_mark().ok()?))
     }
 
     /// Fails if another writer has taken over.
-    pub fn check_writer(&self) -> Result<(), String> {
+    pub fn check_writer(&self) -> Result<()> {
         self.place.check_writer()
     }
 

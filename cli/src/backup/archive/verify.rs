@@ -2,17 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::Result;
+
 use super::contents::{Contents, Piece};
 use super::files::Archive;
 use super::replay::{Replay, Unreadable};
+use crate::error::render;
 
 impl Archive {
     /// Reads every file, and returns what is wrong with them. `read` is called with the name of each.
-    pub fn verify(&self, contents: &Contents, mut read: impl FnMut(&str)) -> Result<Vec<String>, String> {
-        let mut problems = Vec::from_iter(self.place.check_texts().err());
+    pub fn verify(&self, contents: &Contents, mut read: impl FnMut(&str)) -> Result<Vec<String>> {
+        let mut problems = Vec::from_iter(self.place.check_texts().err().as_ref().map(render));
         let mut note = |unreadable| match unreadable {
             Unreadable::Damaged(problem) => {
-                problems.push(problem);
+                problems.push(render(&problem));
                 Ok(())
             }
             Unreadable::Failed(problem) => Err(problem),

@@ -10,6 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant, SystemTime};
 
+use anyhow::{Context as _, Result, anyhow};
 use dqlite::Client;
 use tokio::runtime::Handle;
 
@@ -24,7 +25,8 @@ use super::{copier, feed, pruning};
 use crate::backup::archive::{DatabaseSet, Point};
 use crate::backup::notice::{self, Notices};
 use crate::backup::signals;
-use crate::cluster::arguments::explain_read;
+use crate::cluster::arguments::explained_read;
+use crate::error::render;
 use crate::output::printable;
 
 /// Number of turns at a time. Each may have two further threads.
@@ -47,7 +49,7 @@ enum Message {
     /// The turn of a database has led to this state.
     Turn(String, State),
     /// The feed has failed.
-    Feed(String),
+    Feed(anyhow::Error),
 }
 
 struct All<'a> {
@@ -73,7 +75,7 @@ struct All<'a> {
     /// Time at which the small files of the set were last written again.
     renewed_at: Option<Instant>,
     /// Error that has ended the feed. What it has brought is still stored.
-    fault: Option<String>,
+    fault: Option<anyhow::Error>,
     is_waiting: bool,
     is_ending: bool,
     /// Whether all databases are known that must be stored before the end.
@@ -90,7 +92,7 @@ pub fn run(
     location: &str,
     settings: Settings,
     once: Option<Duration>,
-) -> Result<(), String> {
+) -> Result<()> {
     let waiting = |text: &str| settings.tell(None, 0, "waiting", text);
     let set = DatabaseSet::write(location, settings.access(&waiting))?;
     settings.tell_start(None, location);
@@ -144,29 +146,26 @@ fn creation(feed: &Feed, name: &str, absent_until: Point) -> Point {
     }
 }
 
-fn spawn(work: impl FnOnce() + Send + 'static) -> Result<(), String> {
-    std::thread::Builder::new()
-        .spawn(work)
-        .map(drop)
-        .map_err(|error| format!("cannot start a thread: {error}"))
+fn spawn(work: impl FnOnce() + Send + 'static) -> Result<()> {
+    std::thread::Builder::new().spawn(work).map(drop).context("cannot start a thread")
 }
 
 fn failed(problem: String) -> State {
     State::Failed(problem, Instant::now())
 }
 
-fn state_after(ended: Result<Ended, String>) -> State {
+fn state_after(ended: Result<Ended>) -> State {
     match ended {
         Ok(Ended::Resting(backup)) => State::Resting(backup),
         Ok(Ended::Stopped) => State::Closed,
         Ok(Ended::Deleted(prune_at_ms)) => State::Absent(prune_at_ms),
         Ok(Ended::Removed) => State::Removed,
-        Err(problem) => failed(problem),
+        Err(problem) => failed(render(&problem)),
     }
 }
 
 impl All<'_> {
-    fn follow(&mut self, once: Option<Duration>) -> Result<(), String> {
+    fn follow(&mut self, once: Option<Duration>) -> Result<()> {
         self.start_feed()?;
         let begun = Instant::now();
         while !signals::is_stopping()
@@ -194,16 +193,16 @@ impl All<'_> {
         self.fault.take().map_or_else(|| self.first_failure(), Err)?;
         match (self.feed.lock().silence.take(), lagging) {
             _ if signals::is_stopping() => Ok(()),
-            (Some(silence), _) => Err(silence),
-            (None, Some(name)) => Err(format!("the backup of {} is not up to date", printable(&name))),
+            (Some(silence), _) => Err(anyhow!(silence)),
+            (None, Some(name)) => Err(anyhow!("the backup of {} is not up to date", printable(&name))),
             (None, None) => Ok(()),
         }
     }
 
     /// Starts the feed where the last writer has ended. Databases that were far behind fetch their changes.
-    fn start_feed(&self) -> Result<(), String> {
+    fn start_feed(&self) -> Result<()> {
         if let Some(cluster) = self.set.cluster() {
-            self.client.keep_to(cluster).map_err(|error| explain_read(&error))?;
+            self.client.keep_to(cluster).map_err(explained_read)?;
         }
         let ends = self.tasks.values().filter_map(|task| Some(task.idle?.progress.piece.end));
         let earliest = ends.clone().map(Point::index).max().unwrap_or(0).saturating_sub(2 * PIECE_ENTRIES);
@@ -214,7 +213,7 @@ impl All<'_> {
         let sender = self.sender.clone();
         spawn(move || {
             let problem = catch_unwind(AssertUnwindSafe(|| runtime.block_on(feed::run(client, feed))));
-            let _ = sender.send(Message::Feed(problem.unwrap_or_else(|_| "a thread has ended".into())));
+            let _ = sender.send(Message::Feed(problem.unwrap_or_else(|_| anyhow!("a thread has ended"))));
         })
     }
 
@@ -223,7 +222,7 @@ impl All<'_> {
     }
 
     /// Waits until the feed has everything that is committed, or the cluster is silent. Returns its index.
-    fn await_feed(&mut self) -> Result<u64, String> {
+    fn await_feed(&mut self) -> Result<u64> {
         let pauses = self.feed.lock().pauses;
         let mut goal = None;
         loop {
@@ -241,7 +240,7 @@ impl All<'_> {
     }
 
     /// Closes as many folders as time allows. Returns a database whose backup has not reached `goal`.
-    fn close(&mut self, goal: u64) -> Result<Option<String>, String> {
+    fn close(&mut self, goal: u64) -> Result<Option<String>> {
         let end = |task: &Task| task.idle.map_or(0, |idle| idle.progress.piece.end.index());
         let present = self.tasks.iter().filter(|(_, task)| !matches!(task.state, State::Absent(_)));
         let last = present.map(|(name, task)| (end(task), name.clone())).min().filter(|(end, _)| *end < goal);
@@ -260,9 +259,9 @@ impl All<'_> {
         Ok(last.map(|(_, name)| name))
     }
 
-    fn first_failure(&self) -> Result<(), String> {
+    fn first_failure(&self) -> Result<()> {
         self.tasks.iter().try_for_each(|(name, task)| match &task.state {
-            State::Failed(problem, _) => Err(format!("{}: {problem}", printable(name))),
+            State::Failed(problem, _) => Err(anyhow!("{}: {problem}", printable(name))),
             _ => Ok(()),
         })
     }
@@ -272,7 +271,7 @@ impl All<'_> {
     }
 
     /// Begins the turns that are due, and waits for a moment or for the end of one.
-    fn step(&mut self) -> Result<(), String> {
+    fn step(&mut self) -> Result<()> {
         let feed = self.feed.lock();
         let is_pressed = feed.is_crowded() || !feed.urgent.is_empty();
         drop(feed);
@@ -285,7 +284,7 @@ impl All<'_> {
     }
 
     /// Finds out which databases need a turn.
-    fn plan(&mut self) -> Result<(), String> {
+    fn plan(&mut self) -> Result<()> {
         self.set.check_writer()?;
         self.update_list()?;
         self.tell_silence();
@@ -305,7 +304,7 @@ impl All<'_> {
     }
 
     /// Keeps the small files of the set as young as its copies. Their age at the start is not known.
-    fn renew(&mut self) -> Result<(), String> {
+    fn renew(&mut self) -> Result<()> {
         let is_due = self.renewed_at.is_none_or(|at| at.elapsed() >= self.settings.copy_every);
         if is_due {
             self.renewed_at = Some(Instant::now());
@@ -396,7 +395,7 @@ impl All<'_> {
         self.queues = [quick, slow];
     }
 
-    fn begin_turns(&mut self) -> Result<(), String> {
+    fn begin_turns(&mut self) -> Result<()> {
         while self.running.len() < TURNS_MAX {
             let slow_turns = self.running.values().filter(|need| need.is_slow()).count();
             let [quick, slow] = &mut self.queues;
@@ -413,7 +412,7 @@ impl All<'_> {
         Ok(())
     }
 
-    fn begin_turn(&mut self, need: Need, name: String) -> Result<(), String> {
+    fn begin_turn(&mut self, need: Need, name: String) -> Result<()> {
         let is_planned =
             |task: &&mut Task| task.rested_at <= self.planned_at && !self.running.contains_key(&name);
         let Some(task) = self.tasks.get_mut(&name).filter(is_planned) else { return Ok(()) };
@@ -430,7 +429,7 @@ impl All<'_> {
         let absent_until = task.absent_until.take_if(|_| !is_probe);
         let work: Box<dyn FnOnce() -> State + Send> = match state {
             State::Resting(backup) if need == Need::Close => {
-                Box::new(move || backup.close(turn.idle, is_complete).map_or_else(failed, |()| State::Closed))
+                Box::new(move || state_after(backup.close(turn.idle, is_complete).map(|()| Ended::Stopped)))
             }
             State::Resting(backup) => Box::new(move || state_after(backup.run(Some(turn)))),
             State::Absent(prune_at_ms) if is_probe => Box::new(self.probe(name.clone(), prune_at_ms)),
@@ -503,11 +502,11 @@ impl All<'_> {
     }
 
     /// Waits for a moment, or for the end of a turn.
-    fn collect(&mut self) -> Result<(), String> {
+    fn collect(&mut self) -> Result<()> {
         match self.messages.recv_timeout(PAUSE) {
             Ok(Message::Feed(problem)) if self.point.is_none() => return Err(problem),
             Ok(Message::Feed(problem)) => {
-                self.feed.lock().silence = Some(problem.clone());
+                self.feed.lock().silence = Some(render(&problem));
                 self.is_waiting = true;
                 self.fault = Some(problem);
             }
@@ -547,7 +546,7 @@ impl All<'_> {
     }
 
     /// Writes the list of databases once for all that have come or gone.
-    fn update_list(&mut self) -> Result<(), String> {
+    fn update_list(&mut self) -> Result<()> {
         let with = |is_wanted: fn(&State) -> bool| -> Vec<String> {
             self.tasks
                 .iter()
@@ -571,7 +570,7 @@ impl All<'_> {
     }
 
     /// Stores the progress of the idle databases, and tells the leader of it.
-    fn note_progress(&mut self) -> Result<(), String> {
+    fn note_progress(&mut self) -> Result<()> {
         let Some(point) = self.point else { return Ok(()) };
         self.noted = (Instant::now(), point.index());
         let all = self.tasks.iter().filter_map(|(name, task)| Some((name.as_str(), task.idle?.progress)));
@@ -592,9 +591,9 @@ impl All<'_> {
 }
 
 /// Fails with any problem but a full disk, which it returns. The backups go on then: they may free space.
-fn unless_disk_is_full(result: Result<(), String>) -> Result<Option<String>, String> {
+fn unless_disk_is_full(result: Result<()>) -> Result<Option<String>> {
     match result {
         Err(problem) if !pruning::note_if_disk_is_full(&problem) => Err(problem),
-        result => Ok(result.err()),
+        result => Ok(result.err().as_ref().map(render)),
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::SystemTime;
 
+use anyhow::{Context as _, Result, anyhow};
 use dqlite::Dump;
 use parking_lot::Mutex;
 
@@ -11,6 +12,7 @@ use crate::backup::archive::{Archive, Digest, Point};
 use crate::backup::copy::copy_on;
 use crate::backup::partial::{JournalMode, Partial};
 use crate::backup::time::milliseconds;
+use crate::error::Reword;
 
 /// Size in bytes above which a copy needs the [`LARGE_TURN`].
 const LARGE_SIZE: u64 = 32 << 20;
@@ -29,9 +31,9 @@ pub enum Report {
     /// The copy is large, and must wait for that of another database.
     Postponed,
     /// The copy was not received.
-    NotReceived(String),
+    NotReceived(anyhow::Error),
     /// The storage has not taken the copy.
-    NotStored(String),
+    NotStored(anyhow::Error),
 }
 
 /// Copy that is on this machine, and checked.
@@ -48,7 +50,7 @@ pub struct Stored {
     /// Objects that SQLite cannot check, each with the reason.
     pub unchecked: Option<String>,
     /// Number of older files that were removed then.
-    pub removed: Result<usize, String>,
+    pub removed: Result<usize>,
 }
 
 /// Begins a copy, after which files are removed that are not needed any more. If `is_approved` accepts its
@@ -57,7 +59,7 @@ pub struct Stored {
 pub fn begin(
     context: &Context,
     is_approved: impl Fn(Point) -> bool + Send + 'static,
-) -> Result<Receiver<Report>, String> {
+) -> Result<Receiver<Report>> {
     let (sender, reports) = channel();
     let context = context.clone();
     let work = move || {
@@ -65,7 +67,7 @@ pub fn begin(
         let report = make(&context, &sender, is_approved);
         let _ = sender.send(report);
     };
-    std::thread::Builder::new().spawn(work).map_err(|error| format!("cannot start a thread: {error}"))?;
+    std::thread::Builder::new().spawn(work).context("cannot start a thread")?;
     Ok(reports)
 }
 
@@ -104,7 +106,7 @@ fn receive(
     reports: &Sender<Report>,
     mut may_begin: impl FnMut(u64) -> bool,
     is_approved: impl Fn(Point) -> bool,
-) -> Result<Received, String> {
+) -> Result<Received> {
     let partial = context.archive.begin_copy()?;
     let mut latest = None;
     let begun = |dump: &Dump| {
@@ -112,17 +114,17 @@ fn receive(
         may_begin(dump.size()) && latest.is_none_or(|point| reports.send(Report::Begun(point)).is_ok())
     };
     copy_on(&context.runtime, &context.db, &partial, false, begun)?;
-    let point = latest.ok_or("this needs servers of this library, and the leader runs C dqlite")?;
-    let verdict = partial.check(JournalMode::Wal, false).map_err(|problem| format!("the copy {problem}"))?;
+    let point = latest.context("this needs servers of this library, and the leader runs C dqlite")?;
+    let verdict = partial.check(JournalMode::Wal, false).reword(|problem| format!("the copy {problem}"))?;
     if !is_approved(point) {
         let (approval, approved) = channel();
         let _ = reports.send(Report::Received(point, approval));
-        approved.recv().map_err(|_| "it was given up")?;
+        approved.recv().map_err(|_| anyhow!("it was given up"))?;
     }
     Ok(Received { partial, point, unchecked: verdict.unchecked })
 }
 
-fn store(archive: &Archive, received: Received, settings: Settings) -> Result<Stored, String> {
+fn store(archive: &Archive, received: Received, settings: Settings) -> Result<Stored> {
     let Received { partial, point, unchecked } = received;
     let digest = archive.add_copy(&partial.file, point)?;
     drop(partial);

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::{Cause, Change, Changes, Client, Error, Position};
@@ -15,7 +16,7 @@ use super::history::Leader;
 use super::mailboxes::{Feed, later};
 use crate::backup::archive::Point;
 use crate::backup::time::milliseconds;
-use crate::cluster::arguments::explain_read;
+use crate::cluster::arguments::{explain_read, explained_read};
 
 /// Time for which the leader waits for a change, and between two looks at an older leader.
 const WAIT: Duration = Duration::from_secs(1);
@@ -29,21 +30,21 @@ const FEW_PAGES: usize = 32;
 const TERMS_MAX: usize = 4096;
 
 /// Reads until an error that will not pass, and returns that.
-pub async fn run(client: Client, feed: Feed) -> String {
+pub async fn run(client: Client, feed: Feed) -> anyhow::Error {
     let mut polled = None;
     loop {
         match read_epoch(&client, &feed, &mut polled).await {
             Ok(()) => {}
             Err(Error::NotCommitted(Cause::OtherCluster(sign))) => {
-                return format!(
+                return anyhow!(
                     "the cluster has another history than this backup: {sign}. Check the addresses; or use a \
                      new directory, and keep this one as long as you need it"
                 );
             }
             Err(error @ Error::NotCommitted(_)) => feed.lock().silence = Some(explain_read(&error)),
             Err(error) => {
-                let problem = explain_read(&error);
-                return format!("cannot list the databases, which needs servers of this library: {problem}");
+                return explained_read(error)
+                    .context("cannot list the databases, which needs servers of this library");
             }
         }
         sleep(if polled.is_some() { WAIT } else { RETRY_PAUSE }).await;

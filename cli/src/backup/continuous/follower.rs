@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::time::{Duration, Instant, SystemTime};
 
+use anyhow::{Context as _, Result, anyhow};
 use dqlite::tooling::census::ClusterId;
 
 use super::context::Context;
@@ -20,6 +21,7 @@ use crate::backup::archive::{Digest, Point, Target, Unreadable, is_full_disk};
 use crate::backup::notice::Notices;
 use crate::backup::signals;
 use crate::backup::time::milliseconds;
+use crate::error::render;
 use crate::output::printable;
 use crate::output::progress::megabytes;
 use crate::sqlite_file::unchecked_note;
@@ -151,7 +153,7 @@ impl Follower {
                 let (sender, digest) = channel();
                 let archive = Arc::clone(&follower.context.archive);
                 let reader = std::thread::Builder::new().spawn(move || sender.send(archive.digest(&plan)));
-                reader.map_err(|error| format!("cannot start a thread: {error}"))?;
+                reader.context("cannot start a thread")?;
                 let stream = follower.stream.insert(Stream::new(newest));
                 if let Some(progress) = contents.progress {
                     stream.skip(Idle { progress, epoch: 0 })?;
@@ -339,13 +341,13 @@ impl Follower {
     fn attend_reading(&mut self) -> Result<(), Fault> {
         let read = match self.reading.as_ref().map(Receiver::try_recv) {
             None | Some(Err(TryRecvError::Empty)) => return Ok(()),
-            Some(read) => read.map_err(|_| "the thread that reads the backup has ended".to_owned())?,
+            Some(read) => read.map_err(|_| anyhow!("the thread that reads the backup has ended"))?,
         };
         self.reading = None;
         match (read, &mut self.stream) {
             (Ok(digest), Some(stream)) => Ok(stream.history.begin_with(digest)?),
             (Ok(_), None) => Ok(()),
-            (Err(Unreadable::Damaged(problem)), _) => self.begin_again("damaged", &problem),
+            (Err(Unreadable::Damaged(problem)), _) => self.begin_again("damaged", &render(&problem)),
             (Err(Unreadable::Failed(problem)), _) => Err(problem.into()),
         }
     }
@@ -379,14 +381,14 @@ impl Follower {
     }
 
     /// Stores the last changes, and records that they end with a deletion.
-    fn store_deletion(&mut self) -> Result<(), String> {
+    fn store_deletion(&mut self) -> Result<()> {
         self.stream.iter_mut().try_for_each(|stream| stream.store(&self.context))?;
         self.stored().into_iter().try_for_each(|point| self.context.archive.add_deletion(point))
     }
 
     /// Ends the backup of a database that is gone although no change has told that. The deletion is recorded
     /// only on the word of the backup's own cluster, because all files are removed in the end.
-    fn note_absence(&mut self) -> Result<(), String> {
+    fn note_absence(&mut self) -> Result<()> {
         self.phase = Phase::Deleted;
         let archive = &self.context.archive;
         let is_own_cluster = self.cluster.is_some() && self.cluster == self.context.client.cluster();
@@ -442,7 +444,7 @@ impl Follower {
     }
 
     /// Records the id of the cluster whose data the backup has taken. A recovery changes it.
-    fn record_cluster(&mut self) -> Result<(), String> {
+    fn record_cluster(&mut self) -> Result<()> {
         let met = self.context.client.cluster();
         if let Some(cluster) = met
             && met != self.cluster
@@ -458,7 +460,7 @@ impl Follower {
         if std::mem::take(&mut self.has_diverged)
             && let Err(problem) = self.context.archive.set_diverged(None)
         {
-            self.tell("prune_failed", &format!("Old files cannot be removed: {problem}"));
+            self.tell("prune_failed", &format!("Old files cannot be removed: {}", render(&problem)));
         }
     }
 
@@ -515,13 +517,13 @@ impl Follower {
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
-                return Err("the thread that copies the database has ended".to_owned().into());
+                return Err(anyhow!("the thread that copies the database has ended").into());
             }
         }
         Ok(())
     }
 
-    fn note_failed_copy(&mut self, problem: String, is_needed: bool) -> Result<(), Fault> {
+    fn note_failed_copy(&mut self, problem: anyhow::Error, is_needed: bool) -> Result<(), Fault> {
         self.copy = None;
         self.next_copy_at = SystemTime::now() + COPY_RETRY;
         if is_needed {
@@ -535,7 +537,8 @@ impl Follower {
             }
         }
         if !self.has_deletion() {
-            self.tell("copy_failed", &format!("A copy has failed and is tried again in a minute: {problem}"));
+            let text = format!("A copy has failed and is tried again in a minute: {}", render(&problem));
+            self.tell("copy_failed", &text);
             pruning::note_if_disk_is_full(&problem);
             self.pruner.is_wanted = true;
         }

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use anyhow::{Result, anyhow};
+
 use super::context::Context;
 use super::follower::{COPY_RETRY, End, Follower, Turn, stopped};
 use super::mailboxes::Idle;
@@ -12,6 +14,7 @@ use super::{copier, pruning};
 use crate::backup::archive::{Contents, Point};
 use crate::backup::signals;
 use crate::backup::time::{milliseconds, utc};
+use crate::error::{render, reworded};
 
 /// Time between two looks for a deleted database.
 const LOOK_PERIOD: Duration = Duration::from_secs(2);
@@ -46,7 +49,7 @@ impl Backup {
     }
 
     /// Backs the database up: for a turn if it is one of all, and otherwise until a signal.
-    pub fn run(mut self: Box<Self>, turn: Option<Turn>) -> Result<Ended, String> {
+    pub fn run(mut self: Box<Self>, turn: Option<Turn>) -> Result<Ended> {
         let archive = Arc::clone(&self.context.archive);
         if self.follower.is_some() {
             archive.resume()?;
@@ -69,7 +72,7 @@ impl Backup {
     }
 
     /// Ends a backup that rests, and leaves its folder as a backup of one database would.
-    pub fn close(mut self: Box<Self>, idle: Option<Idle>, is_complete: bool) -> Result<(), String> {
+    pub fn close(mut self: Box<Self>, idle: Option<Idle>, is_complete: bool) -> Result<()> {
         self.context.archive.resume()?;
         let closed = self.follower.iter_mut().try_for_each(|follower| follower.close(idle, is_complete));
         let closed = closed.map_err(|fault| self.explain(fault));
@@ -79,7 +82,7 @@ impl Backup {
     }
 
     /// Returns the text of a fault, and records another history.
-    fn explain(&self, fault: Fault) -> String {
+    fn explain(&self, fault: Fault) -> anyhow::Error {
         let sign = match fault {
             Fault::Failed(problem) => return problem,
             Fault::OtherHistory(sign) => sign,
@@ -92,7 +95,10 @@ impl Backup {
             archive.location()
         );
         // Later its log may not reach back here any more, which would look like a mere gap.
-        archive.set_diverged(Some(&text)).err().map_or(text.clone(), |problem| format!("{text} ({problem})"))
+        match archive.set_diverged(Some(&text)) {
+            Ok(()) => anyhow!(text),
+            Err(error) => reworded(error, |problem| format!("{text} ({problem})")),
+        }
     }
 
     /// Returns `None` at the end of a turn.
@@ -116,7 +122,7 @@ impl Backup {
                 Ok(End::Signal) => return Ok(Some(Ended::Stopped)),
                 Ok(End::Deletion) => true,
                 Err(Fault::Failed(problem)) if pruning::note_if_disk_is_full(&problem) => {
-                    make_room(&self.context, &problem, self.is_short_of_space())?;
+                    make_room(&self.context, problem, self.is_short_of_space())?;
                     self.full_at = Some(Instant::now());
                     false
                 }
@@ -143,15 +149,15 @@ impl Backup {
 }
 
 /// Prunes after a full disk. Fails if that frees nothing and the last attempt has not helped either.
-fn make_room(context: &Context, problem: &str, is_repeated: bool) -> Result<(), String> {
+fn make_room(context: &Context, problem: anyhow::Error, is_repeated: bool) -> Result<()> {
     copier::await_running(context);
     let index = context.archive.contents()?.newest().map_or(0, Point::index);
     if pruning::prune(context, index, true) == 0 && is_repeated {
-        return Err(format!(
-            "{problem}. The kept states need all files of the backup: make room, or start it with a shorter \
-             --keep"
-        ));
+        let advice =
+            "The kept states need all files of the backup: make room, or start it with a shorter --keep";
+        return Err(reworded(problem, |problem| format!("{problem}. {advice}")));
     }
+    let problem = render(&problem);
     context.tell(index, "disk_full", &format!("The backup continues with what is stored, after {problem}"));
     // The backups of other databases prune meanwhile.
     std::thread::sleep(LOOK_PERIOD);
@@ -219,7 +225,7 @@ fn describe(context: &Context, contents: &Contents) -> String {
 }
 
 /// Removes what is too old, in the end everything. Returns the time at which more can be removed.
-fn prune_deleted(context: &Context, stored_index: u64) -> Result<Option<u64>, String> {
+fn prune_deleted(context: &Context, stored_index: u64) -> Result<Option<u64>> {
     let archive = &context.archive;
     let since_ms = context.settings.kept_since_ms();
     let contents = archive.contents()?;

@@ -15,6 +15,7 @@ mod task;
 
 use std::time::Duration;
 
+use anyhow::Result;
 use dqlite::Client;
 
 pub use context::{ANSWER_TIMEOUT, Settings, tell_failure};
@@ -32,7 +33,7 @@ pub fn run(
     location: &str,
     settings: Settings,
     once: Option<Duration>,
-) -> Result<(), String> {
+) -> Result<()> {
     signals::stop_in_order()?;
     let runtime = crate::cluster::arguments::runtime()?.handle();
     let ended = match database {

@@ -4,11 +4,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::context::Context;
 use crate::backup::archive::is_full_disk;
 use crate::backup::signals;
+use crate::error::render;
 use crate::output::progress::counted;
 
 /// Shortest time between two turns that an idle database gets for a full disk.
@@ -26,7 +28,7 @@ pub fn hold() -> MutexGuard<'static, ()> {
 }
 
 /// Returns whether a problem is a full disk. If it is, the backups of all databases prune their files.
-pub fn note_if_disk_is_full(problem: &str) -> bool {
+pub fn note_if_disk_is_full(problem: &anyhow::Error) -> bool {
     let is_full = is_full_disk(problem);
     FULL_DISKS.fetch_add(is_full.into(), Ordering::Relaxed);
     is_full
@@ -38,7 +40,7 @@ pub fn has_met_full_disk() -> bool {
 }
 
 /// Prints how many files were removed, or why none were. Returns the number.
-pub fn tell(context: &Context, stored_index: u64, removed: Result<usize, String>) -> usize {
+pub fn tell(context: &Context, stored_index: u64, removed: Result<usize>) -> usize {
     let tell = |event, text: String| context.tell(stored_index, event, &text);
     match &removed {
         Ok(0) => {}
@@ -48,7 +50,7 @@ pub fn tell(context: &Context, stored_index: u64, removed: Result<usize, String>
                 format!("{} removed that are not needed any more", counted(*count as u64, "file")),
             );
         }
-        Err(problem) => tell("prune_failed", format!("Old files cannot be removed: {problem}")),
+        Err(problem) => tell("prune_failed", format!("Old files cannot be removed: {}", render(problem))),
     }
     removed.unwrap_or(0)
 }
@@ -103,7 +105,7 @@ impl Pruner {
     }
 
     /// Begins a run if one is wanted or a disk was full, unless the last one still runs.
-    pub fn attend(&mut self, context: &Context, stored_index: u64) -> Result<(), String> {
+    pub fn attend(&mut self, context: &Context, stored_index: u64) -> Result<()> {
         let full_disks = FULL_DISKS.load(Ordering::Relaxed);
         let is_disk_full = full_disks != self.full_disks;
         if (self.is_wanted || is_disk_full) && self.thread.is_none() {
@@ -113,7 +115,7 @@ impl Pruner {
             let context = context.clone();
             let thread =
                 std::thread::Builder::new().spawn(move || prune(&context, stored_index, is_disk_full));
-            self.thread = Some(thread.map_err(|error| format!("cannot start a thread: {error}"))?);
+            self.thread = Some(thread.context("cannot start a thread")?);
         }
         Ok(())
     }

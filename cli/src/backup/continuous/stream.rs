@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::time::{Duration, Instant, SystemTime};
 
+use anyhow::{Context as _, Result, anyhow};
 use dqlite::{Cause, Change, Changes, Error, Position};
 
 use super::context::{Context, has_tables};
@@ -11,6 +12,7 @@ use super::mailboxes::{Idle, Next, later};
 use crate::backup::archive::{Piece, PieceWriter, Point, Progress, Untimed};
 use crate::backup::time::milliseconds;
 use crate::cluster::arguments::explain_read;
+use crate::error::render;
 
 /// Size of a piece above which it ends earlier.
 const PIECE_SIZE: usize = 64 << 20;
@@ -28,11 +30,11 @@ const UNTIMED_TOLERANCE_MS: u64 = 2000;
 pub enum Fault {
     /// The cluster has another history. The text says how that shows.
     OtherHistory(String),
-    Failed(String),
+    Failed(anyhow::Error),
 }
 
-impl From<String> for Fault {
-    fn from(problem: String) -> Fault {
+impl From<anyhow::Error> for Fault {
+    fn from(problem: anyhow::Error) -> Fault {
         Fault::Failed(problem)
     }
 }
@@ -150,7 +152,7 @@ impl Stream {
     }
 
     /// Stores the changes that were received, and closes the connection.
-    pub fn rest(&mut self, context: &Context) -> Result<(), String> {
+    pub fn rest(&mut self, context: &Context) -> Result<()> {
         self.disconnect();
         if self.piece.is_some() { self.store(context) } else { Ok(()) }
     }
@@ -255,7 +257,7 @@ impl Stream {
             let step = piece.add(change, end.time_ms, |page| {
                 self.changes.as_mut().ok_or(ErrorKind::NotFound)?.read_spooled(page)
             });
-            self.history.add(step.map_err(|error| format!("{}: {error}", piece.path.display()))?)?;
+            self.history.add(step.with_context(|| piece.path.display().to_string())?)?;
         }
         self.end = end;
         self.history.reach(end.index())?;
@@ -315,7 +317,7 @@ impl Stream {
     }
 
     /// Stores what was received if it is old or large enough.
-    pub fn store_if_due(&mut self, context: &Context) -> Result<(), String> {
+    pub fn store_if_due(&mut self, context: &Context) -> Result<()> {
         if self.note_progress(context) {
             return context.archive.check_writer();
         }
@@ -330,7 +332,7 @@ impl Stream {
 
     /// Stores the current piece. Without one, notes that nothing was committed. Does nothing while the
     /// history is not proven.
-    pub fn store(&mut self, context: &Context) -> Result<(), String> {
+    pub fn store(&mut self, context: &Context) -> Result<()> {
         let Some(digest) = self.history.proven().map(|digest| digest.sum()) else { return Ok(()) };
         let archive = &context.archive;
         let replaced = self.quiet;
@@ -351,7 +353,7 @@ impl Stream {
                     && !std::mem::replace(&mut self.keeps_files, true)
                 {
                     let name = context.db.name();
-                    let text = format!("Old files cannot be removed: {problem}");
+                    let text = format!("Old files cannot be removed: {}", render(&problem));
                     context.settings.tell(Some(name), self.end.index(), "prune_failed", &text);
                 }
             }
@@ -410,6 +412,6 @@ pub fn silence(error: &Error) -> Result<News, Fault> {
     match error {
         Error::NotCommitted(Cause::OtherCluster(sign)) => Err(Fault::OtherHistory(sign.clone())),
         Error::NotCommitted(_) => Ok(News::Silence(explain_read(error))),
-        _ => Err(explain_read(error).into()),
+        _ => Err(anyhow!(explain_read(error)).into()),
     }
 }

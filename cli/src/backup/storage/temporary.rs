@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 use ring::digest::{SHA256, digest};
 
+use crate::error::{into_io, reworded};
+
 /// Returns the path of the directory for whatever has this identity.
 pub fn directory_of(identity: &[u8]) -> PathBuf {
     let hash = digest(&SHA256, identity);
@@ -16,7 +18,7 @@ pub fn directory_of(identity: &[u8]) -> PathBuf {
 /// Creates such a directory, unless it exists.
 pub fn create_private(path: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(path) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(unwritable(&error)),
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(unwritable(error)),
         _ if is_own(path) => Ok(()),
         _ => Err(io::Error::other(format!("{} belongs to another user", path.display()))),
     }
@@ -29,7 +31,9 @@ pub fn is_own(path: &Path) -> bool {
 }
 
 /// Adds the place and the remedy to an error of `TMPDIR`.
-pub fn unwritable(error: &io::Error) -> io::Error {
+pub fn unwritable(error: io::Error) -> io::Error {
     let directory = std::env::temp_dir();
-    io::Error::other(format!("cannot write to {}: {error}. TMPDIR names another place", directory.display()))
+    into_io(reworded(error, |error| {
+        format!("cannot write to {}: {error}. TMPDIR names another place", directory.display())
+    }))
 }

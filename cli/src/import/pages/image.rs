@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::{Result, anyhow};
 use dqlite::tooling::page_copy::{LOCK_BYTE_PAGE, PAGE_SIZE};
 use rusqlite::Connection;
 
@@ -38,7 +39,7 @@ impl Drop for Image {
 
 impl Image {
     /// Opens the pages of `source`, which is the file at `path`. An error says why there are none.
-    pub fn open(source: &Source, path: &Path) -> Result<Image, String> {
+    pub fn open(source: &Source, path: &Path) -> Result<Image> {
         let page_size = source.page_size;
         let page_count = Some(source.page_count);
         // While a transaction reads a file whose write-ahead log is empty, nobody writes to the file itself.
@@ -48,11 +49,11 @@ impl Image {
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         };
         if page_size as usize == PAGE_SIZE && !has_log {
-            return Image::read(path, page_count, None).map_err(|error| error.to_string());
+            return Ok(Image::read(path, page_count, None)?);
         }
         let no_copy = |error: &dyn std::fmt::Display| {
             let place = std::env::temp_dir();
-            format!("the file cannot be copied to {}, which TMPDIR can change ({error})", place.display())
+            anyhow!("the file cannot be copied to {}, which TMPDIR can change ({error})", place.display())
         };
         let directory = tempfile::tempdir().map_err(|error| no_copy(&error))?;
         crate::halfway::remove_at_the_end(directory.path().into())?;
@@ -63,7 +64,7 @@ impl Image {
             return Image::read(&copy, page_count, None).map_err(|error| no_copy(&error));
         }
         convert(&copy, &converted).map_err(|error| match error.sqlite_error_code() {
-            Some(rusqlite::ErrorCode::Unknown) => format!(
+            Some(rusqlite::ErrorCode::Unknown) => anyhow!(
                 "they have {page_size} bytes, and only your program can convert them ({error}), with: \
                  PRAGMA page_size = {PAGE_SIZE}; VACUUM INTO 'NEW FILE'"
             ),

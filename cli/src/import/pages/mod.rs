@@ -11,6 +11,7 @@ mod pieces;
 use std::io;
 use std::path::Path;
 
+use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::digests::digest_part;
 use dqlite::tooling::page_copy::{
     CommitError, Current, LOCK_BYTE_PAGE, PAGE_SIZE, PageCopy, TRANSACTION_PAGES_MAX, Version,
@@ -20,8 +21,10 @@ use dqlite::tooling::result_codes::NOMEM;
 use dqlite::{Client, Database, Error};
 
 use super::source::Source;
-use crate::cluster::arguments::explain;
+use crate::cluster::arguments::explained;
+use crate::error::{render, reworded};
 use crate::failure::Failure;
+use crate::foreign_messages;
 use crate::halfway::Leftover;
 use crate::output::progress::{Progress, megabytes};
 use crate::sqlite_file::unchecked_note;
@@ -110,7 +113,7 @@ struct Transfer<'a> {
 
 impl Copy<'_> {
     /// Copies the pages if that is possible.
-    pub async fn run(&self, progress: &mut Progress) -> Result<Copied, String> {
+    pub async fn run(&self, progress: &mut Progress) -> Result<Copied> {
         if self.way.sql {
             return Ok(Copied::NeedsSql("--sql is given".into()));
         }
@@ -124,11 +127,10 @@ impl Copy<'_> {
             return Ok(Copied::NeedsSql(NOT_EMPTY.into()));
         }
         let statements = self.source.objects.iter().map(|object| &object.sql);
-        check_definitions(statements)
-            .map_err(|error| format!("{}: {}", self.path.display(), error.message))?;
+        check_definitions(statements).map_err(|error| anyhow!("{}: {}", self.source.name, error.message))?;
         let image = match Image::open(self.source, self.path) {
             Ok(image) => image,
-            Err(reason) => return Ok(Copied::NeedsSql(reason)),
+            Err(reason) => return Ok(Copied::NeedsSql(render(&reason))),
         };
         let pieces = Pieces::new(&image, self.way.piece_pages.unwrap_or(PIECE_PAGES));
         let link = PageCopy::new(self.db);
@@ -148,28 +150,27 @@ pub async fn may_have_c_server(client: &Client) -> bool {
 }
 
 /// Adds to the error of a copy through SQL why the pages were not copied, if they would have helped.
-pub fn with_reason(failure: &Failure, reason: &str) -> String {
-    let problem = failure.to_string();
-    // SQLite has no codes for these refusals, only its own words.
-    let lacks = |what| problem.contains(&format!("no such {what}"));
-    let is_inexact = matches!(failure, Failure::Inexact(_)) || problem.contains("malformed database schema");
-    match is_inexact || ["collation", "function", "module", "tokenizer"].into_iter().any(lacks) {
-        true => format!("{problem}. The pages of the file are not copied, because {reason}"),
-        false => problem,
+pub fn with_reason(failure: Failure, reason: &str) -> Failure {
+    let is_inexact = matches!(failure, Failure::Inexact(_));
+    if !is_inexact && !foreign_messages::is_unsupported_schema(&failure.to_string()) {
+        return failure;
     }
+    let compose =
+        |problem: &str| format!("{problem}. The pages of the file are not copied, because {reason}");
+    reworded(failure, compose).into()
 }
 
 const NO_PAGES: &str = "the leader is C dqlite or an older release, or the certificate lacks the right \
                         admin or write-pages";
 const NOT_EMPTY: &str = "the database is not empty";
 
-async fn lock(link: &mut PageCopy) -> Result<Option<Target>, String> {
-    let locked = link.lock().await.map_err(|error| explain(&error))?;
+async fn lock(link: &mut PageCopy) -> Result<Option<Target>> {
+    let locked = link.lock().await.map_err(explained)?;
     Ok(locked.map(|(current, page)| Target { current, header: Header(page) }))
 }
 
 impl Transfer<'_> {
-    async fn run(&mut self) -> Result<Copied, String> {
+    async fn run(&mut self) -> Result<Copied> {
         let name = self.copy.db.name();
         let mut attempts = 0;
         let mut doubt = None;
@@ -181,7 +182,7 @@ impl Transfer<'_> {
         ));
         while attempts < ATTEMPTS_MAX {
             let has_sent = doubt.is_some() || self.appended > 0;
-            let halfway = |problem: String| if has_sent { left.after(&problem) } else { problem };
+            let halfway = |problem: anyhow::Error| if has_sent { left.after(problem) } else { problem };
             let Some(target) = lock(&mut self.link).await.map_err(halfway)? else {
                 return Ok(Copied::NeedsSql(NO_PAGES.into()));
             };
@@ -192,7 +193,7 @@ impl Transfer<'_> {
                 // Another client may have written since, to the new content.
                 (NextCommit::Replace | NextCommit::Sql(_), Some(cause)) => {
                     let text = "has either all of the old content or all of the new one. Run it again";
-                    return Err(format!("{name} {text}: {cause}"));
+                    bail!("{name} {text}: {cause}");
                 }
                 (NextCommit::Sql(reason), None) => return Ok(Copied::NeedsSql(reason)),
                 (NextCommit::Replace, None) => {
@@ -205,25 +206,25 @@ impl Transfer<'_> {
                 Ok(true) => return Ok(self.done(false)),
                 Ok(false) => {
                     let text = "differs from the file, which has changed while it was read. Run it again";
-                    return Err(format!("{name} {text}"));
+                    bail!("{name} {text}");
                 }
                 Err(CommitError::Conflict) => {}
                 Err(CommitError::Client(Error::Unknown(cause))) => doubt = Some(cause),
                 Err(CommitError::Client(Error::Sql(refusal))) if refusal.code == NOMEM => {
                     return Ok(Copied::NeedsSql(refusal.message));
                 }
-                Err(CommitError::Client(error)) => return Err(self.kept(&explain(&error))),
-                Err(CommitError::Unreadable(error)) => return Err(self.unreadable(&error)),
+                Err(CommitError::Client(error)) => return Err(self.kept(explained(error))),
+                Err(CommitError::Unreadable(error)) => return Err(self.unreadable(error)),
             }
             attempts = if self.appended > appended { 0 } else { attempts + 1 };
         }
         Err(match doubt {
-            Some(cause) => format!("{name} has either no tables or all of the file. Run it again: {cause}"),
-            None => self.kept("other clients write to it all the time. Stop them, and run it again"),
+            Some(cause) => anyhow!("{name} has either no tables or all of the file. Run it again: {cause}"),
+            None => self.kept(anyhow!("other clients write to it all the time. Stop them, and run it again")),
         })
     }
 
-    async fn next_step(&self, target: &Target, body: u64) -> Result<NextCommit, String> {
+    async fn next_step(&self, target: &Target, body: u64) -> Result<NextCommit> {
         let Target { current, header } = target;
         let image = self.image;
         let has = |body: u64| current.version.digest == body.wrapping_add(digest_part(1, &header.0));
@@ -302,11 +303,11 @@ impl Transfer<'_> {
     }
 
     /// Returns the part that the pages from 2 to `size` have in the digest of a database.
-    fn digest(&self, size: u32, read: impl Fn(u32, &mut Page) -> io::Result<()>) -> Result<u64, String> {
+    fn digest(&self, size: u32, read: impl Fn(u32, &mut Page) -> io::Result<()>) -> Result<u64> {
         let mut page = [0; PAGE_SIZE];
         let mut digest = if size > LOCK_BYTE_PAGE { digest_part(LOCK_BYTE_PAGE, &page) } else { 0 };
         for number in used(2, size) {
-            read(number, &mut page).map_err(|error| self.unreadable(&error))?;
+            read(number, &mut page).map_err(|error| self.unreadable(error))?;
             digest = digest.wrapping_add(digest_part(number, &page));
         }
         Ok(digest)
@@ -318,18 +319,19 @@ impl Transfer<'_> {
         Copied::Done { was_there, notes: self.image.note.clone().into_iter().chain(unchecked).collect() }
     }
 
-    fn unreadable(&self, error: &io::Error) -> String {
-        self.kept(&format!("the file cannot be read: {error}"))
+    fn unreadable(&self, error: io::Error) -> anyhow::Error {
+        self.kept(anyhow!(error).context("the file cannot be read"))
     }
 
     /// Returns the text of an error after which clients see what they have seen before.
-    fn kept(&self, cause: &str) -> String {
+    fn kept(&self, cause: anyhow::Error) -> anyhow::Error {
         let name = self.copy.db.name();
         match self.appended {
-            0 => format!("{name} keeps its old content: {cause}"),
+            0 => cause.context(format!("{name} keeps its old content")),
             count => {
                 let done = megabytes(bytes(self.pieces.size_with(count)));
-                format!("{name} is still empty, and the same command continues after {done} MB: {cause}")
+                cause
+                    .context(format!("{name} is still empty, and the same command continues after {done} MB"))
             }
         }
     }

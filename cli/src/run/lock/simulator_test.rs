@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow, bail};
 use dqlite::Value;
 use dqlite::tooling::lock_database::{IS_FENCED, SCHEMA};
 use rusqlite::{Connection, OptionalExtension, params_from_iter, types};
@@ -15,6 +16,7 @@ use rusqlite::{Connection, OptionalExtension, params_from_iter, types};
 use super::rules::{Change, Contender, Holder, MARGIN, Step, Time};
 use super::statements::{Identity, READ};
 use crate::cluster::locks::Instance;
+use crate::error::render;
 
 const RUN_LENGTH: Duration = Duration::from_secs(300);
 const WATCH_MAX: Duration = Duration::from_millis(500);
@@ -268,7 +270,7 @@ impl World {
         }
     }
 
-    fn step(&mut self, id: usize, event: Event) -> Result<(), String> {
+    fn step(&mut self, id: usize, event: Event) -> Result<()> {
         let clock = self.now.mul_f64(self.processes[id].rate);
         let counted = |sent| if self.defect == Some(Defect::CountsFromAnswer) { clock } else { sent };
         let had_started = self.deadline(id).is_some();
@@ -277,14 +279,14 @@ impl World {
             Event::Publish => {
                 let holder = self.read().map(|holder| holder.token as usize);
                 if self.started != Some(id) && holder != Some(id) {
-                    return Err(format!("a commit of {id} is stored under its successor"));
+                    bail!("a commit of {id} is stored under its successor");
                 }
             }
             Event::Execute { change, sent, is_awaited } => self.execute(id, change, sent, is_awaited),
             _ if self.processes[id].has_ended => {}
             _ if self.deadline(id).is_some_and(|deadline| deadline <= self.now) => {
                 if !self.processes[id].is_harassed {
-                    return Err(format!("{id} has lost the lock, although it reaches the leader"));
+                    bail!("{id} has lost the lock, although it reaches the leader");
                 }
                 self.end_process(id, false);
             }
@@ -303,27 +305,27 @@ impl World {
     }
 
     /// Demands that a program may run only after the margin of all others, and that a successor is punctual.
-    fn check(&mut self) -> Result<(), String> {
+    fn check(&mut self) -> Result<()> {
         let lasts =
             |id: &usize, extra| self.deadline(*id).is_some_and(|deadline| self.now < deadline + extra);
         let all = 0..self.processes.len();
         let running: Vec<_> = all.clone().filter(|id| lasts(id, Duration::ZERO)).collect();
         let dying: Vec<_> = all.filter(|id| lasts(id, MARGIN.mul_f64(0.99))).collect();
         if !running.is_empty() && dying.len() > 1 {
-            return Err(format!("{dying:?} may run at once"));
+            bail!("{dying:?} may run at once");
         }
         if running.iter().any(|id| !self.processes[*id].has_ended) {
             self.successor_due = None;
         }
         match self.successor_due {
-            Some(due) if self.is_calm && self.now > due => Err(format!("no successor at {due:?}")),
+            Some(due) if self.is_calm && self.now > due => Err(anyhow!("no successor at {due:?}")),
             _ => Ok(()),
         }
     }
 }
 
 /// Simulates three contenders, and returns the number of faults.
-fn simulate(seed: u64, defect: Option<Defect>) -> Result<u64, String> {
+fn simulate(seed: u64, defect: Option<Defect>) -> Result<u64> {
     let database = Connection::open_in_memory().unwrap();
     SCHEMA.iter().for_each(|sql| database.execute_batch(sql).unwrap());
     let mut world = World {
@@ -344,7 +346,7 @@ fn simulate(seed: u64, defect: Option<Defect>) -> Result<u64, String> {
         && time < RUN_LENGTH
     {
         world.now = time;
-        world.step(id, event).map_err(|problem| format!("LOCK_SIM_FIRST={seed}, at {time:?}: {problem}"))?;
+        world.step(id, event).with_context(|| format!("LOCK_SIM_FIRST={seed}, at {time:?}"))?;
     }
     Ok(world.faults)
 }
@@ -363,7 +365,7 @@ fn every_planted_defect_lets_two_programs_run() {
     use Defect::*;
     for defect in [CountsFromAnswer, IgnoresWarning, UsesOwnTimeout, TakesAnyVersion, NotesBeforeEnd] {
         let is_overlap =
-            |seed| simulate(seed, Some(defect)).is_err_and(|problem| problem.contains("at once"));
+            |seed| simulate(seed, Some(defect)).is_err_and(|problem| render(&problem).contains("at once"));
         assert!((0..200).any(is_overlap), "{defect:?}");
     }
 }
@@ -371,7 +373,8 @@ fn every_planted_defect_lets_two_programs_run() {
 #[test]
 fn each_half_of_fencing_is_needed() {
     for defect in [Defect::ChecksNoToken, Defect::AwaitsNoCommit] {
-        let is_late = |seed| simulate(seed, Some(defect)).is_err_and(|problem| problem.contains("is stored"));
+        let is_late =
+            |seed| simulate(seed, Some(defect)).is_err_and(|problem| render(&problem).contains("is stored"));
         assert!((0..200).any(is_late), "{defect:?}");
     }
 }

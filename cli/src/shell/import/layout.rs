@@ -234,13 +234,11 @@ impl Sample {
 mod tests {
     use super::*;
 
-    fn layout(file: &str, options: &Options, columns: &str) -> Result<(char, usize), String> {
+    fn layout(file: &str, options: &Options, columns: &str) -> Result<(char, usize), Problem> {
         let columns: Vec<String> = columns.split_whitespace().map(str::to_owned).collect();
         let mut text = Text::new(file.as_bytes(), Encoding::Detected).unwrap();
         let found = find(&mut text, options, &columns);
-        found
-            .map(|found| (found.separator as char, found.skipped))
-            .map_err(|p| format!("{}: {}", p.line, p.text))
+        found.map(|found| (found.separator as char, found.skipped))
     }
 
     fn skip(skipped: usize) -> Options {
@@ -266,7 +264,7 @@ mod tests {
             ("Report\n\nid;note\n1;a\n", 2, "", (';', 2)),
             ("", 0, "a b", (',', 0)),
         ] {
-            assert_eq!(layout(file, &skip(skipped), columns), Ok(expected), "{file:?}");
+            assert_eq!(layout(file, &skip(skipped), columns).unwrap(), expected, "{file:?}");
         }
     }
 
@@ -283,7 +281,8 @@ mod tests {
             ("name\nSmith, J.\nDoe, J.\n", 0, "", "--separator none"),
             ("sep=,\nx,y\n1,2\n", 1, "a b", "--skip 2"),
         ] {
-            let refusal = layout(file, &skip(skipped), columns).unwrap_err();
+            let problem = layout(file, &skip(skipped), columns).unwrap_err();
+            let refusal = format!("{}: {}", problem.line, problem.text);
             assert!(refusal.contains(expected), "{file:?}: {refusal}");
         }
     }
@@ -291,9 +290,9 @@ mod tests {
     #[test]
     fn the_mode_of_the_shell_settles_a_tie_and_yields_to_a_clear_file() {
         let csv = Options { likely_separator: Some(b','), ..skip(0) };
-        assert_eq!(layout("1,a;b\n", &csv, "a b"), Ok((',', 0)));
-        assert_eq!(layout("a;b\n1;2\n", &csv, ""), Ok((';', 0)));
+        assert_eq!(layout("1,a;b\n", &csv, "a b").unwrap(), (',', 0));
+        assert_eq!(layout("a;b\n1;2\n", &csv, "").unwrap(), (';', 0));
         let tabs = Options { likely_separator: Some(b'\t'), ..skip(0) };
-        assert_eq!(layout("name\nSmith, J.\nDoe, J.\n", &tabs, ""), Ok(('\t', 0)));
+        assert_eq!(layout("name\nSmith, J.\nDoe, J.\n", &tabs, "").unwrap(), ('\t', 0));
     }
 }

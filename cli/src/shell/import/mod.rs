@@ -15,6 +15,7 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::Seek;
 
+use anyhow::{Context, Result, anyhow, bail};
 use dqlite::{Error, Value, params};
 
 use super::output::Mode;
@@ -58,11 +59,11 @@ struct Options {
 
 impl Options {
     /// Adds the arguments to the settings of the shell.
-    fn parse(mut self, words: &[&str]) -> Result<Options, String> {
+    fn parse(mut self, words: &[&str]) -> Result<Options> {
         let mut words = words.iter().copied();
         let mut names = Vec::new();
         while let Some(word) = words.next() {
-            let mut value = || words.next().ok_or(USAGE);
+            let mut value = || words.next().context(USAGE);
             match word.strip_prefix('-').map(|option| option.trim_start_matches('-')) {
                 Some("csv") => self.likely_separator = Some(b','),
                 Some("separator") => self.separator = Some(separator(&unescaped(value()?))?),
@@ -72,17 +73,17 @@ impl Options {
                         "double" => Quotes::Double,
                         "backslash" => Quotes::Backslash,
                         "none" => Quotes::None,
-                        _ => return Err(USAGE.into()),
+                        _ => bail!(USAGE),
                     }
                 }
-                Some("skip") => self.skipped = value()?.parse().map_err(|_| USAGE)?,
+                Some("skip") => self.skipped = value()?.parse().map_err(|_| anyhow!(USAGE))?,
                 Some("skip-empty") => self.skips_empty = true,
                 Some("no-title") => self.has_no_title = true,
                 Some("schema") => self.schema = Some(value()?.to_owned()),
                 _ => names.push(word.to_owned()),
             }
         }
-        [self.path, self.table] = <[String; 2]>::try_from(names).map_err(|_| USAGE)?;
+        [self.path, self.table] = <[String; 2]>::try_from(names).map_err(|_| anyhow!(USAGE))?;
         if self.path.to_ascii_lowercase().ends_with(".tsv") {
             self.likely_separator.get_or_insert(b'\t');
         }
@@ -94,12 +95,12 @@ impl Options {
     }
 }
 
-fn separator(text: &str) -> Result<u8, String> {
+fn separator(text: &str) -> Result<u8> {
     match text.as_bytes() {
         b"none" => Ok(NO_SEPARATOR),
         b"tab" => Ok(b'\t'),
         [byte] if !b"\"\r\n".contains(byte) => Ok(*byte),
-        _ => Err(format!(
+        _ => Err(anyhow!(
             "{text:?} cannot separate the values of a file: --separator takes one ASCII character"
         )),
     }
@@ -227,17 +228,17 @@ impl Shell {
     /// Adds the rows of a file to a table, which is created if it does not exist.
     pub async fn import(&mut self, words: &[&str]) -> Result<(), Failure> {
         let options = self.import_options(words)?;
-        let unreadable = |error: std::io::Error| format!("{}: {error}", options.path);
-        let untouched = |problem| format!("{}. Nothing was imported", options.describe(&problem));
-        let file = File::open(&options.path).map_err(unreadable)?;
-        let found = file.metadata().map_err(unreadable)?;
+        let unreadable = || options.path.clone();
+        let untouched = |problem| anyhow!("{}. Nothing was imported", options.describe(&problem));
+        let file = File::open(&options.path).with_context(unreadable)?;
+        let found = file.metadata().with_context(unreadable)?;
         let (table, columns) = self.find_table(&options).await?;
         let mut text = Text::new(&file, options.encoding).map_err(untouched)?;
         let layout = layout::find(&mut text, &options, &columns).map_err(untouched)?;
         let mut source = Source::new(text, &options, &layout, columns.len()).map_err(untouched)?;
         if found.is_file() {
             let width = source.check(found.len()).await.map_err(untouched)?;
-            (&file).rewind().map_err(unreadable)?;
+            (&file).rewind().with_context(unreadable)?;
             let text = Text::new(&file, options.encoding).map_err(untouched)?;
             source = Source::new(text, &options, &layout, columns.len()).map_err(untouched)?;
             // Separators at the end of every line make no column. With one column, empty lines would be rows.
@@ -258,7 +259,7 @@ impl Shell {
         self.copy_rows(source, &table, found.len(), &remedy).await
     }
 
-    fn import_options(&self, words: &[&str]) -> Result<Options, String> {
+    fn import_options(&self, words: &[&str]) -> Result<Options> {
         let likely_separator = match self.format.mode {
             Mode::Csv => Some(b','),
             Mode::Tabs => Some(b'\t'),
@@ -273,7 +274,7 @@ impl Shell {
         }
         match self.format.row_separator.as_deref() {
             Some(text) if !names_format && !["\n", "\r\n", "\r"].contains(&text) => {
-                Err(format!(".import reads rows that end with their lines, and not with {text:?}"))
+                Err(anyhow!(".import reads rows that end with their lines, and not with {text:?}"))
             }
             _ => Ok(options),
         }
@@ -319,10 +320,10 @@ impl Shell {
             } else if let Err(problem) = read {
                 if !writer.is_deferred() {
                     return Err(
-                        format!("{}. The rows above were imported", options.describe(&problem)).into()
+                        anyhow!("{}. The rows above were imported", options.describe(&problem)).into()
                     );
                 }
-                break Some(format!("line {}: {}", problem.line, problem.text).into());
+                break Some(anyhow!("line {}: {}", problem.line, problem.text).into());
             } else if rows.lines.is_empty() {
                 break writer.finish().err();
             }
@@ -339,7 +340,7 @@ impl Shell {
                 }
                 _ => format!("The rows from line {first} on are missing. {remedy}"),
             };
-            return Err(format!("{path}: {}. {state}", failure.to_string().trim_end_matches('.')).into());
+            return Err(anyhow!("{path}: {}. {state}", failure.to_string().trim_end_matches('.')).into());
         }
         if let Some((line, count)) = source.empty {
             let rows = counted(count, "row");
@@ -350,10 +351,10 @@ impl Shell {
         match (writer.refused, writer.stored_with_error) {
             (0, 0) => Ok(()),
             (0, count) => {
-                Err(format!("all rows of {path} were imported, but a trigger failed for {count}").into())
+                Err(anyhow!("all rows of {path} were imported, but a trigger failed for {count}").into())
             }
-            (1, _) => Err(format!("1 row of {path} was not imported. All others were").into()),
-            (count, _) => Err(format!("{count} rows of {path} were not imported. All others were").into()),
+            (1, _) => Err(anyhow!("1 row of {path} was not imported. All others were").into()),
+            (count, _) => Err(anyhow!("{count} rows of {path} were not imported. All others were").into()),
         }
     }
 }

@@ -39,6 +39,13 @@ pub struct Record {
     pub has_space_before_quote: bool,
 }
 
+/// Quote in a row whose meaning is not clear.
+struct QuoteFlaw {
+    problem: Problem,
+    /// Becomes [`Record::has_space_before_quote`].
+    is_space_before_quote: bool,
+}
+
 impl Record {
     /// Whether the line is empty, or has only spaces.
     pub fn is_blank(&self) -> bool {
@@ -109,10 +116,12 @@ impl<'a> Records<'a> {
                 parsed = raw.len();
             }
         }
-        if self.quotes != Quotes::None && raw.contains(&b'"') {
-            record.flaw = self.check_quotes(&raw, record.line).err();
-            record.has_space_before_quote =
-                record.flaw.as_ref().is_some_and(|flaw| flaw.text == SPACE_BEFORE_QUOTE);
+        if self.quotes != Quotes::None
+            && raw.contains(&b'"')
+            && let Err(flaw) = self.check_quotes(&raw, record.line)
+        {
+            record.has_space_before_quote = flaw.is_space_before_quote;
+            record.flaw = Some(flaw.problem);
         }
         drop(raw);
         let starts = [0].iter().chain(&self.ends);
@@ -149,13 +158,18 @@ impl<'a> Records<'a> {
     }
 
     /// Checks that each value that begins with a quote ends with one.
-    fn check_quotes(&self, raw: &[u8], first_line: u64) -> Result<(), Problem> {
+    fn check_quotes(&self, raw: &[u8], first_line: u64) -> Result<(), QuoteFlaw> {
         let line_of = |position: usize| first_line + line_ends(&raw[..position]);
         let escape = if self.quotes == Quotes::Backslash { b'\\' } else { b'"' };
         let mut position = 0;
         loop {
             let open = position;
-            let problem = |text: String| Err(Problem { line: line_of(open), text });
+            let problem = |text: String| {
+                Err(QuoteFlaw {
+                    problem: Problem { line: line_of(open), text },
+                    is_space_before_quote: false,
+                })
+            };
             if raw.get(open) == Some(&b'"') {
                 position += 1;
                 loop {
@@ -177,7 +191,8 @@ impl<'a> Records<'a> {
                     }
                 }
             } else if self.splits_quoted_value(&raw[open..]) {
-                return problem(SPACE_BEFORE_QUOTE.into());
+                let problem = Problem { line: line_of(open), text: SPACE_BEFORE_QUOTE.into() };
+                return Err(QuoteFlaw { problem, is_space_before_quote: true });
             }
             match memchr::memchr(self.separator, &raw[position..]) {
                 Some(found) => position += found + 1,

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Result;
 use parking_lot::Mutex;
 use reqsign_aws_v4::EMPTY_STRING_SHA256;
 use reqsign_core::StaticEnv;
@@ -116,7 +117,7 @@ impl<'a> Content<'a> {
 
 impl Client {
     /// Returns a client for `BUCKET/PREFIX`.
-    pub fn new(path: &str, env: &StaticEnv) -> Result<Client, String> {
+    pub fn new(path: &str, env: &StaticEnv) -> Result<Client> {
         let config = AwsConfig::read(env)?;
         let settings = Settings::new(path, &config)?;
         let http = Http::new(env, config.get("ca_bundle").map(PathBuf::from), SILENCE_MAX)?;

@@ -6,6 +6,7 @@ use std::io;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use anyhow::Result;
 use bytes::Bytes;
 use futures_executor::block_on;
 use parking_lot::Mutex;
@@ -29,6 +30,7 @@ use super::http::Http;
 use super::identity::{NONE, Role, Source, select};
 use super::profile::AwsConfig;
 use super::settings::DEFAULT_REGION;
+use crate::error::render;
 
 /// Time limit for the services of the machine itself, which answer at once if they exist.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,9 +82,13 @@ fn ask(provider: impl ProvideCredential<Credential = Credential>, context: &Cont
 
 type Fetched = reqsign_core::Result<Credential>;
 
+fn invalid_config(error: anyhow::Error) -> Error {
+    Error::config_invalid(render(&error))
+}
+
 impl Credentials {
     /// Selects the source. Fetches nothing yet.
-    pub fn new(config: &AwsConfig, is_aws: bool, http: &Http) -> Result<Credentials, String> {
+    pub fn new(config: &AwsConfig, is_aws: bool, http: &Http) -> Result<Credentials> {
         let (source, name) = select(config, is_aws)?;
         Ok(Credentials {
             name,
@@ -104,8 +110,8 @@ impl Credentials {
 
     /// Fetches credentials. Reads the files again, because other programs renew the keys in them.
     fn fetch(&self) -> Fetched {
-        let config = AwsConfig::read(&self.env).map_err(Error::config_invalid)?;
-        let (source, name) = select(&config, self.is_aws).map_err(Error::config_invalid)?;
+        let config = AwsConfig::read(&self.env).map_err(invalid_config)?;
+        let (source, name) = select(&config, self.is_aws).map_err(invalid_config)?;
         if name != self.name {
             return Err(Error::config_invalid("it is not configured any more"));
         }
@@ -116,7 +122,7 @@ impl Credentials {
         let http = match source {
             // A proxy would ask the service of its own machine.
             Source::Container | Source::Instance => {
-                Http::new(&StaticEnv::default(), None, METADATA_TIMEOUT).map_err(Error::config_invalid)?
+                Http::new(&StaticEnv::default(), None, METADATA_TIMEOUT).map_err(invalid_config)?
             }
             _ => self.http.clone(),
         };

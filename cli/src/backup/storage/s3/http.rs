@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context, Result};
 use reqsign_core::{Env, StaticEnv};
 use tokio_rustls::rustls::crypto::ring;
 use ureq::http::{Request, Response, Uri};
@@ -19,16 +20,22 @@ use ureq::unversioned::transport::{
 use ureq::{Agent, AsSendBody, Body, Error, Proxy, ProxyProtocol};
 
 use super::answers::Failure;
+use crate::foreign_messages;
 
 /// Number of connections that stay open. A backup of all databases writes as many folders at a time.
 const IDLE_CONNECTIONS_MAX: usize = 16;
+
+/// Name of an environment variable whose proxy cannot be used. This fails only requests that need the proxy.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{0} names no HTTP proxy, as in http://HOST:PORT")]
+struct InvalidProxy(String);
 
 /// Client for any URL.
 #[derive(Debug, Clone)]
 pub struct Http {
     direct: Agent,
     /// Clients with the proxies for `http` and for `https`, or what is wrong with their settings.
-    proxied: [Option<Result<Agent, String>>; 2],
+    proxied: [Option<Result<Agent, InvalidProxy>>; 2],
     /// Hosts that are reached without a proxy, with commas between them.
     no_proxy: String,
 }
@@ -36,11 +43,7 @@ pub struct Http {
 impl Http {
     /// Returns a client that trusts the certificates in this file, or else those of the system. It gives up
     /// when a server is silent for this time.
-    pub fn new(
-        env: &StaticEnv,
-        certificates: Option<PathBuf>,
-        silence_max: Duration,
-    ) -> Result<Http, String> {
+    pub fn new(env: &StaticEnv, certificates: Option<PathBuf>, silence_max: Duration) -> Result<Http> {
         let tls = tls(certificates)?;
         let proxied = ["http_proxy", "https_proxy"].map(|name| {
             let (name, url) = in_any_case(env, name).or_else(|| in_any_case(env, "all_proxy"))?;
@@ -48,7 +51,7 @@ impl Http {
                 |proxy: &Proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
             let proxy = Proxy::new(&url).ok().filter(is_http);
             // The URL may have a password, and so is not shown.
-            let proxy = proxy.ok_or(format!("{name} names no HTTP proxy, as in http://HOST:PORT"));
+            let proxy = proxy.ok_or(InvalidProxy(name));
             Some(proxy.map(|proxy| agent(&tls, Some(proxy), silence_max)))
         });
         let no_proxy = in_any_case(env, "no_proxy").map(|(_, hosts)| hosts).unwrap_or_default();
@@ -67,7 +70,7 @@ impl Http {
             _ => &self.direct,
         };
         agent.run(request).map_err(|error| match format!("{server}: {error}") {
-            text if text.contains("invalid peer certificate") => {
+            text if foreign_messages::is_untrusted_certificate(&text) => {
                 let advice = "AWS_CA_BUNDLE names a file with the certificate of its authority";
                 std::io::Error::other(format!("{text}. {advice}")).into()
             }
@@ -104,14 +107,12 @@ fn is_in_network(host: &str, network: &str) -> Option<bool> {
     Some(common >= length.parse().ok()?)
 }
 
-fn tls(certificates: Option<PathBuf>) -> Result<TlsConfig, String> {
+fn tls(certificates: Option<PathBuf>) -> Result<TlsConfig> {
     let mut roots = Vec::new();
     if let Some(path) = certificates.or_else(|| openssl_probe::probe().cert_file) {
-        let pem = std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        let pem = std::fs::read(&path).with_context(|| path.display().to_string())?;
         for item in parse_pem(&pem) {
-            if let PemItem::Certificate(found) =
-                item.map_err(|error| format!("{}: {error}", path.display()))?
-            {
+            if let PemItem::Certificate(found) = item.with_context(|| path.display().to_string())? {
                 roots.push(found);
             }
         }

@@ -12,11 +12,13 @@
 //!
 //! Temporary credentials are fetched again before they expire, and when the server refuses them.
 
+use anyhow::{Context, Result, anyhow, bail};
 use reqsign_aws_v4::Credential;
 use reqsign_core::Env;
 
 use super::ini::Section;
 use super::profile::{AwsConfig, Profile, check_credentials_file, is_true};
+use crate::error::render;
 
 pub const NONE: &str = "there are no credentials. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, name a \
     file with them in AWS_SHARED_CREDENTIALS_FILE, or name a profile in AWS_PROFILE";
@@ -56,7 +58,7 @@ pub struct Role {
 /// Returns the source that the settings select, and its name for error messages. The metadata service of an
 /// instance is asked only for a bucket of AWS, or if its address is given: elsewhere nobody knows who answers
 /// at the usual address.
-pub fn select(config: &AwsConfig, is_aws: bool) -> Result<(Source, String), String> {
+pub fn select(config: &AwsConfig, is_aws: bool) -> Result<(Source, String)> {
     let env = &config.env;
     if let Some(keys) = of_environment(config)? {
         return Ok((keys, "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN".into()));
@@ -69,7 +71,7 @@ pub fn select(config: &AwsConfig, is_aws: bool) -> Result<(Source, String), Stri
         _ => config.is_named,
     };
     if !is_first && let Some(token_file) = env.var("AWS_WEB_IDENTITY_TOKEN_FILE") {
-        let arn = config.get("role_arn").ok_or("the environment variable AWS_ROLE_ARN is not set")?;
+        let arn = config.get("role_arn").context("the environment variable AWS_ROLE_ARN is not set")?;
         let role = Role { session_name: config.get("role_session_name"), ..role(config, profile, &arn)? };
         return Ok((Source::WebIdentity(role, token_file), "the web identity".into()));
     }
@@ -83,14 +85,14 @@ pub fn select(config: &AwsConfig, is_aws: bool) -> Result<(Source, String), Stri
     }
     let is_disabled = env.var("AWS_EC2_METADATA_DISABLED").as_deref().is_some_and(is_true);
     if is_disabled || !is_aws && config.get("ec2_metadata_service_endpoint").is_none() {
-        return Err(NONE.into());
+        bail!(NONE);
     }
     Ok((Source::Instance, "the role of the instance".into()))
 }
 
-fn of_environment(config: &AwsConfig) -> Result<Option<Source>, String> {
+fn of_environment(config: &AwsConfig) -> Result<Option<Source>> {
     let get = |name| config.env.var(name);
-    let missing = |name| Err(format!("the environment variable {name} is not set"));
+    let missing = |name| Err(anyhow!("the environment variable {name} is not set"));
     match (get("AWS_ACCESS_KEY_ID"), get("AWS_SECRET_ACCESS_KEY")) {
         (None, None) => Ok(None),
         (None, Some(_)) => missing("AWS_ACCESS_KEY_ID"),
@@ -104,8 +106,8 @@ fn of_environment(config: &AwsConfig) -> Result<Option<Source>, String> {
 }
 
 /// Returns the source of a profile, which `depth` roles have led to.
-fn of_profile(config: &AwsConfig, profile: Profile, depth: usize) -> Result<Option<Source>, String> {
-    let wrong = |what: &str| format!("the profile {:?} {what}", profile.name);
+fn of_profile(config: &AwsConfig, profile: Profile, depth: usize) -> Result<Option<Source>> {
+    let wrong = |what: &str| anyhow!("the profile {:?} {what}", profile.name);
     let has = |name| profile.get(name).is_some();
     if let Some(token_file) = profile.get("web_identity_token_file") {
         let arn = profile.get("role_arn").map(str::to_owned).or_else(|| config.env.var("AWS_ROLE_ARN"));
@@ -122,7 +124,7 @@ fn of_profile(config: &AwsConfig, profile: Profile, depth: usize) -> Result<Opti
     if has("sso_account_id") || has("sso_role_name") {
         return Ok(Some(Source::SingleSignOn(profile.name.into())));
     }
-    if let Some(keys) = keys(profile.in_credentials).map_err(wrong)? {
+    if let Some(keys) = keys(profile.in_credentials).map_err(|error| wrong(&render(&error)))? {
         return Ok(Some(keys));
     }
     if has("login_session") {
@@ -132,11 +134,11 @@ fn of_profile(config: &AwsConfig, profile: Profile, depth: usize) -> Result<Opti
         let words = shlex::split(command).filter(|words| !words.is_empty());
         return Ok(Some(Source::Process(words.ok_or_else(|| wrong("has a malformed credential_process"))?)));
     }
-    keys(profile.in_config).map_err(wrong)
+    keys(profile.in_config).map_err(|error| wrong(&render(&error)))
 }
 
-fn source_of_role(config: &AwsConfig, profile: Profile, depth: usize) -> Result<Source, String> {
-    let wrong = |what: &str| format!("the profile {:?} {what}", profile.name);
+fn source_of_role(config: &AwsConfig, profile: Profile, depth: usize) -> Result<Source> {
+    let wrong = |what: &str| anyhow!("the profile {:?} {what}", profile.name);
     if profile.get("mfa_serial").is_some() {
         return Err(wrong("has mfa_serial, but nobody can type a code for a backup"));
     }
@@ -147,7 +149,7 @@ fn source_of_role(config: &AwsConfig, profile: Profile, depth: usize) -> Result<
         (None, Some(name)) => match &*name.to_lowercase() {
             "ecscontainer" => Ok(Source::Container),
             "ec2instancemetadata" => Ok(Source::Instance),
-            "environment" => of_environment(config)?.ok_or_else(|| NONE.into()),
+            "environment" => of_environment(config)?.context(NONE),
             _ => Err(wrong("has an unknown credential_source")),
         },
         _ => Err(wrong("has role_arn, which needs either source_profile or credential_source")),
@@ -155,16 +157,16 @@ fn source_of_role(config: &AwsConfig, profile: Profile, depth: usize) -> Result<
 }
 
 /// Returns the keys in a section. They are never put together from two files.
-fn keys(section: Option<&Section>) -> Result<Option<Source>, &'static str> {
+fn keys(section: Option<&Section>) -> Result<Option<Source>> {
     let get = |name| section?.get(name).filter(|value| !value.is_empty()).cloned();
     let Some(access_key_id) = get("aws_access_key_id") else { return Ok(None) };
     let secret_access_key =
-        get("aws_secret_access_key").ok_or("has aws_access_key_id without aws_secret_access_key")?;
+        get("aws_secret_access_key").context("has aws_access_key_id without aws_secret_access_key")?;
     let session_token = get("aws_security_token").or_else(|| get("aws_session_token"));
     Ok(Some(Source::Keys(Credential { access_key_id, secret_access_key, session_token, expires_in: None })))
 }
 
-fn role(config: &AwsConfig, profile: Profile, arn: &str) -> Result<Role, String> {
+fn role(config: &AwsConfig, profile: Profile, arn: &str) -> Result<Role> {
     let session_name = profile.get("role_session_name").map(str::to_owned);
     Ok(Role {
         arn: arn.into(),
@@ -196,7 +198,7 @@ mod tests {
 
     use super::*;
 
-    fn selected(variables: &[(&str, &str)], is_aws: bool) -> Result<Source, String> {
+    fn selected(variables: &[(&str, &str)], is_aws: bool) -> Result<Source> {
         let envs = variables.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
         select(&AwsConfig::read(&StaticEnv { home_dir: None, envs })?, is_aws).map(|(source, _)| source)
     }
@@ -206,13 +208,13 @@ mod tests {
         let id = ("AWS_ACCESS_KEY_ID", "a");
         let secret = ("AWS_SECRET_ACCESS_KEY", "b");
         assert!(matches!(selected(&[], true), Ok(Source::Instance)));
-        assert_eq!(selected(&[], false).unwrap_err(), NONE);
-        assert_eq!(selected(&[("AWS_EC2_METADATA_DISABLED", "True")], true).unwrap_err(), NONE);
+        assert_eq!(render(&selected(&[], false).unwrap_err()), NONE);
+        assert_eq!(render(&selected(&[("AWS_EC2_METADATA_DISABLED", "True")], true).unwrap_err()), NONE);
         assert!(matches!(selected(&[id, secret], true), Ok(Source::Environment(_))));
         let token = ("AWS_WEB_IDENTITY_TOKEN_FILE", "token");
         for mistake in [id, secret, token, ("AWS_PROFILE", "typo"), ("AWS_SHARED_CREDENTIALS_FILE", "/none")]
         {
-            assert!(selected(&[mistake], true).is_err_and(|text| text != NONE), "{mistake:?}");
+            assert!(selected(&[mistake], true).is_err_and(|text| render(&text) != NONE), "{mistake:?}");
         }
     }
 }

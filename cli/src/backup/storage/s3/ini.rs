@@ -10,6 +10,8 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, anyhow};
+
 /// Settings by their names in lower case. The value of a block begins with a line break.
 pub type Section = BTreeMap<String, String>;
 
@@ -17,7 +19,7 @@ pub type Section = BTreeMap<String, String>;
 const INHERITED: &str = "DEFAULT";
 
 /// Returns the sections in their order. Errors name a line and never show it: it may have a secret.
-pub fn parse(text: &str) -> Result<Vec<(String, Section)>, String> {
+pub fn parse(text: &str) -> Result<Vec<(String, Section)>> {
     let mut sections: Vec<(String, Section)> = Vec::new();
     let mut current = None;
     for (number, line) in statements(text) {
@@ -29,7 +31,7 @@ pub fn parse(text: &str) -> Result<Vec<(String, Section)>, String> {
             });
             continue;
         }
-        let wrong = |what| format!("line {number} {what}");
+        let wrong = |what| anyhow!("line {number} {what}");
         let section = &mut sections[current.ok_or_else(|| wrong("is before the first [section]"))?].1;
         let setting = first.split_once(['=', ':']).filter(|(name, _)| !name.is_empty());
         let (name, value) = setting.ok_or_else(|| wrong("is neither a [section] nor NAME = VALUE"))?;

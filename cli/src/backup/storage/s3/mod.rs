@@ -22,6 +22,7 @@ use ureq::http::{Method, StatusCode};
 
 use super::interface::{Entry, Lock, Notes, Storage};
 use super::temporary;
+use crate::error::into_io;
 use crate::files::remove;
 use answers::{Failure, Listing};
 use client::{Client, Request, header, persist};
@@ -37,7 +38,7 @@ pub struct Bucket {
 impl Bucket {
     /// Returns the objects of `BUCKET/PREFIX`, with the settings that other programs for S3 use, too.
     pub fn from_environment(path: &str, part_size: u64) -> io::Result<Bucket> {
-        let client = Client::new(path, &profile::environment()).map_err(io::Error::other)?;
+        let client = Client::new(path, &profile::environment()).map_err(into_io)?;
         Ok(Bucket { client: Arc::new(client), part_size })
     }
 
@@ -60,7 +61,7 @@ impl Bucket {
         match io::copy(&mut answer.into_body().into_reader(), file) {
             Ok(_) => Ok(()),
             Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-                Err(temporary::unwritable(&error).into())
+                Err(temporary::unwritable(error).into())
             }
             Err(error) => Err(Failure::Transient(format!("{name} is interrupted: {error}"))),
         }
@@ -100,7 +101,7 @@ impl Storage for Bucket {
     }
 
     fn open(&self, name: &str) -> io::Result<File> {
-        let mut file = tempfile::tempfile().map_err(|error| temporary::unwritable(&error))?;
+        let mut file = tempfile::tempfile().map_err(temporary::unwritable)?;
         persist(|| self.receive_rest(name, &mut file))?;
         file.rewind()?;
         Ok(file)

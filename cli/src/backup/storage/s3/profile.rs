@@ -10,9 +10,11 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 
+use anyhow::{Context, Result, anyhow, bail};
 use reqsign_core::{Env, StaticEnv};
 
 use super::ini::{self, Section};
+use crate::error::Reword;
 
 const DEFAULT: &str = "default";
 
@@ -73,11 +75,11 @@ pub fn is_true(value: &str) -> bool {
 
 impl AwsConfig {
     /// Reads the files.
-    pub fn read(env: &StaticEnv) -> Result<AwsConfig, String> {
+    pub fn read(env: &StaticEnv) -> Result<AwsConfig> {
         let named = match [env.var("AWS_PROFILE"), env.var("AWS_DEFAULT_PROFILE")] {
             // The tools of AWS do not agree on which one counts.
             [Some(one), Some(other)] if one != other => {
-                return Err("AWS_PROFILE and AWS_DEFAULT_PROFILE name different profiles: unset one".into());
+                bail!("AWS_PROFILE and AWS_DEFAULT_PROFILE name different profiles: unset one");
             }
             [one, other] => one.or(other),
         };
@@ -104,7 +106,7 @@ impl AwsConfig {
         let has_server = env.var("AWS_ENDPOINT_URL_S3").or_else(|| env.var("AWS_ENDPOINT_URL")).is_some();
         let is_needed = found.selected != DEFAULT && !(has_server && env.var("AWS_ACCESS_KEY_ID").is_some());
         if is_needed && !found.profile().exists() {
-            return Err(format!("the profile {:?} does not exist, or has no credentials", found.selected));
+            bail!("the profile {:?} does not exist, or has no credentials", found.selected);
         }
         Ok(found)
     }
@@ -137,7 +139,7 @@ impl AwsConfig {
     }
 
     /// Returns the URL of the service `s3` or `sts`, unless it is that of AWS.
-    pub fn endpoint(&self, service: &str) -> Result<Option<String>, String> {
+    pub fn endpoint(&self, service: &str) -> Result<Option<String>> {
         if self.is_on("ignore_configured_endpoint_urls") {
             return Ok(None);
         }
@@ -148,18 +150,18 @@ impl AwsConfig {
         let profile = self.profile();
         let url = self.endpoint_in_services(service)?.or(profile.get("endpoint_url"));
         if url.is_none() && profile.get(service).is_some_and(|block| block.contains("endpoint_url")) {
-            return Err(format!(
+            bail!(
                 "the profile {:?} has endpoint_url below {service}, where it has no effect. Move it into the \
                  profile itself, or into a section [services NAME]",
                 profile.name
-            ));
+            );
         }
         Ok(url.map(str::to_owned))
     }
 
-    fn endpoint_in_services(&self, service: &str) -> Result<Option<&str>, String> {
+    fn endpoint_in_services(&self, service: &str) -> Result<Option<&str>> {
         let Some(name) = self.profile().get("services") else { return Ok(None) };
-        let section = self.services.get(name).filter(|section| !section.is_empty()).ok_or_else(|| {
+        let section = self.services.get(name).filter(|section| !section.is_empty()).with_context(|| {
             format!("the profile {:?} needs the section [services {name}], which is missing", self.selected)
         })?;
         match section.get(service) {
@@ -167,17 +169,17 @@ impl AwsConfig {
             Some(block) if block.starts_with('\n') => {
                 Ok(ini::nested(block, "endpoint_url").filter(|url| !url.is_empty()))
             }
-            Some(_) => Err(format!("in [services {name}], indented lines must follow \"{service} =\"")),
+            Some(_) => Err(anyhow!("in [services {name}], indented lines must follow \"{service} =\"")),
         }
     }
 }
 
 /// Returns the path of a file, with `~` and variables replaced: a service manager does not do that.
-fn path(env: &StaticEnv, variable: &str, usual_name: &str) -> Result<Option<String>, String> {
+fn path(env: &StaticEnv, variable: &str, usual_name: &str) -> Result<Option<String>> {
     let path = env.var(variable).map_or(format!("~/.aws/{usual_name}"), |path| with_variables(env, &path));
     match path.strip_prefix("~/") {
         Some(rest) => Ok(env.home_dir.as_ref().map(|home| format!("{}/{rest}", home.display()))),
-        None if path.starts_with('~') => Err(format!("{variable}: write the whole path in place of {path}")),
+        None if path.starts_with('~') => Err(anyhow!("{variable}: write the whole path in place of {path}")),
         None => Ok(Some(path)),
     }
 }
@@ -196,16 +198,16 @@ fn with_variables(env: &StaticEnv, text: &str) -> String {
 }
 
 /// Reads a file. One that is missing is empty, and so is one in a home directory that a service may not see.
-fn sections(env: &StaticEnv, variable: &str, usual_name: &str) -> Result<Vec<(String, Section)>, String> {
+fn sections(env: &StaticEnv, variable: &str, usual_name: &str) -> Result<Vec<(String, Section)>> {
     let Some(path) = path(env, variable, usual_name)? else { return Ok(Vec::new()) };
     let is_named = env.var(variable).is_some();
     let parsed = match std::fs::read_to_string(&path) {
         Ok(text) => ini::parse(&text),
-        Err(error) if error.kind() == ErrorKind::InvalidData => Err("it is not UTF-8".into()),
-        Err(error) if error.kind() == ErrorKind::PermissionDenied && is_named => Err(error.to_string()),
+        Err(error) if error.kind() == ErrorKind::InvalidData => Err(anyhow!("it is not UTF-8")),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied && is_named => Err(error.into()),
         Err(_) => Ok(Vec::new()),
     };
-    parsed.map_err(|problem| {
+    parsed.reword(|problem| {
         format!(
             "{path}: {problem}. Check ~/.aws, or the files that AWS_CONFIG_FILE and \
              AWS_SHARED_CREDENTIALS_FILE name"
@@ -214,11 +216,11 @@ fn sections(env: &StaticEnv, variable: &str, usual_name: &str) -> Result<Vec<(St
 }
 
 /// Fails if the environment names a file with credentials that cannot be read.
-pub fn check_credentials_file(env: &StaticEnv) -> Result<(), String> {
+pub fn check_credentials_file(env: &StaticEnv) -> Result<()> {
     let variable = "AWS_SHARED_CREDENTIALS_FILE";
     match path(env, variable, "credentials")? {
         Some(path) if env.var(variable).is_some() => {
-            std::fs::read(&path).map(drop).map_err(|error| format!("{variable}: {path}: {error}"))
+            std::fs::read(&path).map(drop).with_context(|| format!("{variable}: {path}"))
         }
         _ => Ok(()),
     }

@@ -6,6 +6,7 @@ use serde::Deserialize;
 use super::super::identity::{Source, select};
 use super::super::settings::Settings;
 use super::*;
+use crate::error::render;
 
 /// Files and variables, and what botocore makes of them: the URL of an object and the identity, or "refused".
 #[derive(Deserialize)]
@@ -32,7 +33,7 @@ fn describe(source: &Source) -> String {
     }
 }
 
-fn outcome(case: &Case) -> Result<String, String> {
+fn outcome(case: &Case) -> Result<String> {
     let home = tempfile::tempdir().unwrap();
     fs::create_dir(home.path().join(".aws")).unwrap();
     fs::write(home.path().join(".aws/config"), &case.config).unwrap();
@@ -57,7 +58,7 @@ fn the_files_select_the_server_and_the_identity_that_botocore_selects_or_are_ref
             (Ok(found), None) => *found == case.botocore,
             (Ok(_), Some(_)) => false,
             (Err(_), None) => case.botocore == "refused",
-            (Err(problem), Some(part)) => problem.contains(part),
+            (Err(problem), Some(part)) => render(problem).contains(part),
         };
         if !is_right {
             differences.push(format!("{}: {ours:?}, botocore: {}", case.name, case.botocore));
@@ -70,5 +71,8 @@ fn the_files_select_the_server_and_the_identity_that_botocore_selects_or_are_ref
 fn a_harmless_repetition_is_accepted_and_an_error_shows_no_secret() {
     let sections = ini::parse("\u{feff}[a]\nx = 1\n[a]\nx = 1\ny = 2\n").unwrap();
     assert_eq!((sections.len(), sections[0].1.len()), (1, 2));
-    assert_eq!(ini::parse("[a]\n\nsecret\n").unwrap_err(), "line 3 is neither a [section] nor NAME = VALUE");
+    assert_eq!(
+        render(&ini::parse("[a]\n\nsecret\n").unwrap_err()),
+        "line 3 is neither a [section] nor NAME = VALUE"
+    );
 }

@@ -7,6 +7,7 @@
 
 use std::net::IpAddr;
 
+use anyhow::{Context, Result, bail};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqsign_core::Env;
 use ureq::http::Uri;
@@ -44,16 +45,16 @@ pub fn is_region(text: &str) -> bool {
 
 impl Settings {
     /// Returns the settings for `BUCKET/PREFIX`.
-    pub fn new(path: &str, config: &AwsConfig) -> Result<Settings, String> {
+    pub fn new(path: &str, config: &AwsConfig) -> Result<Settings> {
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         if bucket.is_empty() {
-            return Err("it has no bucket: s3://BUCKET/PREFIX is needed".into());
+            bail!("it has no bucket: s3://BUCKET/PREFIX is needed");
         }
         let prefix = prefix.trim_matches('/');
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
         let region = config.region().unwrap_or_else(|| DEFAULT_REGION.into());
         if !is_region(&region) {
-            return Err(format!("{region:?} is no region: check AWS_REGION"));
+            bail!("{region:?} is no region: check AWS_REGION");
         }
         let endpoint = config.endpoint("s3")?.as_deref().map(parse_endpoint).transpose()?;
         let is_address = |host: &str| host.starts_with('[') || host.parse::<IpAddr>().is_ok();
@@ -66,7 +67,7 @@ impl Settings {
             Some("virtual") => !endpoint.as_ref().and_then(Uri::host).is_some_and(is_address),
             Some("path") => false,
             Some(other) => {
-                return Err(format!("the addressing style is {other:?}, not auto, path or virtual"));
+                bail!("the addressing style is {other:?}, not auto, path or virtual");
             }
         };
         let is_on = |name| profile.of_s3(name).is_some_and(is_true);
@@ -76,7 +77,7 @@ impl Settings {
             (false, false) => Some("s3"),
             (false, true) => Some("s3-fips"),
             (true, false) if is_virtual_hosted => None,
-            (true, _) => return Err("use_accelerate_endpoint excludes FIPS and a bucket in the path".into()),
+            (true, _) => bail!("use_accelerate_endpoint excludes FIPS and a bucket in the path"),
         };
         let bucket = bucket.into();
         Ok(Settings { bucket, prefix, region, endpoint, aws_service, is_dual_stack, is_virtual_hosted })
@@ -135,15 +136,15 @@ impl Settings {
     }
 }
 
-fn parse_endpoint(text: &str) -> Result<Uri, String> {
+fn parse_endpoint(text: &str) -> Result<Uri> {
     if text.contains('@') {
-        return Err("AWS_ENDPOINT_URL must not contain a user or a password".into());
+        bail!("AWS_ENDPOINT_URL must not contain a user or a password");
     }
     let is_whole = |uri: &Uri| {
         matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some() && uri.query().is_none()
     };
     let uri = text.trim().parse().ok().filter(is_whole);
-    uri.ok_or_else(|| format!("AWS_ENDPOINT_URL is no URL, as in https://HOST:PORT: {text:?}"))
+    uri.with_context(|| format!("AWS_ENDPOINT_URL is no URL, as in https://HOST:PORT: {text:?}"))
 }
 
 #[cfg(test)]
@@ -151,8 +152,9 @@ mod tests {
     use reqsign_core::StaticEnv;
 
     use super::*;
+    use crate::error::render;
 
-    fn url(path: &str, variables: &[(&str, &str)]) -> Result<String, String> {
+    fn url(path: &str, variables: &[(&str, &str)]) -> Result<String> {
         let envs = variables.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
         let settings = Settings::new(path, &AwsConfig::read(&StaticEnv { home_dir: None, envs })?)?;
         Ok(settings.url(&settings.region, "x", &[]))
@@ -175,6 +177,8 @@ mod tests {
         for wrong in [("AWS_ENDPOINT_URL", "h:9"), ("AWS_REGION", "a/b"), ("AWS_S3_ADDRESSING_STYLE", "x")] {
             assert!(url("b", &[wrong]).is_err(), "{wrong:?}");
         }
-        assert!(!url("b", &[("AWS_ENDPOINT_URL", "http://u:secret@h")]).unwrap_err().contains("secret"));
+        assert!(
+            !render(&url("b", &[("AWS_ENDPOINT_URL", "http://u:secret@h")]).unwrap_err()).contains("secret")
+        );
     }
 }

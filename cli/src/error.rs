@@ -1,0 +1,117 @@
+//! Turns errors into the messages that users read.
+//!
+//! Most functions of the program return [`anyhow::Error`], which is a chain of contexts with a cause at its
+//! end. Neither of its own formats gives the right message. `{}` and `to_string` print only the outermost
+//! context, and so lose the cause. `{:#}` also prints the sources of the cause, and so repeats text, because
+//! errors such as those of rusqlite already describe their source in their own message.
+//!
+//! Therefore **never format an `anyhow::Error` directly**. Use one of these instead:
+//!
+//! | goal | use |
+//! |---|---|
+//! | a message of the form "context: cause" | `.context()` or `.with_context()` |
+//! | any other message that contains the cause, for example with advice after it | [`Reword::reword`] |
+//! | print, log or store the message | [`render`] |
+//! | pass the error on as an `io::Error` | [`into_io`] |
+//!
+//! clap prints the error of a value parser with `{}`. Such a parser must therefore use `reword` in place of
+//! `context` on a `Result`. `context` on an `Option` is safe, because it has no cause.
+
+use std::error::Error;
+use std::io;
+
+/// Returns the message of an error: all contexts from the outermost one, and then the cause, with ": "
+/// between them. For example: "cannot write copy.db: No space left on device (os error 28)".
+pub fn render(error: &anyhow::Error) -> String {
+    let mut parts = Vec::new();
+    for link in error.chain() {
+        parts.push(link.to_string());
+        if has_complete_message(link) {
+            break;
+        }
+    }
+    parts.join(": ")
+}
+
+/// Whether an error belongs to a type that has sources, but whose message needs none of them.
+fn has_complete_message(error: &(dyn Error + 'static)) -> bool {
+    error.is::<Reworded>() || error.is::<io::Error>() || error.is::<rusqlite::Error>()
+}
+
+/// Error whose message already contains that of its cause. The cause stays in the chain, so that a caller can
+/// still recognise it, for example as a full disk.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+struct Reworded {
+    message: String,
+    #[source]
+    cause: anyhow::Error,
+}
+
+/// Returns an error with a new message, which `compose` builds from the whole message of `cause`.
+pub fn reworded(cause: impl Into<anyhow::Error>, compose: impl FnOnce(&str) -> String) -> anyhow::Error {
+    let cause = cause.into();
+    Reworded { message: compose(&render(&cause)), cause }.into()
+}
+
+/// Returns an error whose message ends with further sentences, such as advice or the state that is left.
+pub fn followed_by(cause: impl Into<anyhow::Error>, sentences: &str) -> anyhow::Error {
+    reworded(cause, |problem| format!("{}. {sentences}", problem.trim_end_matches('.')))
+}
+
+/// Counterpart of [`anyhow::Context`] for messages that do not have the form "context: cause".
+pub trait Reword<T> {
+    /// Applies [`reworded`] to the error, as in `.reword(|problem| format!("{problem}. Run it again"))`.
+    fn reword(self, compose: impl FnOnce(&str) -> String) -> anyhow::Result<T>;
+}
+
+impl<T, E: Into<anyhow::Error>> Reword<T> for Result<T, E> {
+    fn reword(self, compose: impl FnOnce(&str) -> String) -> anyhow::Result<T> {
+        self.map_err(|cause| reworded(cause, compose))
+    }
+}
+
+/// Wraps an error in an [`io::Error`] that has the whole message. `io::Error::other` alone would show only
+/// the outermost context.
+pub fn into_io(cause: anyhow::Error) -> io::Error {
+    io::Error::other(Reworded { message: render(&cause), cause })
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::{Context, anyhow};
+
+    use super::*;
+
+    fn nested() -> anyhow::Error {
+        anyhow!("it is empty").context("cannot read a.db").context("nothing was loaded")
+    }
+
+    #[test]
+    fn a_message_has_all_contexts_and_the_cause() {
+        assert_eq!(render(&nested()), "nothing was loaded: cannot read a.db: it is empty");
+    }
+
+    #[test]
+    fn a_source_that_the_cause_describes_itself_is_not_repeated() {
+        let db = rusqlite::Connection::open_in_memory().unwrap();
+        let cause = db.execute_batch("DROP TABLE t").unwrap_err();
+        assert!(cause.source().is_some());
+        assert_eq!(render(&Err::<(), _>(cause).context("a.db").unwrap_err()), "a.db: no such table: t");
+    }
+
+    #[test]
+    fn a_reworded_error_has_its_cause_once_and_keeps_it_in_the_chain() {
+        let cause = anyhow::Error::from(io::Error::other("it is full.")).context("a.db");
+        let error = followed_by(cause, "Make room").context("the copy has failed");
+        assert_eq!(render(&error), "the copy has failed: a.db: it is full. Make room");
+        assert!(error.chain().any(|link| link.is::<io::Error>()));
+    }
+
+    #[test]
+    fn an_io_error_shows_the_whole_message() {
+        let error = into_io(nested());
+        assert_eq!(error.to_string(), render(&nested()));
+        assert_eq!(render(&error.into()), render(&nested()));
+    }
+}
