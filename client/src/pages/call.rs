@@ -8,15 +8,6 @@
 //!
 //! A crashed or partitioned leader closes no connection. So while a response is outstanding, the call
 //! periodically checks whether the cluster has elected a different leader, and if so abandons the attempt.
-//!
-//! # Special cases
-//!
-//! * If the application accepts stale reads (the option `max_age`) and no leader is found within a second,
-//!   the call uses any other server as a fallback.
-//! * Closing a channel that holds the write lock would hand the lock to another writer. So while its server
-//!   still leads, such a channel may stay silent for much longer (`LOCK_SILENCE_MAX`).
-//! * When the client's list of servers is old, a request for a new list is sent along with the actual
-//!   request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,6 +42,16 @@ const DOUBLED_LIMIT_MAX: Duration = Duration::from_secs(300);
 const TOO_LATE: &str = "has not answered within the time limit";
 
 /// One request with all its attempts.
+///
+/// A call handles three special cases:
+///
+/// * If the application accepts stale reads (the option `max_age`) and no leader is found within
+///   [`STAND_IN_DELAY`], the call uses any other server as a fallback.
+/// * A channel that is still silent after a quarter of the timeout is normally replaced, even if its server
+///   still leads. But closing a channel that holds the write lock would hand the lock to another writer. So
+///   such a channel stays open for [`LOCK_SILENCE_MAX`].
+/// * When the client's list of servers is old, a request for a new list is sent along with the actual
+///   request.
 pub(super) struct Call<'a> {
     database: &'a Database,
     limit: Duration,

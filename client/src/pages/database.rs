@@ -6,10 +6,12 @@
 //! belonged to the connection. So the cache belongs to the process, and even outlives the last connection to
 //! its database. All caches together stay within one size limit.
 //!
-//! The caches are behind one read-write lock. To keep short transactions cheap, [`Database`] mirrors two
-//! values of its cache in atomics: the change counter, and the end of the *read lease* (the leader's promise
-//! that the database will not change for a short time). While the lease is valid and nothing has changed, a
-//! transaction begins without taking the lock.
+//! The caches are behind one read-write lock, and taking that lock at the start of every short transaction
+//! would be costly. So [`Database`] mirrors two values of its cache in atomics. One is a counter of the
+//! changes to the cache. The other is the end of the *read lease*, the leader's promise that the database
+//! will not change for a short time. If the lease is still valid and the counter is the same as in a
+//! connection's previous transaction, the connection begins its next transaction on the same state, without
+//! taking the lock.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

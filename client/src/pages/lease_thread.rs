@@ -7,11 +7,12 @@
 //! connections on which leases are held, and responds at once.
 //!
 //! The thread never opens a connection and never blocks on one server, because that would delay the responses
-//! for other databases. The application's threads hand it connections that have just worked, and may take
-//! them back at any time.
+//! for other databases. Instead, when an application thread has completed a request, it can hand its
+//! connection over to this thread. It may take the connection back at any time for another request.
 //!
-//! Connections stay open for a while after the application has closed a database. The thread closes them when
-//! that time is over, and exits together with the last of them.
+//! The thread has one more job. After the application has closed a database, the connections to the servers
+//! stay open for a while, in case the database is opened again. The thread closes them when that time is
+//! over. It exits when no database is open and no connection is left.
 
 use std::io::{Read, Write};
 use std::sync::Arc;

@@ -8,40 +8,38 @@
 //!
 //! # Messages
 //!
-//! A lease belongs to the connection (the *channel*) on which it was granted. The client asks for a lease
-//! with the request WATCH, or along with a request for the current version (VERSION) or a commit (COMMIT).
-//! The leader recalls the lease by sending EMPTY, and also does so halfway through the lease to prompt a
-//! renewal. The client's next request on that channel returns the lease.
+//! A lease belongs to the network connection (the *channel*) on which it was granted.
 //!
-//! ```text
-//! VERSION, WATCH or COMMIT --> lease --> EMPTY --> WATCH: returns the lease and asks for the next one
-//!                                |             --> UNLOCK: only returns it, if leases have gone unused
-//!                                +--> LOCK: a write transaction takes over the channel
-//! ```
-//!
-//! The last arrow applies if the lease includes the *idle lock*, the write lock that a process keeps between
-//! its transactions.
+//! * The client asks for a lease with the request WATCH. It can also ask as part of VERSION, which fetches
+//!   the current version of the database, or as part of a commit.
+//! * The leader recalls a lease by sending the message EMPTY. It also does so when half of the lease is over,
+//!   so that the client can get a new lease before the old one expires.
+//! * The client returns the lease by sending its next request on that channel. That request is WATCH if the
+//!   client wants another lease, and UNLOCK if it does not.
 //!
 //! # Example
 //!
 //! 1. At 0 ms, process P sends VERSION. The leader responds with the log index 40 and a lease of 144 ms. To
-//!    allow for clock drift, P counts from the sending and uses only seven eighths, so until 126 ms.
+//!    allow for clock drift, P counts from the moment at which it sent the request, and uses only seven
+//!    eighths of the lease. So for P the lease ends at 126 ms.
 //! 2. P's transactions now begin and read from the cache without any message.
 //! 3. At 50 ms, process Q sends a commit that changes page 7. The leader replicates it as entry 41, and sends
 //!    EMPTY to P.
-//! 4. A background thread of P stops using the lease, and only then sends WATCH. P's busy readers pause
-//!    briefly.
+//! 4. A background thread of P stops using the lease, and only then sends WATCH. New transactions of P wait
+//!    briefly for the next lease.
 //! 5. The leader commits entry 41. It responds to the WATCH with the index 41, the new page 7 and a new
-//!    lease, and P's readers continue.
+//!    lease, and P's transactions continue.
 //!
 //! If P had been suspended in step 4, Q would have waited until the lease expired on the leader at about 144
 //! ms. P's own clock would have ended the lease before that.
 //!
 //! # Invariant
 //!
-//! The cache never uses a lease that has been returned. To ensure this, at most one channel is marked as
-//! `is_wanted`, and only that channel passes leases to the cache. The cache's lease is ended before that
-//! channel sends any request, and when the channel loses the mark.
+//! The cache must never use a lease that has been returned, or it would serve stale pages. A process can have
+//! leases on several channels at once, because an old lease may still await its return when a new lease
+//! arrives. So at most one channel has the flag `is_wanted`, and the cache uses only the lease of that
+//! channel. The cache stops using the lease before that channel sends a request that returns it, and also
+//! when the channel loses the flag.
 //!
 //! All of this code runs under a process-wide mutex, and never waits for a server.
 
@@ -72,6 +70,17 @@ const ROUND_TRIP_MAX: Duration = Duration::from_millis(50);
 const BUSY_READER_GAP: Duration = Duration::from_micros(200);
 
 /// The read lease of one database, with the channels on which leases are held or requested.
+///
+/// The messages on one channel follow this pattern:
+///
+/// ```text
+/// VERSION, WATCH or COMMIT --> lease --> EMPTY --> WATCH: returns the lease and asks for the next one
+///                                |             --> UNLOCK: only returns it, if leases have gone unused
+///                                +--> LOCK: a write transaction takes over the channel
+/// ```
+///
+/// The last arrow applies if the lease includes an [`IdleLock`]. That LOCK is the only request that does not
+/// return the lease.
 #[derive(Default)]
 pub(super) struct Leases {
     watches: Vec<Watch>,

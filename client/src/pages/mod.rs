@@ -15,27 +15,28 @@
 //! 4. At the commit, the client sends the changed pages together with the version that the transaction has
 //!    read.
 //!
-//! The leader accepts a commit only if the database has not changed since that version. So a commit can be
-//! resent safely after a failover, and losing the write lock can make a commit fail but never corrupts data.
+//! The leader accepts a commit only if the database has not changed since that version. So losing the write
+//! lock can make a commit fail, but never corrupts data. A commit can also be resent safely after a failover:
+//! if the first copy was committed, the database has changed, and the second copy cannot be applied again.
 //!
 //! # Submodules
 //!
 //! ```text
-//! session            transactions of one SQLite connection; start here
+//! session            runs the transactions of one SQLite connection; start here
 //! call               sends one request to whichever server leads, with retries
 //! route              finds the leader and connects to it
 //! channel, socket    one blocking connection to a server
 //! read_ahead         fetches the next pages of a scan while SQLite works
 //! nearby             fetches pages from a follower that is closer than the leader
-//! registry, entry    connections and servers that all sessions of a process share
-//! database           the page cache that all sessions of a process share
+//! registry, entry    the sockets and known servers that all SQLite connections of a process share
+//! database           the page cache that all SQLite connections of a process share
 //! core               cache, prefetch and lease policy, without I/O
 //! leases             read leases, and the connections on which they are held
 //! lease_thread       returns and renews leases while the application does something else
 //! slow_readers       asks the servers to keep the versions that long transactions read
-//! turn               decides locally which session of the process may write
+//! turn               decides locally which SQLite connection of the process may write
 //! writer             protects an open write transaction that has lost its lock
-//! fork, process      keep all this state valid across fork()
+//! fork, process      keep the client usable in the child of a fork()
 //! options, error     URI parameters; errors with SQLite's result codes
 //! ```
 

@@ -2,8 +2,9 @@
 //! application's own machine.
 //!
 //! The client fetches the pages that an application's own SQLite reads, and each cache miss costs a round
-//! trip. If the leader is far away and misses are frequent, the client looks for a follower that accepts a
-//! connection within half of the leader's round trip, and sends its page requests (READ) there.
+//! trip. So when misses are frequent and the round trip to the leader takes at least 0.4 ms, the client looks
+//! for a closer server. If a follower accepts a connection within half of that round trip, the client sends
+//! its page requests (READ) to that follower.
 //!
 //! **Reads stay linearizable.** Only the leader decides which version of the database a transaction reads.
 //! READ names that version by its digest, a checksum of the whole content, and a server responds only with

@@ -11,14 +11,18 @@
 //! | `cert`, `key` | PEM files, for a cluster that uses TLS | none |
 //! | `timeout` | timeout of a request: seconds, or a duration such as `500ms`, `30s`, `2m` | `20s` |
 //! | `cache_size` | size of the page cache, with a unit, such as `500kB`, `64MiB` | `64MiB` |
-//! | `lease` | `1` asks the leader for read leases, under which reads need no request; or `0` | `1` |
-//! | `linger` | how long sockets stay open after the last close: a duration, or `0` | see below |
+//! | `lease` | `1` lets reads skip the leader while it promises that nothing changes; `0` does not | `1` |
+//! | `linger` | how long sockets stay open after the database is closed: a duration, or `0` | see below |
 //! | `max_age` | accepted staleness of reads: milliseconds, a duration, or `any`; forbids writes | none |
-//! | `copies` | `warn` or `refuse` if the small file that holds this URI has been copied | `warn` |
-//! | `cluster` | id that the cluster must have | the first id seen |
-//! | `_cluster` | like `cluster`, as the command `dqlite link` writes it; 0.1.0 ignores it | |
+//! | `copies` | `warn` or `refuse` if the link file (see below) is a copy of another one | `warn` |
+//! | `cluster` | the random id that the cluster must have, to rule out a wrong cluster | the first id seen |
+//! | `_cluster` | like `cluster`, but release 0.1.0 ignores it instead of failing | |
 //!
-//! `linger` defaults to `5s` in the SQLite extension, and to `0` elsewhere.
+//! `linger` defaults to `5s` in our SQLite extension, and to `0` elsewhere.
+//!
+//! The URI often comes from a *link file*, a small text file that stands in place of an SQLite file. The
+//! command `dqlite link` writes such files, and uses `_cluster` in them. A copy of a link file still leads to
+//! the same database, which would surprise an application that believes that it has copied its data.
 
 use std::path::PathBuf;
 use std::time::Duration;

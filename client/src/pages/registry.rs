@@ -7,14 +7,10 @@
 //!
 //! * The page cache and the addresses of the leader and the servers stay while the database is among the 16
 //!   most recently closed ones.
-//! * The network connections stay open for the time that the option `linger` sets. So does the background
-//!   thread that watches them.
-//! * The *read lease* is the leader's promise that the database will not change for a short time, which lets
-//!   reads use the cache without a request. It stays, and is renewed for as long as it is used.
-//!
-//! There is one exception: the first time that the last connection to a database is closed, the lease is
-//! returned at once. After its first close, a process often calls `exec` or `_exit`. Neither can return a
-//! lease, so the next writer would have to wait for the lease to expire.
+//! * The network connections stay open for the time that the option `linger` sets.
+//! * During that time the process also keeps its *read lease*, the leader's promise that the database will
+//!   not change for a short time. So a newly opened SQLite connection can read from the cache without any
+//!   request. A background thread renews the lease for as long as transactions use it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -70,6 +66,10 @@ impl Database {
     }
 
     /// Records the end of a session. Its channels may stay open for the time `linger`.
+    ///
+    /// The read lease normally stays with the channels. But the first time that the last session of a
+    /// database ends, the lease is returned at once. After its first close, a process often calls `exec` or
+    /// `_exit`. Neither can return a lease, so the next writer would have to wait for the lease to expire.
     pub(super) fn close(&self, linger: Duration) {
         let mut registry = registry();
         let has_channels = registry.entry(self).is_some_and(|entry| entry.has_channels());

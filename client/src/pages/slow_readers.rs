@@ -7,15 +7,11 @@
 //! prevent this, a background thread sends the request KEEP, which names the versions that are still needed.
 //! KEEP goes to every server that may become the leader, so the versions also survive a failover.
 //!
-//! Short transactions must not pay for this. A transaction only stores its version in a slot of atomics. The
-//! thread looks at all slots every 250 ms ([`TICK`]), and announces a transaction when it sees that
-//! transaction for the second time. For example, a transaction that begins at 100 ms is seen at 250 ms and
-//! announced at 500 ms, unless it has ended by then. The thread has connections of its own while there are
-//! long transactions, and exits when no transaction is open.
-//!
-//! KEEP has a second purpose. An application in SQLite's exclusive locking mode holds the write lock
-//! permanently. KEEP asks the servers to reserve that lock for the application, so that no other writer takes
-//! it after a failover.
+//! Short transactions must not pay for this. So a transaction only stores its version in a few atomic
+//! variables, and sends nothing itself. The thread reads these variables every 250 ms ([`TICK`]), and
+//! includes a transaction's version in KEEP once it has seen the same transaction twice. For example, a
+//! transaction that begins at 100 ms is seen at 250 ms, and KEEP is sent at 500 ms unless the transaction has
+//! ended by then. The thread opens its own connections for KEEP, and exits when no transaction is open.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -218,6 +214,11 @@ struct Announcer {
 }
 
 /// Content of a KEEP request: the versions to keep, and whether to reserve the write lock.
+///
+/// Reserving the lock is the second purpose of KEEP. An application in SQLite's exclusive locking mode holds
+/// the write lock permanently, but a failover frees that lock. If the application runs on `dqlite mount`,
+/// KEEP asks all servers to reserve the lock for it. The next leader then keeps other writers out until the
+/// application has had time to take the lock again.
 #[derive(Clone, Default, PartialEq)]
 struct Needs {
     versions: Vec<Version>,

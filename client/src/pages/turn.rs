@@ -1,25 +1,26 @@
-//! Arbitrates a database's write lock locally among the SQLite connections (sessions) of one process.
+//! Arbitrates a database's write lock locally among the SQLite connections of one process.
 //!
-//! The sessions work on a replicated database, whose write lock is granted by the cluster's leader. A process
-//! that writes often keeps that lock between transactions (the *idle lock*), which saves round trips in each
-//! transaction. The leader grants the idle lock only while no other client is asking for the lock. But
-//! SQLite's busy handler asks again and again, so two sessions of the same process would cost each other that
-//! saving.
+//! The connections work on a replicated database, whose write lock is granted by the cluster's leader. The
+//! leader lets a process keep that lock between transactions, which makes its writes faster. But it allows
+//! this only while nobody else is asking for the lock. SQLite's busy handler asks again and again, so if two
+//! connections of one process both sent their attempts to the leader, the process would never be allowed to
+//! keep the lock.
 //!
-//! A session therefore has a [`Turn`] from its request for the lock until its commit. During that turn, the
-//! other sessions of the process get `SQLITE_BUSY` without a request to the leader.
+//! A connection therefore holds a [`Turn`] from its request for the lock until its commit. During that turn,
+//! the other connections of the process get `SQLITE_BUSY` without a request to the leader.
 //!
-//! For example, sessions A and B belong to one process. While A writes, B's repeated attempts are refused
-//! locally. Once A has sent its commit, B waits for the response before it tries again, so B has the same
-//! chance at the next turn as A. If B comes first, B takes over the idle lock.
+//! For example, connections A and B belong to one process. While A writes, B's repeated attempts are refused
+//! locally. The leader sees only one writer, and lets the process keep the lock after A's commit. B's next
+//! attempt then starts a new turn and uses that lock.
 //!
-//! This is only an optimisation: the leader still checks every commit. Three kinds of attempt do go to the
-//! leader:
+//! This is only an optimisation: the leader still checks every commit for conflicts. Three kinds of attempt
+//! by B do go to the leader during A's turn:
 //!
-//! * The first attempt after a quiet period, so that the leader can report who blocks whom.
-//! * Any attempt once A's turn is older than `TURN_AGE_MAX`, because A may have lost the lock.
-//! * The attempts of a session that has been refused for `STARVATION`. Only the leader queues clients fairly,
-//!   and only the leader can take the lock away from its holder.
+//! * The first attempt of a series, so that the leader can show operators which client blocks which.
+//! * Any attempt once A's turn is older than 250 ms (`TURN_AGE_MAX`). A may have lost the lock by then, and
+//!   only the leader knows that.
+//! * Any attempt once B has been refused for a whole second (`STARVATION`). The local turns have no queue, so
+//!   B could otherwise starve. The leader queues clients fairly, and can take the lock away from its holder.
 
 use std::time::Duration;
 
@@ -36,6 +37,9 @@ const STARVATION: Duration = Duration::from_secs(1);
 
 /// A session's turn at the write lock. It lasts from the session's request for the lock until its commit has
 /// been applied to the cache.
+///
+/// Once the session has sent its commit, a session that is polling for the lock waits for the response before
+/// it tries again. So both sessions have the same chance at the next turn.
 pub(super) struct Turn {
     /// Value of [`process::forks`] when the turn began. A turn that was inherited from a parent process keeps
     /// nobody out.

@@ -3,30 +3,24 @@
 //!
 //! An application's own SQLite takes the write lock of a replicated database from the leader. That lock is
 //! lost when the leader changes or the socket breaks. The transaction can still commit afterwards, provided
-//! that no other client writes first. But the application's other SQLite connections (sessions) are often
-//! waiting for the lock, and would get it from the new leader at once.
+//! that no other client writes first. But the application's other SQLite connections are often waiting for
+//! the lock, and would get it from the new leader at once. The commit would then fail. Some drivers cope
+//! badly with that: sqlite-jdbc, for example, leaves its connection in autocommit mode after a failed commit.
 //!
-//! So each write transaction is registered in its process as a [`Writer`]. A session that gets the lock while
-//! another session's transaction is still open on the same content releases the lock again, and reports
-//! `SQLITE_BUSY`.
+//! So each write transaction is registered in its process as a [`Writer`]. A connection that gets the lock
+//! checks whether another connection still has an open write transaction on the same version of the database.
+//! If so, it releases the lock again and reports `SQLITE_BUSY`. Connections yield in this way for up to 3 s
+//! ([`LOST_LOCK_GRACE`]), so that a stuck transaction cannot block them forever.
 //!
-//! For example, sessions A and B belong to one connection pool. A is in a write transaction when the leader
-//! S1 crashes. B gets the lock from the new leader S2, finds A's `Writer`, and releases the lock. A's commit
-//! then succeeds on S2, and B writes afterwards.
+//! For example, connections A and B belong to one connection pool. A is in a write transaction when the
+//! leader S1 crashes. B gets the lock from the new leader S2, finds A's `Writer`, and releases the lock. A's
+//! commit then succeeds on S2, and B writes afterwards.
 //!
-//! So a failover fails no commit of a process that is the only writer, if the transaction ends within
-//! [`LOST_LOCK_GRACE`]. This matters because some drivers, such as sqlite-jdbc, leave their connection in
-//! autocommit mode after a failed commit. Like the lock itself, all of this only avoids refused commits. The
-//! leader still checks each commit for conflicts.
+//! A `Writer` is visible only within one process. For applications that write from several processes, a
+//! transaction can also set a [`MachineMark`], which all processes on the machine can see and yield to.
 //!
-//! # Variants
-//!
-//! * A session of `dqlite mount`, our FUSE file system, actively takes a lost lock again. Its transaction
-//!   keeps the other sessions out until the leader refuses such a renewal.
-//! * Sessions of our SQLite extension do not renew their lock, and their writers are often separate
-//!   processes. So their transactions also set a [`MachineMark`], which every process on the machine can see.
-//!   Other writers yield to that mark for as long as a new leader reports that a lock may have been lost in
-//!   the failover.
+//! All of this only avoids refused commits. Safety does not depend on it, because the leader still checks
+//! each commit for conflicts.
 
 use std::io::ErrorKind;
 use std::sync::OnceLock;
@@ -42,6 +36,12 @@ const LOST_LOCK_GRACE: Duration = Duration::from_secs(3);
 
 /// Open write transaction, as the other sessions of the process see it. The transaction is open until its
 /// session drops this value.
+///
+/// Thanks to this registration, a failover fails no commit of a process that is the only writer, if the
+/// transaction ends within [`LOST_LOCK_GRACE`].
+///
+/// A session of `dqlite mount`, our FUSE file system, actively takes a lost lock again. Its transaction keeps
+/// the other sessions out beyond that time, until the leader refuses such a renewal.
 pub(super) struct Writer {
     /// Value of [`process::forks`] when the transaction began.
     forks: u64,
@@ -100,6 +100,11 @@ impl Writer {
 
 /// Announces an open write transaction to all processes on this machine. The mark is a listening abstract
 /// Unix socket, so it needs no file and no thread, and disappears with its process.
+///
+/// Sessions of our SQLite extension set the mark, because they do not take a lost lock again and their
+/// writers are often separate processes. For a while after a failover, the new leader reports with each grant
+/// of the lock that an open transaction may have lost it. Other writers yield to the mark only for as long as
+/// the leader reports this.
 pub(super) struct MachineMark(Socket);
 
 impl MachineMark {

@@ -1,15 +1,18 @@
 //! Caches the pages of one replicated database for all SQLite connections of a process.
 //!
-//! Fetching a page from the cluster costs a round trip, so pages should stay cached while other clients
-//! write. When the client asks the leader for the current version of the database, the leader lists the pages
-//! that have changed since the version that the client has. The cache evicts only those pages.
+//! The process runs its own SQLite, and fetches the database's pages from the cluster. Fetching a page costs
+//! a round trip, so pages should stay cached while other clients write. When the client asks the leader for
+//! the current version of the database, the leader lists the pages that have changed since the version that
+//! the client has. The cache evicts only those pages.
 //!
 //! The difficulty is that open transactions still read older versions, while the cache holds only the newest.
-//! The cache therefore counts the changes of its content, and calls the value of this counter a *stamp*. Each
-//! transaction has the stamp at which it began, and each cached page has the stamp since which it is known to
-//! be unchanged. A transaction may use a page if the page's stamp is not higher than its own. The cache also
-//! remembers which pages have changed recently, so that it can accept a page that an older transaction has
-//! fetched.
+//! The cache therefore has a counter that grows whenever it moves to a newer version. A value of this counter
+//! is called a *stamp*. Each transaction has the stamp at which it began, and each cached page has the stamp
+//! since which it is known to be unchanged. A transaction may use a page if the page's stamp is not higher
+//! than the transaction's stamp.
+//!
+//! An older transaction may also fetch a page that the cache lacks. The cache may store that page only if it
+//! is still current. To decide this, the cache remembers which pages have changed at which recent stamps.
 //!
 //! # Example
 //!

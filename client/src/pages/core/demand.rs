@@ -1,37 +1,43 @@
 //! Decides when it pays for a page client to ask the leader for a read lease, or to keep the write lock
 //! between transactions.
 //!
-//! A page client runs its own SQLite on pages from the cluster, and normally needs a round trip to the leader
-//! to begin each transaction. The leader offers three optimisations, each of which can also do harm.
-//! [`Demand`] watches the recent reads and commits of the process, and asks for an optimisation only while it
-//! helps. These are heuristics: no decision here affects correctness.
+//! A page client runs its own SQLite on database pages from the cluster. Normally it asks the leader before
+//! each transaction whether its cached pages are current. Before it writes, it also asks for the database's
+//! write lock, with the request LOCK. The leader offers three optimisations for these requests, but each of
+//! them can delay other clients. [`Demand`] watches the recent reads and commits of this process, and asks
+//! for an optimisation only while it helps. These are heuristics: no decision here affects correctness.
 //!
 //! # Read lease
 //!
-//! A read lease is the leader's promise that the database will not change for a short time, so that
-//! transactions can begin without a request. But every write of another client must first ask for the lease
-//! back, and a refused lease wastes a request.
+//! A read lease is the leader's promise that the database will not change for a short time. While the lease
+//! lasts, transactions begin without a request. But if another client wants to commit, the leader must first
+//! ask for the lease back, which delays that commit.
 //!
-//! The first read asks for a lease, because an application usually makes several reads in a row. After two
-//! leases in a row have ended unused, the process stops asking. It starts again when a lease is used, or when
-//! a read finds the database unchanged.
+//! A process asks for a lease with its first read, because more reads usually follow. If two leases in a row
+//! end before any transaction has used them, the process stops asking. It starts again when a read finds that
+//! nobody has written since the previous read.
 //!
 //! # Idle lock
 //!
-//! An idle lock is the write lock, kept between transactions as part of a lease. It costs any other writer an
-//! extra round trip. So the process asks for it only when it writes twice in a row, with no other writer in
-//! between.
+//! A lease can include the write lock, which the process then keeps between its transactions. With this *idle
+//! lock*, the next write transaction gets the lock without queueing, and the lease stays valid until that
+//! transaction commits. But any other writer must wait while the leader asks for the lock back. So the
+//! process asks for the idle lock only when it writes twice in a row, with no other writer in between.
 //!
 //! # Firm lock
 //!
-//! With an ordinary idle lock, a transaction still sends the request LOCK and waits for its response. A firm
-//! lock is an idle lock that saves this wait. But if the process is then suspended, other writers are blocked
-//! for seconds. So the process asks for a firm lock only if the leader is far away and the waits for LOCK
-//! take more than a fiftieth of the time.
+//! An idle lock expires with its lease, unless a transaction has started to use it. So each write transaction
+//! still sends LOCK to announce itself. It also waits for the response, because the LOCK might arrive after
+//! the expiry.
 //!
-//! For example, with a round trip of 1 ms, each commit adds a debt of 50 ms, which is paid off as time
-//! passes. A process that commits every 100 ms never builds up a debt. A process that commits every 5 ms
-//! exceeds the allowance of 250 ms with its sixth commit, and asks for a firm lock.
+//! A *firm lock* is an idle lock that the leader keeps for up to 10 s after the lease. A delayed LOCK then
+//! still arrives in time, so the transaction need not wait for the response. But if the process hangs, other
+//! writers are blocked for those 10 s. So the process asks for a firm lock only if the round trip to the
+//! leader takes at least 0.4 ms, and if waiting for LOCK would take more than 2% of its time.
+//!
+//! For example, suppose that the round trip takes 1 ms. A process that commits every 100 ms waits for 1% of
+//! its time, and never asks for a firm lock. A process that commits every 5 ms waits for 20% of its time, and
+//! asks for a firm lock after its first few commits.
 
 use std::time::Duration;
 
@@ -87,6 +93,9 @@ pub struct Demand {
 
 impl Demand {
     /// Returns whether a read that must ask the leader anyway should also ask for a lease.
+    ///
+    /// Returns `false` after `UNUSED_LEASES_MAX` leases in a row have saved no request. The result becomes
+    /// `true` again when a lease is used, or when a read finds the database unchanged.
     pub fn wants_lease_with_read(&self) -> bool {
         self.wasted_leases < UNUSED_LEASES_MAX
     }
@@ -158,6 +167,12 @@ impl Demand {
 
     /// Returns whether the process commits so often that it should ask for a firm lock, with which it need
     /// not wait for LOCK.
+    ///
+    /// The waits for LOCK are measured with a leaky bucket. Each commit adds `LOCK_WAIT_FACTOR` round trips
+    /// to a debt, which shrinks by the time that passes. A firm lock is needed while the debt exceeds
+    /// `BURST_CREDIT`. For example, with a round trip of 1 ms, each commit adds 50 ms. With a commit every
+    /// 100 ms, the debt is always paid off before the next commit. With a commit every 5 ms, the debt is 275
+    /// ms after the sixth commit, which exceeds the 250 ms of `BURST_CREDIT`.
     pub fn needs_firm_lock(&self, now: Duration) -> bool {
         self.waits_repaid_at > now + BURST_CREDIT
     }

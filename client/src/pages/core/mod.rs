@@ -13,18 +13,22 @@
 //!
 //! # Order of calls
 //!
-//! Words in capitals are messages. VERSION asks the leader for the current state of the database, WATCH asks
-//! for the same together with a lease, and READ fetches pages. LOCK takes the write lock, and COMMIT sends
-//! the changed pages. With EMPTY the leader asks for the lease back, and the client's next request returns
-//! it.
+//! The caller does the I/O, and calls this module in the order that the table below shows. Words in capitals
+//! are messages:
+//!
+//! * VERSION asks the leader for the current state of the database, and READ fetches pages of that state.
+//! * LOCK takes the database's write lock, and COMMIT sends the changed pages.
+//! * WATCH asks for a lease. The responses to VERSION and COMMIT can also grant a lease, if the client asks.
+//! * EMPTY is the leader's request to give the lease back. The client's next request, of any kind, does so.
 //!
 //! ```text
-//! begin    Cache::leased, or else: held = Cache::snapshot; VERSION; Cache::apply
-//! read     Cache::get, or else: Miss::pages_to_fetch; READ; Cache::insert
-//! write    LOCK; COMMIT for as long as CommitRetry::decide says so; Cache::committed
-//! lease    Demand::note_read; WATCH; Cache::apply; Cache::take_lease; EMPTY; Cache::end_lease; any request
-//!          or: Demand::wants_lease_with_read; VERSION; Cache::apply; Cache::take_lease; and so on
-//!          or: Demand::wants_for_commit; LOCK; COMMIT; Cache::committed; Cache::take_lease; and so on
+//! to begin a transaction    Cache::leased; without a lease: Cache::snapshot, VERSION, Cache::apply
+//! to read a page            Cache::get; on a miss: Miss::pages_to_fetch, READ, Cache::insert
+//! to write                  LOCK, COMMIT (repeated while CommitRetry::decide says so), Cache::committed
+//! to get a lease by itself  Demand::note_read, WATCH, Cache::apply, Cache::take_lease
+//!   or with a read          Demand::wants_lease_with_read, VERSION, Cache::apply, Cache::take_lease
+//!   or with a commit        Demand::wants_for_commit, LOCK, COMMIT, Cache::committed, Cache::take_lease
+//! to give a lease back      EMPTY arrives, Cache::end_lease, any request
 //! ```
 
 mod cache;

@@ -2,18 +2,19 @@
 //!
 //! The client serves the page reads of an application's own SQLite. A network round trip costs as much as
 //! transferring dozens of pages, so fetching one page at a time would make a table scan very slow. But always
-//! fetching many pages would slow down a single lookup. So the size of a READ request adapts to the recent
-//! misses:
+//! fetching many pages would slow down a single lookup. So the number of pages in a request adapts to the
+//! recent cache misses:
 //!
-//! | pattern of misses | pages to fetch | limit |
-//! |---|---|---|
-//! | sequential | twice as many as last time, starting at the missing page | the size of one READ |
-//! | scattered | half as many as there were recent misses, around the missing page | also the free cache |
+//! * If a miss continues where the previous request ended, SQLite is probably scanning. The client then
+//!   fetches twice as many pages as last time, up to 256. For example, a scan that starts at page 10 fetches
+//!   page 10, then 11 to 12, then 13 to 16, and so on.
+//! * If the misses are scattered, the client fetches half as many pages as there were recent misses, from
+//!   around the missing page. For example, after 20 recent misses, the next miss fetches 10 neighbouring
+//!   pages. The extra pages are only a guess, so they are fetched only while the cache has free room for
+//!   them.
 //!
-//! For example, a scan that starts at page 10 fetches page 10, then 11 to 12, then 13 to 16, and so on, up to
-//! 256 pages at once. After 20 recent scattered misses, the next miss fetches 10 neighbouring pages. So a
-//! single lookup fetches only the pages that it needs, and many lookups together cost about as much as one
-//! scan.
+//! As a result, a single lookup fetches only the pages that it needs, and many lookups together cost about as
+//! much as one scan.
 
 use std::ops::Range;
 use std::time::Duration;

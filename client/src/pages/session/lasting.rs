@@ -3,11 +3,12 @@
 //!
 //! `dqlite mount` is a FUSE file system that shows replicated databases as SQLite files. The application's
 //! SQLite runs in another process and believes that it has a local file. It does not expect a file lock to
-//! vanish at a failover, or a read to fail because the mount's worker process is restarted. So the mount
-//! makes its sessions *resumable* ([`Session::make_lasting`]), which adds three things:
+//! vanish at a failover, or a read to fail because the mount's worker process is restarted. The mount serves
+//! each SQLite connection through a [`Session`], which runs that connection's transactions against the
+//! cluster. [`Session::make_lasting`] makes such a session *resumable*, which adds three things:
 //!
-//! * **Outages.** A read or an unsent commit that times out returns a retryable error, and the transaction
-//!   stays open.
+//! * **Outages.** If a read times out, or a commit times out before it could be sent, the transaction stays
+//!   open and the mount can retry the call.
 //! * **Lost locks.** The write lock ends with the connection to the leader. [`Session::renew_lock`] takes it
 //!   again from the new leader, and checks that the content of the database has not changed in between.
 //! * **Restarts.** A [`Bookmark`] records which version of the database a transaction reads. A new worker

@@ -7,6 +7,9 @@
 //! [wait_for_lock]  begin_read  read...  [lock  read...  commit or unlock]...  end
 //! ```
 //!
+//! Square brackets mark optional steps, and dots mark repetition. `wait_for_lock` queues for the write lock
+//! before the transaction begins.
+//!
 //! `begin_read` fixes the version of the database that the transaction sees. It asks the leader for the
 //! current version, unless the process holds a *read lease*, the leader's promise that the database will not
 //! change for a short time. `read` returns pages of that version. `lock` takes the database's write lock on
@@ -15,9 +18,10 @@
 //! # Errors
 //!
 //! Applications retry a call that has failed with one of SQLite's BUSY codes, and SQLite then keeps their
-//! transaction open. With a local file, only beginning a transaction and taking the lock fail in that way. So
-//! a session's `read` and `commit` never return a BUSY code either. The exception is a session of
-//! `dqlite mount`, which retries these calls itself (see [`lasting`]).
+//! transaction open. With a local file, only beginning a transaction and taking the lock can fail with such a
+//! code. To behave like a local file, `read` and `commit` never return a BUSY code to SQLite. They do return
+//! one to `dqlite mount` when the cluster is unreachable, but the mount retries the call itself instead of
+//! passing the code on.
 //!
 //! # Submodules
 //!

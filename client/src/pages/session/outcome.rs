@@ -1,27 +1,33 @@
 //! Finds out whether a commit of database pages has succeeded when its response never arrived.
 //!
 //! The client commits the pages that an application's own SQLite has written. It sends them with a random
-//! commit id and a *base*, the version of the database that the transaction has read. If the response is
-//! lost, resending the commit usually settles the matter. This module handles the remaining cases: the
-//! leader's recent commit ids do not reach back far enough, the leader refuses every copy, or a process only
-//! knows the id and the base of a commit that its predecessor sent.
+//! commit id and a *base*, the version of the database that the transaction has read. The leader accepts a
+//! commit only if nothing has been written to the database since its base.
 //!
-//! Simply asking the leader is not enough. A delayed copy of the commit may still be in the network, and
-//! could be committed after the leader has answered "no". So the client first makes that impossible. No
-//! leader accepts a commit once the database has been written after the commit's base. If the content is
-//! still unchanged, the client therefore sends a *no-op commit*, which writes page 1 with its existing
-//! content. If the matter is still open, it then sends the request OUTCOME, for which the leader searches its
-//! recent commit ids and its log.
+//! If the response is lost, the client normally sends the commit again, and the leader recognises the id if
+//! it has already committed it. But that does not always work. The leader keeps only recent ids in memory,
+//! and may have dropped this one. Or it may refuse each resent commit for an unrelated reason, such as a size
+//! limit. Or the client may be a restarted process that knows the id and the base, but no longer has the
+//! pages. This module handles those cases.
+//!
+//! # Method
+//!
+//! The request OUTCOME makes the leader search its Raft log for a commit id. But a "not found" is not final
+//! by itself: the original commit may still be delayed in the network, and could be accepted later. So the
+//! client first makes sure that the database has been written since the base, after which no leader accepts
+//! that commit. If nobody else has changed the database, the client does so itself with a *no-op commit*,
+//! which writes page 1 with its existing content.
 //!
 //! # Example
 //!
-//! The commit with the id 77 and the base index 40 has no response.
+//! The commit with the id 77 and the base index 40 has no response. The client asks the leader for the
+//! current version of the database, and finds one of two situations:
 //!
 //! * The database still has the content of index 40. The client sends a no-op commit on base 40, and the
-//!   leader commits it at index 41. At most one commit can follow a base, so commit 77 has not succeeded and
-//!   never will.
-//! * Or the database has different content, at index 45. Commit 77 can then no longer be accepted, so the
-//!   response to OUTCOME is final. It says whether one of the entries 41 to 45 has the id 77.
+//!   leader accepts it. That proves that nothing was written since index 40, so commit 77 has not succeeded.
+//!   It never will, because the no-op commit has made its base outdated. OUTCOME is not needed.
+//! * The database has different content, at index 45. Commit 77 can no longer be accepted, so the response to
+//!   OUTCOME is final. It says whether one of the entries 41 to 45 has the id 77.
 
 use std::time::Duration;
 
@@ -126,6 +132,10 @@ impl Session {
 
     /// Makes one attempt to learn whether a commit has succeeded. Returns `None` if the leader does not
     /// remember.
+    ///
+    /// If the content is unchanged but the leader refuses the no-op commit on the original base, the client
+    /// makes a no-op commit on the newest version instead. That proves nothing about the past, so OUTCOME
+    /// follows.
     fn ask_for_outcome(
         &self,
         call: &mut Call,

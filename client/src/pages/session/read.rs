@@ -2,9 +2,9 @@
 //!
 //! Every page must come from the version of the database at which the transaction began, and a network round
 //! trip for each page would be slow. So a read looks first in the process's page cache, and then among the
-//! pages that this connection fetched last. On a miss, it fetches the page from a nearby follower if there is
-//! one, and otherwise from the leader. Each request names the transaction's version, so any server returns
-//! the same content.
+//! pages that this connection fetched last. On a miss, it fetches the page from a follower if one is much
+//! closer than the leader, and otherwise from the leader. Each request names the transaction's version, so
+//! any server returns the same content.
 //!
 //! A fetch also brings neighbouring pages that are likely to be needed soon. During a long scan, the next
 //! range is requested while SQLite is still reading the current one.

@@ -2,9 +2,11 @@
 //!
 //! A small transaction fits into a single COMMIT request. A large transaction is split into [PART
 //! requests](crate::wire::commit_parts), which the leader collects and commits together when the last part
-//! arrives. If the leader is too old to know PART, the client falls back to one COMMIT. Each request ends
-//! with a checksum, because the client shares its process with an application that could write into the
-//! socket by mistake.
+//! arrives. If the leader is too old to know PART, the client falls back to one COMMIT.
+//!
+//! Each request ends with a checksum. The client runs inside an application's process, and the application
+//! could write into the client's socket by mistake. Without the checksum, the leader would commit those bytes
+//! as page content.
 //!
 //! This module makes one attempt. The caller reads the final response and decides about retries.
 

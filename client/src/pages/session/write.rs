@@ -7,37 +7,31 @@
 //!
 //! Safety does not depend on that lock, which is lost with its connection or its leader. Each COMMIT names
 //! the version of the database that the transaction has read, and the leader accepts it only if nothing was
-//! committed since. The lock merely keeps writers from doing work that would then be refused. For the same
-//! reason a COMMIT without a response can be sent again ([`crate::rules::page_commit`]).
+//! committed since. The lock merely keeps writers from doing work that would then be refused. The same check
+//! makes it safe to resend a COMMIT whose response is lost: once one copy is committed, the leader cannot
+//! accept another ([`crate::rules::page_commit`]).
 //!
-//! # Taking the lock
+//! # Keeping the lock between transactions
 //!
-//! [`Session::lock`] never waits for another writer, because SQLite's busy handler does the waiting. It
-//! proceeds in three steps:
+//! A write transaction normally waits for three round trips: one to learn the current version, one for LOCK
+//! and one for COMMIT. A process that is the only writer can save the first two.
 //!
-//! 1. It fails without a request if this process knows that the leader would refuse: the cache has a newer
-//!    version, or another SQLite connection of the process is writing ([`crate::pages::turn`]).
-//! 2. It uses the *idle lock* if the process has it, and otherwise sends an ordinary LOCK. The idle lock is
-//!    the write lock, kept by the process between its transactions. It comes with a *read lease*, the
-//!    leader's promise that the database will not change for a short time.
-//! 3. It releases the lock again if an open transaction on this machine has lost the lock in a failover and
-//!    can still commit ([`crate::pages::writer`]).
+//! For that, the response to a COMMIT can grant a *read lease*, the leader's promise that the database will
+//! not change for a short time. The lease can include the write lock, which is then called an *idle lock*. If
+//! another client sends LOCK, the leader asks the process to return both.
 //!
-//! # Example of the idle lock
+//! For example, process P commits many transactions in quick succession:
 //!
-//! Process P commits three transactions in quick succession.
-//!
-//! 1. The first transaction sends LOCK and COMMIT, and produces the version 41.
-//! 2. The second transaction begins on version 41, which P itself has written. So its LOCK also asks for the
-//!    idle lock. No other client is waiting, so the response to its COMMIT grants a read lease on version 42
-//!    together with the idle lock.
-//! 3. The third transaction begins under the lease, without a request. It still sends LOCK, on the lease's
-//!    connection, so that the leader can tell an open transaction from an idle client. If the leader has
-//!    granted a *firm* idle lock, which it keeps even for a late LOCK, P does not wait for the response. The
-//!    transaction then waits only for its COMMIT.
-//!
-//! If another client sends LOCK while P is between two transactions, the leader asks P to return the lease,
-//! and the idle lock is returned with it.
+//! 1. The first transaction sends LOCK and COMMIT, and produces version 41.
+//! 2. The second transaction begins on version 41, which P itself has written. So P seems to be the only
+//!    writer, and asks for the idle lock. The response to its COMMIT grants a lease on version 42 together
+//!    with the idle lock.
+//! 3. The third transaction begins under the lease, without asking for the version. It still sends LOCK,
+//!    because the leader frees an idle lock at the end of the lease unless it knows that a transaction is
+//!    using the lock. P waits for the response, because the LOCK might arrive too late.
+//! 4. If these waits add up, P asks for a *firm* idle lock, which the leader keeps for several seconds after
+//!    the lease. A delayed LOCK then still arrives in time. So later transactions send LOCK without waiting
+//!    for the response, and wait only for their COMMIT.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -80,6 +74,14 @@ type Stored = (Committed, Option<(Channel, Grant)>);
 impl Session {
     /// Takes the write lock for the open transaction, without waiting. Fails with `BUSY` if another client
     /// holds the lock, and with `BUSY_SNAPSHOT` if the database has changed since the transaction began.
+    ///
+    /// SQLite's busy handler does the waiting, by calling again. Each call proceeds in three steps:
+    ///
+    /// 1. It fails without a request if this process knows that the leader would refuse: the cache has a
+    ///    newer version, or another SQLite connection of the process is writing (`pages::turn`).
+    /// 2. It uses the idle lock if the process has it, and otherwise sends an ordinary LOCK.
+    /// 3. It releases the lock again if an open transaction on this machine has lost the lock in a failover
+    ///    and can still commit (`pages::writer`).
     pub fn lock(&mut self) -> Result<(), Error> {
         let locked = self.try_lock();
         match locked {

@@ -3,18 +3,16 @@
 //!
 //! With a local file, holding the write lock and being in a write transaction are the same thing. In a
 //! cluster they are not. The leader grants the lock to a network connection, so a failover can take the lock
-//! away while SQLite's transaction is still open. Conversely, in SQLite's exclusive locking mode the lock
-//! stays between transactions. [`WriteLock`] therefore keeps three parts apart:
+//! away while SQLite's transaction is still open. Conversely, an application that sets
+//! `PRAGMA locking_mode=EXCLUSIVE` holds the lock even while it has no transaction. [`WriteLock`] therefore
+//! tracks three facts separately:
 //!
-//! | part | states | lasts until |
-//! |---|---|---|
-//! | lock on the leader | not held, or [`Held`] on a network connection | it is released or disconnected |
-//! | write transaction | none or open, even after the lock was lost | [`WriteLock::end_transaction`] |
-//! | wish to keep the lock | see [`Keeping`] | the session ends |
-//!
-//! A process can also keep the lock between transactions purely as an optimisation (the *idle lock*). That
-//! lock belongs to the process and is not tracked here. `src/db/pages/mod.rs` has the rules by which the
-//! leader grants the lock.
+//! * Whether the leader has granted the lock, and on which network connection ([`Held`]). The grant ends when
+//!   the client releases the lock or that network connection closes.
+//! * Whether SQLite has an open write transaction. The transaction stays open after a lost lock, and can
+//!   still commit if no other client writes first.
+//! * Whether SQLite is in exclusive locking mode ([`Keeping`]). If so, the client does not release the lock
+//!   at the end of a transaction.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,6 +53,10 @@ enum Keeping {
 }
 
 /// A session's write lock and write transaction.
+///
+/// A process can also keep the lock between transactions purely as an optimisation (the *idle lock*). That
+/// lock belongs to the process and is not tracked here. `src/db/pages/mod.rs` has the rules by which the
+/// leader grants the lock.
 #[derive(Default)]
 pub(super) struct WriteLock {
     pub(super) held: Option<Held>,
