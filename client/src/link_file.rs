@@ -12,26 +12,26 @@
 //! People edit these files, so the parser also accepts comments after `#`, empty lines, quotes around the
 //! URI, and UTF-16.
 //!
-//! An SQLite without the extension refuses a link file as "not a database", instead of creating an
-//! unreplicated database in its place. This is because SQLite treats only files of 0 or 1 bytes as empty
-//! databases.
+//! An SQLite without the extension refuses a link file as "not a database". So an application that lacks the
+//! extension fails visibly, instead of writing to an unreplicated local database.
 //!
 //! # Removed and copied link files
 //!
-//! Applications remove, truncate, rename and copy what they believe to be their database file. The command
-//! `dqlite link`, which writes link files, adds two safeguards:
+//! Applications remove, truncate, rename and copy what they believe to be their database file. Removing a
+//! link file would disconnect the application from the cluster. A copy of a link file looks like a backup,
+//! but still leads to the original database. So the command `dqlite link`, which writes link files, adds two
+//! safeguards:
 //!
-//! * It stores the file's own path in the URI ([`ORIGINAL`]). A link file at any other path is then known to
-//!   be a copy, which still leads to the original database.
-//! * It writes the line a second time into a hidden file in the same directory, the *record*, from which a
-//!   removed link file is restored. The record also has the inode of the directory ([`DIRECTORY`]), which
-//!   stays the same when the whole directory is moved.
+//! * It writes the URI a second time, into a hidden file in the same directory. A removed link file is
+//!   restored from this hidden file.
+//! * It stores the link file's own path in the URI ([`ORIGINAL`]), so that the extension can recognise a copy
+//!   and warn about it. Moving the whole directory changes that path too, but makes no copy. To tell the two
+//!   cases apart, the hidden file has the inode of the directory ([`DIRECTORY`]), which a move preserves.
 //!
-//! Both parameter names begin with `_`. Every release ignores unknown parameters of that form, so older
-//! releases can read such files.
+//! # Dependencies
 //!
-//! The `LD_PRELOAD` library of `dqlite run` compiles this source file too, so the file must not use anything
-//! else from this crate.
+//! The `LD_PRELOAD` library of the command `dqlite run` compiles this source file too, so the file must not
+//! use anything else from this crate.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -48,6 +48,9 @@ pub const LINK_BYTES_MAX: usize = 32 * 1024;
 /// URI.
 pub const START_BYTES: usize = 4096;
 /// Parameter with the path at which the link file was written. A link file at another path is a copy.
+///
+/// This name and [`DIRECTORY`] begin with `_`. Every release ignores unknown parameters of that form, so
+/// older releases can read files that have them.
 pub const ORIGINAL: &str = "_original";
 /// Parameter in the hidden record of a link file, with the inode of its directory. The inode stays the same
 /// when the directory is moved or mounted elsewhere.
@@ -61,6 +64,9 @@ const DATABASE_START: &[u8] = b"SQLite format 3\0";
 
 /// Returns whether a file that starts with these bytes is meant as a link file. It may still be invalid. No
 /// SQLite database starts like a link file.
+///
+/// Plain SQLite never takes a link file for an empty database, because it treats only files of 0 or 1 bytes
+/// as empty.
 pub fn is_link(start: &[u8]) -> bool {
     if start.starts_with(DATABASE_START) {
         return false;

@@ -7,8 +7,10 @@
 //!
 //! SQLite also lets a program interleave statements, for example to run an UPDATE for each row of a SELECT.
 //! But a socket carries the rows of only one statement at a time. So if another statement needs the socket
-//! while rows are still arriving, the session first sets those rows aside: it buffers them in memory, or it
-//! leaves the socket to the unfinished statement and opens a new socket. `set_rows_aside` makes this choice.
+//! while rows are still arriving, the session must first free the socket. If few rows remain, it buffers them
+//! in memory. If many remain, it leaves the socket to the unfinished statement and opens a new one. However,
+//! an open transaction or a temporary table exists only on the old socket, so in that case the session
+//! buffers the rows even if there are many.
 
 use std::io;
 use std::pin::pin;

@@ -6,9 +6,10 @@
 //!
 //! The module `pages` sends the same requests on behalf of an application's SQLite, but it holds all pages of
 //! a transaction in memory. A file can be larger than memory, so this module streams the pages from the file
-//! to the socket, and reads them again if it has to retry. A retry is safe because it carries the same commit
-//! id and the same base version of the database, so the cluster applies at most one attempt (see
-//! `rules::page_commit`).
+//! to the socket, and reads them again if it has to retry. A retry is safe because every attempt names the
+//! same version of the database, and the leader accepts a commit only while that version is current. So once
+//! one attempt is committed, no other attempt can be. All attempts also have the same commit id, by which the
+//! leader recognises that an earlier attempt has succeeded (see `rules::page_commit`).
 
 use std::io;
 use std::time::Duration;

@@ -7,7 +7,8 @@
 //!
 //! Some leaders do not know this PRAGMA, such as C dqlite (Canonical's original implementation). The client
 //! then polls `PRAGMA data_version` instead. The values of that PRAGMA are comparable only within one
-//! connection, so after a reconnect the watch reports a change to be safe.
+//! connection, so after a reconnect the watch cannot tell whether it has missed a commit. It then reports a
+//! change, even though there may have been none.
 
 use std::fmt;
 use std::sync::{Arc, Weak};

@@ -19,7 +19,7 @@
 //!
 //! ```text
 //! statement, batch, commit    entry points for the API types
-//!   script                    runs several statements; restarts a lost transaction that began among them
+//!   script                    runs several statements; repeats them from their BEGIN after a failover
 //!     run                     runs one statement; retries it with backoff
 //!       attempt               connects if necessary, and sends the statement once
 //!         settle              after a failure, asks the leader whether the statement was committed

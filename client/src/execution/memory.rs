@@ -15,8 +15,9 @@
 //! The dangerous case is a temporary table that shadows a real table. Suppose that the application has
 //! created `temp.jobs` while `main.jobs` exists, and then the leader changes. On the new connection,
 //! `DELETE FROM jobs` would empty the real table. So `Temporary` refuses every statement with the unqualified
-//! name `jobs`, until the application creates the temporary table again or drops it. `DROP TABLE jobs`
-//! succeeds without being sent.
+//! name `jobs`, until the application creates the temporary table again or drops it. On the server,
+//! `DROP TABLE jobs` would drop the real table, so the client reports success for that statement without
+//! sending it.
 
 use crate::values::sql::{Control, Kind, Outline, Pragma, created_name, has_unqualified_name};
 use crate::values::{Error, SqlError, Statement};

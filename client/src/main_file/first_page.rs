@@ -6,7 +6,7 @@
 //! after the database was deleted and created again, or after the cluster was recovered from an older state.
 //! SQLite would then keep its stale schema and write into the wrong b-trees.
 //!
-//! So whenever the history of the database may have such a gap, [`Cookie`] picks an offset that makes the
+//! So whenever the client cannot rule out such a replacement, [`Cookie`] picks an offset that makes the
 //! cookie higher than any value that this connection has seen. It adds the offset when SQLite reads page 1,
 //! and subtracts it when SQLite commits page 1.
 //!
@@ -14,8 +14,8 @@
 //! is also 7. The offset becomes 1, so SQLite reads 8 and reloads its schema. If SQLite then creates a table
 //! and writes the cookie 9, the cluster stores 8.
 //!
-//! The module also builds page 1 for an [`empty`] database, and a [`placeholder`] for reads outside a
-//! transaction.
+//! The module also makes up a page 1 where the cluster supplies none: [`empty`] for a database that has had
+//! no commit yet, and [`placeholder`] for when SQLite reads the header outside a transaction.
 
 use super::codes::{IOERR_WRITE, error};
 use crate::pages::{Error, PAGE_SIZE, Page};

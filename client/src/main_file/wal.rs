@@ -14,20 +14,16 @@
 //!
 //! # The moment of the commit
 //!
-//! A transaction commits at the write that completes a commit frame, which is a frame with a nonzero size. If
-//! the cluster refuses the commit, that write can fail, and its error makes SQLite roll back. At that moment,
-//! the salts and checksums of all frames of the transaction are valid (see [`Wal::verify`]).
-//!
-//! The exception is a commit frame without salts. SQLite writes such a frame if it has overwritten an earlier
-//! frame of the same transaction, and adds the checksums afterwards. Before 3.50.2, SQLite may forget to add
-//! them after `ROLLBACK TO`, and still report a successful commit. So the commit does not wait for the
-//! checksums.
+//! The last frame of a transaction is its *commit frame*, which SQLite marks with a nonzero database size.
+//! The transaction is sent to the cluster during the write that completes this frame. If the cluster refuses
+//! the commit, that write returns an error, and the error makes SQLite roll the transaction back.
 //!
 //! # Memory
 //!
-//! Only the frames of the open transaction and of the last committed transaction are kept. From older frames,
-//! SQLite reads only the newest frame of each page, and that frame equals the page in the database. So for
-//! older frames it is enough to remember their page numbers.
+//! A WAL can grow large, so only the frames of the open transaction and of the last committed transaction
+//! stay in memory. Older frames are not needed. SQLite only ever reads the newest frame of a page, and a
+//! committed newest frame has the same content as that page in the cluster. So for each older frame, `Wal`
+//! remembers just the page number, and a read of the frame is served from the database.
 
 use std::ops::Range;
 
@@ -193,6 +189,12 @@ impl Wal {
 
     /// Stores a write of SQLite. If the write completes a commit frame, returns the transaction, which the
     /// caller must send to the cluster.
+    ///
+    /// At that moment, the salts and checksums of all frames of the transaction are normally valid (see
+    /// [`Wal::verify`]). The exception is a commit frame without salts. SQLite writes such a frame if it has
+    /// overwritten an earlier frame of the same transaction, and adds the checksums afterwards. Before
+    /// 3.50.2, SQLite may forget to add them after `ROLLBACK TO`, and still report a successful commit.
+    /// Waiting for the checksums could therefore lose a commit, so the transaction is returned without them.
     pub fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<Option<Commit>, Error> {
         if offset == 0 {
             return self.restart(bytes).map(|()| None);

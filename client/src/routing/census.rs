@@ -4,38 +4,31 @@
 //! The addresses that a client knows can lead to more than one cluster. For example, a server that has lost
 //! its disk may have bootstrapped a new cluster, or an address may have been reassigned. A client that simply
 //! followed the first leader to respond could then read and write the wrong database. So the search for the
-//! leader collects a [`ServerClaim`] from each server (its leader, its list of servers and its cluster id),
-//! and this module evaluates the claims. It does no I/O.
+//! leader collects a [`ServerClaim`] from each server, with that server's leader, its list of members and its
+//! cluster id (a random number that identifies a cluster). This module evaluates the claims. It does no I/O.
 //!
-//! # Grouping
+//! # Choosing a cluster
 //!
-//! A cluster id is a random number that identifies a cluster, and servers with different ids belong to
-//! different clusters. C dqlite (Canonical's original implementation) and release 0.1.0 report no id. Such
-//! servers are grouped by comparing their lists of servers ([`crate::cluster_id`]). A cluster that was
-//! started from copied data directories has the same id as the original. It is recognised by having a leader
-//! of its own, whom a majority of its voters follows.
+//! Servers are grouped by their cluster id. A client that already knows the id of its cluster keeps to that
+//! cluster. A new client must choose, and goes by its *known servers* ([`Electorate`]). These are the
+//! addresses that the application has configured, plus the replicating members in the last list of members
+//! that the client received or loaded from disk. If the known servers all report the same id, the client
+//! adopts it. If they report two ids, the first of these rules that applies decides:
 //!
-//! # Choosing
+//! 1. After a loss of the quorum, an operator can rebuild a cluster from a surviving server. The rebuilt
+//!    cluster gets a new id, and also reports its former id. It wins against any servers that still have the
+//!    former id.
+//! 2. The cluster whose list of members contains more of the known servers wins.
+//! 3. The cluster from which more of the known servers have responded wins.
+//! 4. Otherwise the result is a tie, and the client reports an error instead of guessing.
 //!
-//! The choice is made by the client's own servers, the [`Electorate`]. These are the addresses that the
-//! application has named, plus the servers with a copy of the data (voters and stand-bys) that the client has
-//! stored or learned. A client that knows no cluster id yet adopts the id that these servers report, even
-//! while that cluster has no leader. If they report two ids, the first of these rules that applies decides:
+//! Having a leader is deliberately not among these rules. For example, an application configures S1, S2 and
+//! S3. S1 and S2 report the id X and list all three servers, but are in the middle of an election. S3 was
+//! wiped, and now leads a cluster of its own with the id Y. X lists three of the known servers and Y lists
+//! one. So the client ignores S3, and waits for X to elect a leader.
 //!
-//! 1. A cluster that an operator has recovered from a lost quorum wins against the servers that the recovery
-//!    left out, however many those are.
-//! 2. The cluster whose list of servers contains more of the client's servers wins.
-//! 3. The cluster for which more of the client's servers have responded wins.
-//! 4. Otherwise the result is a tie, which is an error. If the two clusters list a common address, the client
-//!    retries until its timeout, because one of the leaders may be about to step down.
-//!
-//! For example, an application names S1, S2 and S3. S1 and S2 report the id X and list all three servers, but
-//! are in the middle of an election. S3 was wiped, and now leads a cluster of its own with the id Y. X lists
-//! three of the client's servers and Y lists one. So the client ignores S3, and waits for X to elect a
-//! leader.
-//!
-//! Only responses that arrive in time count. So if all servers of a cluster respond later than the search
-//! waits, that cluster can lose against a faster one.
+//! The choice can only use the responses that have arrived. If all servers of the right cluster are too slow
+//! for the search, a new client can choose the wrong cluster.
 
 use std::cmp::Reverse;
 
@@ -287,6 +280,13 @@ fn addresses(servers: &[Server]) -> String {
 }
 
 /// Groups servers into clusters. Servers that report an empty list of servers are omitted.
+///
+/// Servers with different cluster ids belong to different clusters. Two cases need more than the id:
+///
+/// * C dqlite (Canonical's original implementation) and release 0.1.0 report no id. Such servers are grouped
+///   by comparing their lists of servers ([`crate::cluster_id`]).
+/// * A cluster that was started from copied data directories has the same id as the original. It is
+///   recognised by having a leader of its own, whom a majority of its voters follows.
 pub fn clusters(claims: &[ServerClaim]) -> Vec<Cluster<'_>> {
     let all: Vec<&ServerClaim> = claims.iter().filter(|claim| !claim.servers.is_empty()).collect();
     let is_elected = |claim: &ServerClaim| claim.leads() && claim.has_majority(&all, |c| c.follows(claim));
@@ -397,6 +397,9 @@ impl Electorate {
     }
 
     /// Decides which leader the client follows. All claims must have passed [`Listing::check`].
+    ///
+    /// If two tied clusters list a common address, one of their leaders may be about to step down. The client
+    /// then retries until its timeout before it reports the tie.
     pub fn verdict<'a>(&self, clusters: &[Cluster<'a>]) -> LeaderVerdict<'a> {
         let Some(led) = clusters.iter().find(|cluster| cluster.leader().is_some()) else {
             return LeaderVerdict::NoLeader(None);

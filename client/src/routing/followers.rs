@@ -1,10 +1,10 @@
 //! Chooses the node that serves a client's follower reads.
 //!
-//! A follower read runs on a node's own copy of the database instead of on the leader, and accepts a stated
-//! maximum staleness. The client prefers the first address that the application has named, which is typically
-//! the nearest node. But that node may be down, may have no copy of the data, or may be too far behind. The
-//! client then tries the other servers in turn, and stays with the first one that can serve the read. Every
-//! five seconds it tries the preferred node again.
+//! A follower read runs on a node's own copy of the database instead of on the leader, and the application
+//! states how stale the result may be. The client prefers the first address in the application's
+//! configuration, which is typically the nearest node. But that node may be down, may have no copy of the
+//! data, or may be too far behind. The client then tries the other servers in turn, and stays with the first
+//! one that can serve the read. Every five seconds it tries the preferred node again.
 //!
 //! The choice does not depend on finding the leader, so reads that accept any staleness continue while the
 //! cluster has no leader. Before the client uses a node, it checks that the node belongs to the client's

@@ -1,14 +1,21 @@
 //! Caches the address of the leader and the list of servers for a client, and keeps both up to date.
 //!
 //! A search for the leader asks many servers, which is too expensive for every new connection. So [`Locator`]
-//! remembers the last leader and connects to it directly. It starts a search only if that server fails, stays
-//! silent, or can no longer be trusted to lead the client's cluster. Concurrent calls share one search.
+//! remembers the last leader and connects to it directly. Concurrent calls share one search, which starts
+//! only in these cases:
+//!
+//! * The remembered leader refuses the connection, stays silent, or no longer leads.
+//! * It reports a different cluster id (the random number that identifies a cluster), or its list of servers
+//!   lacks a server that the client knows. Another cluster may then have taken over its address.
+//! * The client needs a new connection to a cluster of several servers, and its list of servers is older than
+//!   two seconds. In the meantime, an operator may have rebuilt the cluster without that leader, which only
+//!   the other servers would know.
 //!
 //! A search can only ask the servers that the client knows, and the membership of a cluster changes. So the
 //! list of servers must already be current at the moment when the leader fails. The client therefore fetches
-//! the list on each new connection, before a statement if the list is older than two seconds, and from a
-//! background task while the client is idle. That task needs a runtime that keeps running between calls, so
-//! it does not help the C API or the blocking client.
+//! the list on each new connection, and before a statement if the list is older than two seconds. While the
+//! client is idle, a background task fetches the list every 30 s. The C API and the blocking client run their
+//! async runtime only during calls, so for them this task does not run while they are idle.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};

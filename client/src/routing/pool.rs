@@ -2,12 +2,11 @@
 //!
 //! Opening a connection costs several round trips, so a call returns its connection to this pool when it
 //! completes. One pool serves all databases of a client. An idle connection is reused only for the same
-//! database, and only while its server is still the one that the client wants to use. Connections for
-//! follower reads have a limit of their own, so that calls which wait for a leader cannot starve those reads.
+//! database, and only if it leads to the current leader. Connections to a former leader are closed.
 //!
-//! The client has its own pool instead of adapters for SeaORM or sqlx. SeaORM's interface for foreign
-//! databases can neither report a failed commit nor tell the transactions of two tasks apart, and sqlx
-//! changes its driver interface without notice.
+//! An application can also send reads to a follower. The connections for those reads are pooled separately,
+//! with a limit of their own. Otherwise, during an election, calls that wait for a leader could use up the
+//! limit and block reads that need no leader.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -21,6 +20,10 @@ use super::router::Router;
 use crate::transport::ServerConnection;
 
 /// State that all clones of a client and all its database handles share.
+///
+/// The client has this pool of its own, instead of being a driver for SeaORM or sqlx and using their pools.
+/// SeaORM's interface for third-party database drivers can neither report a failed commit nor tell the
+/// transactions of two tasks apart, and sqlx changes its driver interface without notice.
 pub(crate) struct Pool {
     pub(crate) router: Router,
     for_leader: Places,

@@ -4,8 +4,9 @@
 //! would simply hang until the call's deadline. A short fixed timeout is no solution, because a legitimate
 //! statement can run for a long time. So [`Router::supervise`] keeps waiting for the response, and meanwhile
 //! checks from time to time whether the cluster has elected a different leader. If it has, the request fails
-//! at once, and the caller can continue on the new leader. A follower that serves reads is probed on a second
-//! connection instead.
+//! at once, and the caller can continue on the new leader. If the request is a read on a follower, a new
+//! leader would say nothing about that follower's health. So the router instead checks that the follower
+//! still responds on a second connection.
 //!
 //! If the abandoned request may have committed, [`Router::ask_outcome`] asks the new leader whether it did.
 

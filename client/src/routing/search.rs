@@ -11,32 +11,25 @@
 //! well. A server is accepted as the leader only if both of these conditions hold:
 //!
 //! * The server names itself, because the word of any other server may be outdated.
-//! * The server leads the cluster to which the client's known servers belong. [`super::census`] decides this.
-//!   A client that already knows its cluster id ignores all servers with a different id.
+//! * The server belongs to the right cluster. A client that already knows its cluster id ignores servers of
+//!   other clusters. A new client compares the responses, and picks the cluster that contains most of the
+//!   addresses that it knows ([`super::census`]).
 //!
 //! When a leader is found, servers that have not responded yet get a short grace period, because their
-//! responses could reveal a second cluster. The voters and stand-bys (non-voting replicas) in the leader's
-//! list are asked too. After a loss of the quorum, an operator may have rebuilt the cluster from one of these
-//! servers and left this leader out. The leader itself cannot know that.
-//!
-//! While no leader is found and some server is silent, the search polls the servers that have responded. The
-//! silent server may be a crashed leader that they are about to replace.
+//! responses could reveal a second cluster. While no leader is found and some server is silent, the search
+//! keeps polling the servers that have responded. The silent server may be a crashed leader that they are
+//! about to replace.
 //!
 //! # Example
 //!
 //! The client knows the voters S1, S2 and S3. The leader S1 has just lost power.
 //!
 //! 1. At 0 ms, the search asks all three servers. S2 and S3 respond and name S1, but S1 is silent.
-//! 2. The search asks S2 and S3 again every 25 ms, instead of waiting for the 1500 ms timeout of S1.
+//! 2. The search asks S2 and S3 again every 25 ms, instead of waiting 1500 ms for the request to S1 to time
+//!    out.
 //! 3. At 400 ms, S2 wins the election, and its next response names S2 itself.
-//! 4. S2 lists S1 as a member, so S1 is entitled to a grace period of 50 ms. S1 has already been silent for
-//!    longer, so the search returns the connection to S2 at once.
-//!
-//! # Suspended clients
-//!
-//! The waits for silent servers do not count time for which this process was suspended ([`super::awake`]). A
-//! throttled client may therefore reach the deadline of its call. That is safer than choosing a cluster
-//! without having listened to the other servers.
+//! 4. The grace period for S1 is 50 ms. S1 has already had 400 ms to respond, so the search returns the
+//!    connection to S2 at once.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -194,6 +187,10 @@ impl Search {
     }
 
     /// Asks the servers and records their responses, until further responses are not worth waiting for.
+    ///
+    /// The waits for silent servers do not count time for which this process was suspended
+    /// ([`super::awake`]). A throttled client may therefore reach the deadline of its call. That is safer
+    /// than choosing a cluster without having listened to the other servers.
     async fn gather(&mut self, dialer: &Dialer, deadline: Instant) {
         let mut led_since = None;
         let mut clock = AwakeClock::start();
@@ -353,6 +350,9 @@ impl Search {
 /// Returns the addresses of the leader's voters and stand-bys, from any of which the cluster may have been
 /// recovered without this leader. Returns none if the leader has no cluster id, because only ids reveal a
 /// recovery.
+///
+/// The search asks these servers too, even after it has found the leader. After a loss of the quorum, an
+/// operator may have rebuilt the cluster from one of them, and the leader that was left out cannot know that.
 fn witnesses(leader: &ServerClaim) -> impl Iterator<Item = &String> {
     let servers = if leader.lineage.is_some() { &leader.servers[..] } else { &[] };
     servers.iter().filter(|server| server.role != Role::Spare).map(|server| &server.address)

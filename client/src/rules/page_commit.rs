@@ -16,8 +16,12 @@
 //!
 //! As long as every copy has received a response, a refusal means that the transaction is not committed. Once
 //! a copy has gone unanswered, the commit is *in doubt*: that copy may be committed already, or may still be
-//! on its way. From then on, only two responses are final: "committed", and "the base is outdated". The
-//! second is final because an outdated base also rules out every copy that is still on its way.
+//! delayed in the network. The refusal of a later copy, for example because the disk is full, says nothing
+//! about the unanswered copy.
+//!
+//! From then on, only two responses are final. One is "committed". The other is `BUSY_SNAPSHOT`, which means
+//! that the database has changed since the base and that none of the changes has this commit's id. No copy
+//! has been committed then, and no delayed copy can be accepted any more.
 //!
 //! # Example
 //!
@@ -30,10 +34,7 @@
 //! | has no write after index 40 | commits this copy | success |
 //! | has another client's write at index 41 | `BUSY_SNAPSHOT` | [`Decision::Conflict`]: never committed |
 //! | refuses for another reason | for example `FULL` | [`Decision::Retry`]: still in doubt |
-//! | no longer has the ids back to index 40 | `CODE_FORGOTTEN` | [`Decision::Unknown`] |
-//!
-//! A large commit is uploaded in several PART requests. [`after_part`] decides how to continue after each of
-//! them.
+//! | has forgotten which ids were committed after index 40 | `CODE_FORGOTTEN` | [`Decision::Unknown`] |
 
 use std::io;
 
@@ -69,6 +70,9 @@ pub(crate) enum AfterPart {
 
 /// Decides how to continue after the response to a part other than the last. An error means that this copy of
 /// the commit is not committed.
+///
+/// A commit has parts if it is too large for one COMMIT request. It is then uploaded in several PART
+/// requests.
 pub(crate) fn after_part(
     part: &CommitPart,
     answer: Result<Response, CallError>,

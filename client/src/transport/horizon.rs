@@ -15,9 +15,8 @@
 //!
 //! Sometimes the client learns of a result but not of its index, for example after a lost response. Only the
 //! newest state is certain to include such a result. So the client sends `u64::MAX` as the index. The
-//! follower then obtains the leader's newest state and reports the actual index, which the client uses from
-//! then on. The same exchange lowers the client's index if an operator has recovered the cluster from an
-//! older state.
+//! follower then asks the leader for the newest index, and catches up to that index before it reads. It
+//! reports the index with its response, and the client uses that index from then on.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -70,6 +69,9 @@ impl Horizon {
 
     /// Records that the newest state has only this `index`, although `mark` asked for more. That state was
     /// read after `mark` was sampled.
+    ///
+    /// Besides resolving results without an index, this lowers the client's index after an operator has
+    /// recovered the cluster from an older state.
     fn lower(&self, mark: Mark, index: u64) {
         match mark {
             Mark::Unknowns(unknowns) => {

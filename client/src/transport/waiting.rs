@@ -7,7 +7,8 @@
 //! interruptions. With TLS, the runtime always does the waiting.
 //!
 //! A node on the same machine answers a point query faster than a sleeping CPU wakes up. So if the previous
-//! response arrived within 60 µs, the thread busy-polls for that long before it sleeps.
+//! response arrived within 60 µs, the thread first busy-polls the socket for up to 60 µs, and only then
+//! blocks.
 
 use std::io;
 use std::os::fd::AsFd;

@@ -6,9 +6,9 @@
 //!
 //! However, the `Deserialize` implementations of these types do not expect SQLite's formats.
 //! `serde_json::Value` would take JSON text as a plain string, and no date crate reads what SQLite's
-//! `datetime()` returns. So the deserializer of a column checks the name of the requested type, and converts
-//! the value into the format which that type expects. The submodule `moment` parses SQLite's date formats for
-//! all three date crates.
+//! `datetime()` returns. So the deserializer of a column looks at the name of the Rust type that the
+//! application has requested, and converts the value into the format which that type expects. The submodule
+//! `moment` parses SQLite's date formats for all three date crates.
 
 #[cfg(feature = "chrono")]
 pub(super) mod chrono;

@@ -17,8 +17,10 @@
 //! * [`read_servers`] reads addresses to try, and is as lenient as go-dqlite. A missing id or role counts as
 //!   0, unknown keys are ignored, and the last of repeated keys wins.
 //! * [`read_configuration`] reads a list that an operator has edited to become the Raft configuration of a
-//!   cluster. Here it is an error if an id is missing, if a key is repeated, or if a role seems to be missing
-//!   by mistake. Otherwise a typing error could give a server the id 0, or make a lost server a voter.
+//!   cluster. Here a default would be dangerous: a typing error could give a server the id 0, or the role 0
+//!   and thus a vote. So it is an error if an id is missing or a key is repeated. A missing role is an error
+//!   if other servers in the list have a role, or if the entry has an unknown key, which may be a misspelled
+//!   `Role`.
 //!
 //! The submodule `syntax` parses the small subset of YAML that these files need. A full YAML library would be
 //! a larger dependency, and would hide such typing errors.
