@@ -9,10 +9,10 @@
 //! transaction back itself. [`WriteTransaction::end`] only records an end request and waits. The task that
 //! owns the connection sees the end request, ends the transaction, and reports the result.
 //!
-//! The danger is that the blocker finishes by itself, and the end request hits the connection's next
-//! transaction. To prevent that, the request is recorded under the same mutex under which the connection
-//! starts and finishes its transactions. If the blocker finishes first, the end request is dropped with it,
-//! and the operator gets [`failure::NO_SUCH_BLOCKER`].
+//! The blocker may finish by itself meanwhile, and the end request must then not hit the connection's next
+//! transaction. So the end request is recorded under the mutex that the connection also takes to start and
+//! finish a transaction. A transaction that finishes removes any end request that is pending for it, and the
+//! operator gets the error [`failure::NO_SUCH_BLOCKER`].
 
 use super::lane::Lane;
 use super::{Failure, Refused};

@@ -1,54 +1,57 @@
-//! Refuses writes from an application that has lost its `dqlite run --lock` lock, by means of fencing tokens.
+//! Uses fencing tokens to refuse writes from an application instance that another instance has replaced.
 //!
-//! `dqlite run --lock` runs an application on only one machine at a time. The lock is a row in a small
-//! replicated database, the *lock database*. A holder that is paused or cut off loses the lock after a
-//! timeout, and a contender starts a second instance of the application. The first instance may not know that
-//! yet, or its last commit may still be in the network. Without fencing, that commit could be applied after
-//! the new holder has started.
+//! The command `dqlite run --lock` runs an application on only one machine at a time. It is started on
+//! several machines, the *contenders*, which compete for a lock. The lock is a row in a small replicated
+//! database, the *lock database*. The contender that has written the row is the *holder*, and starts the
+//! application. A holder that is paused or cut off loses the lock after a timeout, and another contender
+//! starts a second instance. The first instance may not know that yet, or its last commit may still be in the
+//! network. Without fencing, that commit could be applied after the second instance has started.
 //!
-//! The application is a *page client*: it runs its own SQLite and sends changed pages to the leader. As with
-//! Chubby's sequencers, it attaches a [`Token`] that names its lock holder to each request that commits pages
-//! (COMMIT, PART), or that takes or reserves the database's write lock (LOCK, KEEP). A token is *fenced* if
-//! the lock database shows that this holder has had the lock and no longer has it.
+//! The application runs its own SQLite and sends changed pages to the leader. As with Chubby's sequencers, a
+//! [`Token`] with the number of the holder is attached to each request that commits pages (COMMIT, PART), or
+//! that takes or reserves the write lock of the application's database (LOCK, KEEP). A token is *fenced* if
+//! the lock database shows that its holder has had the lock and no longer has it. The leader refuses requests
+//! with a fenced token.
 //!
-//! Checking tokens is not enough, because the lock can change hands between the check and the commit. So the
+//! That check alone is not enough, because the lock can change hands between the check and the commit. So the
 //! leader follows two rules:
 //!
-//! * **Admission.** The leader first registers the client's connection with the lock database
-//!   ([`Admission`]). Only then does it check the token, against a state that contains all earlier commits.
-//!   The registration lasts while the connection uses this token, and while a commit of the connection is
-//!   undecided.
-//! * **Eviction.** After any query of a lock database, and before it completes the reply, the leader closes
-//!   the registered connections whose tokens are fenced. It then waits until their registrations are gone
-//!   ([`Registry::evict`]).
+//! * **Admission.** The leader first adds the client's connection to an in-memory list for that lock
+//!   ([`Admission`]). Only then does it check the token, against a state of the lock database that contains
+//!   all earlier commits. The connection stays listed while it uses this token, and until Raft has committed
+//!   or refused its last commit.
+//! * **Eviction.** Whenever any client queries a lock database, the leader closes the listed connections
+//!   whose tokens are fenced. It completes the reply to the query only when those connections have left the
+//!   list ([`Registry::evict`]).
 //!
 //! # Example
 //!
-//! 1. Holder 7 has the lock. Its application sends a commit with token 7. The leader registers the
-//!    connection, finds the token valid, and starts to replicate the commit.
-//! 2. Holder 7 is paused and times out. Contender 8 writes its own row into the lock database, so token 7 is
-//!    fenced.
+//! 1. Contender 7 holds the lock. Its application sends a commit with token 7. The leader adds the connection
+//!    to the list, finds the token valid, and starts to replicate the commit.
+//! 2. Contender 7 is paused and times out. Contender 8 writes its own row into the lock database, so token 7
+//!    is fenced.
 //! 3. Contender 8 queries the lock database, to see whether it has won. The leader closes the connection with
-//!    token 7, and delays the reply until the commit of step 1 is decided.
-//! 4. Contender 8 gets the reply and starts its application, which sees the commit of step 1 from the start.
+//!    token 7, and delays the reply until the commit of step 1 is committed or refused.
+//! 4. Contender 8 gets the reply and starts its application. If the commit of step 1 has succeeded, the
+//!    application sees it from the start.
 //! 5. The old application wakes up, reconnects, and sends another commit with token 7. The leader refuses it.
 //!
 //! # Why this is safe
 //!
-//! A contender starts its application only after it has read its own row. We show that after this read, no
-//! commit of an earlier holder appears, and no connection of an earlier holder has a write lock.
+//! A contender starts its application only after a query has shown it its own row. After the reply to that
+//! query, no commit of an earlier holder can appear, and no connection of an earlier holder has a write lock.
+//! Consider the leader that replies, and any connection of an earlier holder:
 //!
-//! 1. The contender's row was committed before the read. So if this leader registers a connection after the
-//!    eviction has started, the check that follows finds the token fenced. Any later leader also has the row,
-//!    and also refuses the token.
-//! 2. If this leader registered a connection before the eviction, then the connection is closed and its
-//!    commit is visible before the reply is complete. The only exception is that the leadership ends first,
-//!    and then step 3 applies to the next leader.
-//! 3. A leader replies only after it has applied the committed entries of earlier leaders. Their other
-//!    entries can never be committed.
+//! * **The connection is listed after the eviction has started, or on a later leader.** The contender's row
+//!   was committed before the query, so the check that follows the listing finds the token fenced.
+//! * **The connection was listed on this leader before the eviction.** The eviction closes the connection,
+//!   and waits until its commit is visible or refused. If the leadership ends first, the contender has to
+//!   query the next leader, and the next case applies.
+//! * **The connection was listed on an earlier leader.** A leader replies to queries only after it has
+//!   applied all committed entries of earlier leaders. Their remaining entries can never be committed.
 //!
-//! The argument depends neither on how long a request was delayed nor on any clock. The simulator of the lock
-//! exercises these rules.
+//! The argument depends neither on how long a request was delayed nor on any clock. A simulation test of the
+//! lock exercises these rules.
 
 use std::sync::{Arc, Weak};
 

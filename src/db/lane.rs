@@ -10,21 +10,21 @@
 //!
 //! # How long a writer waits
 //!
-//! The difficult part is to decide when a waiting session gives up. The node's configured *busy timeout*,
-//! which may be 0, is only the minimum. Beyond it, the limit depends on what the holder is doing:
+//! The difficult part is to decide when a waiting session gives up with `SQLITE_BUSY`. The node's configured
+//! *busy timeout*, which may be 0, is only the minimum wait. Beyond it, the limit depends on what the session
+//! that holds the lane, the *holder*, is doing:
 //!
-//! * **The holder is working.** A session waits as long as there is *progress*: the lane passes to the next
-//!   session, or Raft commits a transaction that the holder is waiting for. The session fails after
-//!   [`STALL_MS`] (15 s) without progress.
+//! * **The holder is executing a statement, or waiting for Raft.** A session waits as long as there is
+//!   *progress*: the lane passes to the next session, or Raft commits a transaction that the holder is
+//!   waiting for. The session fails after [`STALL_MS`] (15 s) without progress.
 //! * **The holder has an open transaction, and its client sends one request after another.** Such a
-//!   transaction ends soon, so the same limit applies. Waiting is cheaper than repeated refusals: with 16
-//!   clients and ten statements per transaction, refusals cut the throughput by a factor of 1.6.
-//! * **The holder has an open transaction, and its client pauses** for [`TRANSACTION_PAUSE_MS`] (5 ms). A
-//!   session then waits only for the busy timeout. One thread of the application may be using both
-//!   connections, and the transaction could then not continue until the waiting write has failed.
+//!   transaction usually ends soon, so the same 15 s apply.
+//! * **The holder has an open transaction, and its client has sent nothing** for [`TRANSACTION_PAUSE_MS`] (5
+//!   ms). A session then waits only for the busy timeout, because waiting longer may be a deadlock. A single
+//!   application thread may have opened the transaction on one connection, and then sent the waiting write on
+//!   a second connection. That thread cannot continue the transaction until the write has returned.
 //!
-//! A client can also set a shorter limit of its own. When a session fails, [`Busy`] says what it was waiting
-//! for.
+//! When a session fails, the error [`Busy`] says what the holder was doing.
 //!
 //! # Example
 //!
@@ -38,15 +38,6 @@
 //! * At 43 ms, W2's client sends an INSERT, which ends at 44 ms. The pause was shorter than 5 ms, so W3 still
 //!   waits.
 //! * At 49 ms, W2's client has been silent for 5 ms. W3 fails with [`Busy::Transaction`].
-//!
-//! # Special cases
-//!
-//! A request with many statements releases the lane from time to time, and then queues again
-//! ([`LaneRequest::Continued`]).
-//!
-//! A client that runs its own SQLite and sends pages instead of SQL may keep the lane between its
-//! transactions ([`Lane::try_keep`]). No session fails because of that. A session waits until that client has
-//! returned the lane or has started a transaction, and the limits above apply from then on.
 
 use super::fairness::budget::ClientWatch;
 use crate::wire::failure::{self, Failure};
@@ -202,6 +193,13 @@ enum Decision {
 
 impl Lane {
     /// Waits for the lane. The module documentation explains when the wait fails.
+    ///
+    /// `request` can change those rules. A client can set a shorter limit of its own
+    /// ([`LaneRequest::Within`]). And a request with many statements releases the lane from time to time, and
+    /// then queues again ([`LaneRequest::Continued`]).
+    ///
+    /// Waiting for an open transaction whose client keeps sending requests is cheaper than repeated refusals:
+    /// with 16 clients and ten statements per transaction, refusals cut the throughput by a factor of 1.6.
     pub async fn acquire(
         self: &Arc<Lane>,
         busy_timeout: Duration,
@@ -263,8 +261,12 @@ impl Lane {
         self.take_if_free(Holder::Statement)
     }
 
-    /// Takes the lane if it is free, as the idle lock of a page client that has no transaction yet. By the
-    /// time `end`, the caller must drop the guard or call [`LaneGuard::resume`].
+    /// Takes the lane if it is free, as an *idle lock*: a client that runs its own SQLite and sends pages
+    /// instead of SQL keeps the lane between its transactions. By the time `end`, the caller must drop the
+    /// guard or call [`LaneGuard::resume`].
+    ///
+    /// No session fails because of an idle lock. A session waits until the client has returned the lane or
+    /// has started a transaction, and the usual limits apply from then on.
     pub fn try_keep(self: &Arc<Lane>, end: Instant) -> Option<LaneGuard> {
         self.take_if_free(Holder::Kept(end))
     }

@@ -11,8 +11,9 @@
 //! Therefore:
 //!
 //! * A linearizable read must wait for a request that is sent after the read has arrived.
-//! * The staleness of the copy is the time since the sending of the last request whose position has been
-//!   applied. Only the follower's own clock is used, so clocks need not be synchronised.
+//! * If the follower sent a request at time T, and has applied the position in the reply, its copy is at
+//!   least as fresh as the leader's was at T. The age of the copy is measured from the latest such T. Only
+//!   the follower's own clock is used, so clocks need not be synchronised.
 //!
 //! For example, follower S2 has applied index 40, and sends a request at 100 ms. The leader S1 replies with
 //! index 42, which S2 applies at 104 ms. At 130 ms the copy counts as 30 ms old, so a reader that accepts 50
@@ -23,7 +24,8 @@
 //! periodically, so that readers who accept some staleness rarely wait. Readers never delay the thread that
 //! runs Raft.
 //!
-//! This module has no sockets. `node::follower_reads` and the simulator carry the requests and replies.
+//! This module does no network I/O, so that tests can run it in a simulated cluster. In a real node,
+//! `node::follower_reads` carries the requests and replies.
 
 use super::{Failure, Leadership, Refused, Resources, clock_ms};
 use crate::vfs::{DatabaseDefect, Vfs};

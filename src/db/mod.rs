@@ -19,8 +19,8 @@
 //! 3. When a quorum has stored the log entry, the Raft thread *publishes* the transaction: it adds the
 //!    transaction to the committed view. Only then does the session reply to its client.
 //!
-//! If the node loses the leadership, all speculative transactions are dropped in one step, and their sessions
-//! get a [`Refused`].
+//! If the node loses the leadership, it drops all speculative transactions in one step, and their sessions
+//! fail with the error [`Refused`].
 //!
 //! # Submodules
 //!
@@ -34,7 +34,7 @@
 //! | `read_leases` | lets page clients read their caches without contacting the leader |
 //! | `local_copy` | decides when a follower's databases are fresh enough to be read |
 //! | `outcomes` | tells a client that has lost a reply whether its request was committed |
-//! | `fencing` | refuses writes from former holders of a `dqlite run --lock` lock |
+//! | `fencing` | refuses writes from an application instance that another instance has replaced |
 //! | `size_limits` | limits how large a database may grow |
 //! | `registry`, `resources` | the databases by name, and the node-wide state that all sessions share |
 //! | `replication` | the format of log entries and snapshots, and the state machine that applies them |

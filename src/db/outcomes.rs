@@ -12,19 +12,21 @@
 //!
 //! 1. If the old connection is on this node, the leader closes it. The leader then waits until the connection
 //!    is gone, and each of its transactions is committed or refused.
-//! 2. The leader confirms with Raft that it is still the leader. A connection can propose entries only during
-//!    the leadership in which it was opened. If the old connection belonged to an earlier leadership, on any
-//!    server, its entries are either applied by this point or can never be committed.
+//! 2. The leader confirms with Raft that it is still the leader. That covers an old connection to an earlier
+//!    leader, or to this node in an earlier term. A connection can propose entries only until its node loses
+//!    the leadership, so that connection proposes nothing more. And a confirmed leader has applied all
+//!    committed entries of earlier terms, while their other entries can never be committed.
 //! 3. The leader searches the ids of all entries after the ticket's index.
 //!
-//! If the ids in memory do not reach back to that index, the result is [`Outcome::Forgotten`]. The caller
-//! then also searches the log on disk.
+//! Only a limited number of ids is kept in memory. If they do not reach back to the ticket's index, this
+//! module returns [`Outcome::Forgotten`], and the task that serves the client goes on to search the log on
+//! disk.
 //!
 //! # Example
 //!
 //! A client's connection to leader S1 is identified by the id 5000, and the client has seen log index 90. Its
 //! third request, an INSERT, has the id 5003. No reply arrives, so the client sends the ticket (connection
-//! 5000, request 5003, index 90) on a new connection.
+//! 5000, request 5003, index 90) on a new connection. There are three possible cases:
 //!
 //! * S1 has replicated the INSERT as entry 93, and has then crashed. The new leader S2 applies entry 93
 //!   before step 2 succeeds. It finds id 5003 and replies "committed", with the row id and the number of

@@ -10,12 +10,14 @@
 //! time, and only the commit waits for the holders.
 //!
 //! ```text
-//! writer     propose ------ replication ------ commit, publish
-//! leader        | recall              ^              | next lease, with the changed pages
-//! holder        +--> stops reading ---+ asks again   +--> reads again
+//! writer     propose ------ replication ------ commit
+//! leader        | recall              ^           | new lease, with the changed pages
+//! holder        +--> stops reading ---+ returns   +--> reads again
+//!                                       the lease
 //! ```
 //!
-//! A transaction thus costs a holder one pause, and costs the writer no additional round trip.
+//! So a holder stops reading once for each transaction. The writer normally loses little time, because the
+//! round trip of the recall overlaps with the round trip of the replication.
 //!
 //! # Example
 //!
@@ -24,8 +26,8 @@
 //! * At 20 ms, a writer's transaction is proposed as entry 41, and the leader recalls the lease.
 //! * At 21 ms, a quorum has stored entry 41. The leader does not commit it yet, because R may still be
 //!   reading.
-//! * At 22 ms, R's next request arrives. R has stopped using the lease, so this request returns the lease,
-//!   and it also asks for a new one.
+//! * At 22 ms, R's response to the recall arrives. R has stopped reading, and sends a request that returns
+//!   the lease and asks for a new one.
 //! * The leader commits entry 41 and replies to the writer. Then it sends R the changed pages and a new
 //!   lease.
 //!
@@ -37,35 +39,32 @@
 //! *pipeline* of a database is the list of its transactions that are executed but not yet committed.
 //!
 //! 1. A lease is granted only while the pipeline is empty, and it covers the committed state. A writer first
-//!    adds its transaction to the pipeline, and then counts the holders. A grant first counts its new holder,
-//!    and then checks the pipeline. So if the two race, at least one sees the other. Also, a holder that has
-//!    returned a recalled lease gets no new lease until the transaction is decided.
+//!    adds its transaction to the pipeline, and then looks for holders to recall. A grant first registers its
+//!    new holder, and then checks the pipeline. So if the two race, either the writer sees the holder, or the
+//!    grant sees the transaction and fails. For the same reason, a client that has returned a recalled lease
+//!    gets no new lease until the transaction is committed or has failed.
 //! 2. Raft replicates the transaction, but does not commit it while the database has a holder. Delaying only
 //!    the reply to the writer would not be enough, because followers and other clients can see whatever is
 //!    committed.
 //! 3. A client stops being a holder in only two ways. Either it sends a request, which it does only after it
-//!    has stopped using the lease. Or the lease expires, which happens first on the client's clock. A closed
-//!    socket does not count: the lease stays usable in the client's process after its last SQLite connection
-//!    is closed, and the application may close all file descriptors and then read again.
+//!    has stopped using the lease. Or the lease expires. The client counts the lease's duration from when it
+//!    sent its request, and the leader from when the request arrived, so the lease expires for the client
+//!    first. A closed socket does not end a lease, because an application may close all its file descriptors
+//!    and still read its cache afterwards.
 //! 4. A later leader, or this server after a restart, knows nothing of the holders and could commit the
-//!    entry. The Raft core prevents both from leading until the last lease has expired
+//!    entry. Our Raft implementation prevents both from leading until the last lease has expired
 //!    ([`crate::raft::read_leases`]).
 //! 5. Clients receive only pages of committed states, so a transaction that fails leaves nothing in their
-//!    caches. Any server may send these pages, because a request for pages names the state by a checksum of
-//!    its content.
+//!    caches. A lagging server cannot send outdated pages either, because a request for pages names the
+//!    wanted state by a checksum of its content.
 //!
 //! # Slow holders
 //!
-//! Raft commits in log order, so a delayed entry also delays the later entries of other databases. Two rules
-//! limit the harm. If a holder's connection is gone, writers wait for the lease to expire *before* they
-//! execute, so that their entry does not block the log. And after a holder has delayed a commit, the database
-//! grants no leases for a while.
-//!
-//! # Clocks
-//!
-//! This module uses tokio's clock, which stands still while the machine is suspended. That is safe, because
-//! each lease rests on a guarantee that the leader requests from the Raft core after the client's request has
-//! arrived. A suspension can then only make the lease seem shorter to its holder and longer to writers.
+//! Raft commits in log order, so an entry that waits for a holder also delays the later entries of other
+//! databases. Two rules limit the harm. First, a holder whose connection has closed cannot return its lease.
+//! Writers then wait for that lease to expire *before* they execute, so that their entry does not block the
+//! log. Second, after a holder has delayed a commit by more than 2 ms, the database grants no leases for ten
+//! times the excess.
 
 use super::{ReadPlace, Refused, ReplicatedDatabase, Resources, SessionRequest};
 use crate::config::LEASE_MS_MAX;
@@ -264,6 +263,10 @@ impl ReplicatedDatabase {
 /// A pending request to the Raft core for the guarantee on which a lease rests. The reply confirms the
 /// leadership, and states for how long no other server, and no later process of this server, commits
 /// anything.
+///
+/// This module uses tokio's clock, which stands still while the machine is suspended. That is safe, because
+/// the leader requests this guarantee after the client's request has arrived. A suspension can then only make
+/// the lease seem shorter to its holder and longer to writers.
 pub(super) struct Promise {
     period: u64,
     asked_at: Instant,

@@ -20,11 +20,6 @@
 //! Deleting the database or restoring a snapshot changes the object's content, but never replaces the object.
 //! Otherwise a session of an earlier leadership could keep the old object, and after this node has become the
 //! leader again, write to a database that nobody replicates.
-//!
-//! Open SQLite connections notice such a change of the content. SQLite discards its page cache because the
-//! database has a new revision number after every restore, and its schema cache because of
-//! [`SchemaEpoch`](crate::sqlite::SchemaEpoch). A restore waits for open transactions, because they hold
-//! locks.
 
 use super::fencing::Holders;
 use super::lane::Lane;
@@ -399,6 +394,12 @@ impl Registry {
     /// Open databases stay open. A database without an image is removed. If a session has such a database
     /// open, only its content is deleted, and the last session removes it, because there must never be two
     /// objects with the same name.
+    ///
+    /// Open SQLite connections notice the new content. SQLite discards its page cache because the database
+    /// has a new revision number after every restore, and its schema cache because of
+    /// [`SchemaEpoch`](crate::sqlite::SchemaEpoch). An open transaction holds locks, which make this call
+    /// fail, so a restore has to wait for that transaction. On a database that serves follower reads, open
+    /// read transactions are cancelled instead.
     pub fn restore(&self, images: &[(Bytes, vfs::Image)]) -> Result<(), (Bytes, vfs::Error)> {
         let mut databases = self.databases.lock();
         let mut created = Vec::new();

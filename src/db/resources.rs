@@ -2,7 +2,8 @@
 //!
 //! Each client is served by its own task, a *session*, while all Raft state belongs to a single Raft thread.
 //! Sessions share one [`Resources`] value. It gives them the databases, the node's settings and statistics,
-//! and the queue through which they send transactions and read confirmations to the Raft thread.
+//! and a queue to the Raft thread. Through that queue a session proposes its transactions, and asks before a
+//! read whether this node is still the leader.
 //!
 //! In the other direction, the Raft thread keeps the leadership state and [`DiskSpace`] up to date here. A
 //! session can thus refuse a write on a follower, or on a nearly full disk, without sending a message.

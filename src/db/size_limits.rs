@@ -11,11 +11,13 @@
 //! ```
 //!
 //! Because this is an ordinary database, every server stores the limits, even a server that runs the original
-//! C dqlite. A limit also survives when its database is deleted or restored from a backup. Each node caches
-//! the table, and reads it again when that database has changed.
+//! C dqlite. And because a limit is stored outside the database that it applies to, the limit survives when
+//! that database is deleted or restored from a backup. Each node caches the table, and reads it again when
+//! the limits database has changed.
 //!
-//! A name that contains `*` is also a pattern, with the same syntax as in access rights. A limit for the
-//! exact name takes precedence. Otherwise the smallest limit of all matching patterns applies.
+//! In the column `database`, `*` is a wildcard for any text, so `tenant-*` limits each database whose name
+//! starts with `tenant-`. A limit for the exact name takes precedence. Otherwise the smallest limit of all
+//! matching patterns applies.
 
 use std::collections::HashMap;
 

@@ -4,12 +4,13 @@
 //! [`Connection`] is a safe wrapper around a `sqlite3` handle, and locks the handle for every call. The node
 //! runs inside another program's process, and SQLite's defaults assume that its SQL can be trusted. So
 //! [`Connection::open`] turns off dangerous features such as loading extensions, limits SQLite's recursion,
-//! and installs the checks of the `guard` module. It also turns off SQLite's syncs and its checkpoint at
-//! close, because durability comes from the Raft log.
+//! and installs the checks of the `guard` module. It also turns off SQLite's `fsync` calls and the WAL
+//! checkpoint that SQLite runs when a connection closes, because durability comes from the Raft log.
 //!
 //! Replication adds one more problem. The leader executes transactions before Raft has committed them, and
-//! may have to drop them again. A connection could then keep a cached schema that never became real.
-//! [`SchemaEpoch`] detects that, and makes the connection read its schema again.
+//! has to drop them if it loses the leadership. If a dropped transaction has created a table, for example, a
+//! connection could keep that table in its cached schema although it does not exist. [`SchemaEpoch`] detects
+//! that, and makes the connection read its schema again.
 
 use std::any::Any;
 use std::ffi::{CStr, CString, c_int, c_void};

@@ -5,13 +5,14 @@
 //! client uses. SQLite itself only counts a total for the process.
 //!
 //! So this module wraps SQLite's allocator. The wrapper charges each allocation to the account of the client
-//! that the current thread is serving, and fails the allocation if the budget refuses it. The memory blocks
-//! themselves are passed through unchanged. The program that embeds this library may use the same SQLite, and
-//! its allocations are never refused.
+//! that the current thread is serving, and fails the allocation if the budget refuses it. The wrapper adds no
+//! header to the memory blocks; it only counts their sizes. The program that embeds this library may use the
+//! same SQLite, and its allocations are never refused.
 //!
 //! SQLite accepts another allocator only before it is initialised. If the embedding program has used SQLite
-//! earlier, the wrapper cannot be installed. The node then falls back to [`Connection::estimate_memory`]
-//! after each request, which misses the memory of running statements.
+//! earlier, the wrapper cannot be installed. The node then measures each connection with
+//! [`Connection::estimate_memory`] after each request instead. That fallback cannot see the memory that a
+//! statement uses only while it runs.
 
 use std::ffi::{c_int, c_void};
 use std::ptr::null_mut;

@@ -2,7 +2,7 @@
 //!
 //! We do not use a crate such as `rusqlite`, because a node must keep prepared statements from one request to
 //! the next and move them between threads. This module also protects the process against hostile SQL. It
-//! knows nothing about replication, and the only SQL of its own sets options on a connection or reads the
+//! knows nothing about Raft. It runs SQL of its own only to set options on a connection or to read the
 //! schema.
 //!
 //! # Threads
@@ -16,8 +16,9 @@
 //! per-connection locks. Statements then run one at a time, but Raft is not affected, because it executes no
 //! SQL.
 //!
-//! go-dqlite, the Go binding, selects single-thread mode when the program starts, and panics if SQLite is
-//! already initialised. So this library must not initialise SQLite before a node or server is created.
+//! SQLite's threading mode can be changed only before SQLite is initialised. go-dqlite, the Go binding,
+//! selects single-thread mode when the program starts, and panics if that fails. So this library must not
+//! initialise SQLite when it is loaded, but only when the host application creates a node or server.
 //!
 //! # Submodules
 //!

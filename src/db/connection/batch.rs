@@ -4,13 +4,14 @@
 //! holds the write lock during every network round trip, and all other writers wait. A batch can contain the
 //! whole transaction, from BEGIN to COMMIT.
 //!
-//! The connection keeps the write lock from one statement of the batch to the next, and normally waits for
-//! Raft only at the end, after it has released the lock. So the transaction delays other writers only for its
-//! execution time, and can share a disk sync with their transactions.
+//! The server keeps the write lock from one statement of the batch to the next. It normally waits for Raft to
+//! commit only at the end of the batch, after it has released the lock. So the transaction delays other
+//! writers only for its execution time. The next writers execute during that wait, and their log entries can
+//! be synced to disk together with this transaction's entry.
 //!
-//! The results are buffered until the commit, because they may show changes that are never committed. The
-//! first statement that fails ends the batch, and rolls back a transaction that was started in the batch.
-//! [`crate::wire::batch`] describes the messages.
+//! The results of the statements are buffered until Raft has committed, because they would otherwise show the
+//! client changes that a change of the leader can still undo. The first statement that fails ends the batch,
+//! and rolls back a transaction that was started in the batch. [`crate::wire::batch`] describes the messages.
 
 use bytes::BytesMut;
 

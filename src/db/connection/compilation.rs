@@ -9,9 +9,10 @@
 //! [`LONG_COMPILATION_SIZE`], it waits for one of a few node-wide permits ([`CompilationPlace`]). Ordinary
 //! statements compile at once.
 //!
-//! Some pragmas take effect while they are compiled, which is too early for a statement that a client only
-//! prepares. Statements are therefore compiled with such effects suppressed, and these pragmas are compiled
-//! again just before they run.
+//! Compiling must also have no side effects, because a client may prepare a statement and run it much later,
+//! or never. But SQLite applies some pragmas already while it compiles them. So this module first compiles
+//! every statement with those effects suppressed. When the client runs such a pragma, the module compiles the
+//! pragma a second time, with its effect.
 
 use super::DatabaseConnection;
 use super::wait_pragma::WaitPragma;

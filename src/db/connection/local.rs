@@ -1,11 +1,13 @@
 //! Implements follower reads: read-only SQL connections that use this node's own copy of a database, even if
 //! the node is not the leader.
 //!
-//! An ordinary connection works only on the leader, and ends with the leadership. A *local* connection lets a
-//! client spread its reads over the cluster. It never writes, and it survives changes of the leader.
+//! An ordinary connection works only on the leader, and becomes invalid when that node loses the leadership.
+//! A *local* connection works on any node, so a client can spread its reads over the cluster. A local
+//! connection never writes, and it survives changes of the leader.
 //!
-//! A follower's copy may lag behind the leader. The client therefore states how stale the data may be, and
-//! the highest log index that it has already seen. Before each read transaction, the connection waits until
+//! A follower's copy may lag behind the leader. The client therefore makes two demands: a maximum age of the
+//! data, and a minimum log index. The index is the highest that the client has already seen, so that its
+//! reads never go back in time. Before each read transaction, the connection waits until
 //! [`LocalCopy`](crate::db::LocalCopy) reports that the copy meets these demands.
 
 use super::DatabaseConnection;

@@ -22,12 +22,13 @@
 //! error only after A's transaction is committed. If the leadership ends first, key 7 may never exist, so B
 //! gets "not leader" and retries.
 //!
-//! A write that changes nothing needs no log entry. The leadership is then confirmed as for a read.
-//!
 //! # Reads
 //!
-//! A read uses the committed view and does not take the lane. To be linearizable, it needs proof that this
-//! node is still the leader: a valid leader lease, or else a round of heartbeats.
+//! A read uses the committed view and does not take the lane. To be linearizable, a read needs proof that
+//! this node is still the leader: a valid Raft leader lease, or else a round of heartbeats.
+//!
+//! A write that changes nothing, such as an UPDATE that matches no row, produces no log entry. Its reply
+//! still reveals something about the database, so it needs the same proof as a read.
 //!
 //! # Submodules
 //!

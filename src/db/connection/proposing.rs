@@ -1,4 +1,5 @@
-//! Hands the transactions that a SQL connection has executed to Raft, tagged with the id of their request.
+//! Sends the transactions that a SQL connection has executed to Raft, each tagged with the id of the client's
+//! request.
 //!
 //! When SQLite commits a transaction on the leader, the changed pages are only in memory.
 //! [`DatabaseConnection::propose`] collects them after each statement, and sends them to the thread that runs

@@ -5,7 +5,8 @@
 //! The caller writes that chunk to the socket, and then asks for the next chunk.
 //!
 //! The encoding is that of C dqlite, the original C implementation, so that existing drivers understand it.
-//! In that encoding, values in columns that are declared as dates or booleans have types of their own.
+//! Besides SQLite's five value types, that encoding has types for dates and booleans. This module uses them
+//! for columns that are declared as DATE, DATETIME, TIMESTAMP or BOOLEAN.
 
 use super::undo_point::UndoPoint;
 use crate::config::{ANSWER_MEMORY_MAX, COLUMN_NAMES_SIZE_MAX, ROWS_CHUNK_SIZE};

@@ -1,11 +1,13 @@
 //! Gives access to the state of a client's SQLite connection: its counters and its memory use.
 //!
 //! When the leader changes, our client library reconnects, and gets a new SQLite connection on the new
-//! leader. The application should not notice that. So the node reports the last row id, the number of changed
-//! rows and whether a transaction is open, and the client restores the last row id on its new connection.
+//! leader. The application should not notice that: `last_insert_rowid()`, for example, should keep its value.
+//! So the client keeps a copy of the connection's state, which this module reads: the last row id, the number
+//! of changed rows, and whether a transaction is open. After it has reconnected, the client sends the last
+//! row id back, and this module sets that id on the new connection.
 //!
-//! The other two functions let the node measure the connection's memory, and shrink its page caches when
-//! memory is short.
+//! The node also limits the memory that its clients use. For that purpose, this module estimates the memory
+//! of a connection, and shrinks the connection's page caches when memory is short.
 
 use super::DatabaseConnection;
 use crate::db::Failure;

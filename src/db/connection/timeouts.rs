@@ -1,9 +1,14 @@
 //! Holds the timeouts that apply to all clients of a node, and the settings for reporting their requests.
 //!
-//! There are four settings: how long a write waits for other writers, how long a client may be silent in an
-//! open transaction, from which duration a request is reported as slow, and whether operators may see SQL
-//! texts. The program that embeds this library may change them while the node runs, so they are atomics that
-//! are read each time they are needed.
+//! There are four settings:
+//!
+//! * how long a write waits for other writers;
+//! * how long a client may send nothing while it has a transaction open;
+//! * how long a request must take to be reported as slow;
+//! * whether operators may see the SQL texts of clients' requests.
+//!
+//! The program that embeds this library may change them while the node runs, so they are atomics that are
+//! read each time they are needed.
 
 use crate::config::SLOW_REQUEST_MS;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

@@ -1,10 +1,11 @@
 //! Wraps a statement in a savepoint, so that its changes can be undone after SQLite has made them.
 //!
 //! Two kinds of statement need this. The first kind writes and returns rows, such as `INSERT ... RETURNING`.
-//! SQLite makes all changes before it returns the first row, and keeps them when the statement is reset, for
-//! whatever reason. If the node then fails to deliver the rows, for example because they are too large, the
-//! client gets an error although the insert has happened. A retry would insert twice. With a savepoint, the
-//! node can undo the statement before it reports the error, even inside a transaction of the client.
+//! SQLite makes all changes before it returns the first row, and keeps the changes even if the statement is
+//! abandoned halfway through its rows. Suppose that the node cannot deliver the rows, for example because
+//! they are too large. The client would get an error although the insert has happened, and a retry would
+//! insert twice. So the node rolls back to the savepoint before it reports the error. If the client has a
+//! transaction open, its earlier statements are not affected.
 //!
 //! The second kind changes the schema, such as `CREATE VIEW`, and may nest views so deeply that SQLite would
 //! overflow its stack on the next query. The new schema can be checked only after the statement has run. If

@@ -11,8 +11,10 @@
 //! ```
 //!
 //! The pragma returns the Raft log index of the database's last change. Without an argument it returns at
-//! once. `INDEX` is the index that the client already knows: the pragma then waits until the index of the
-//! last change is different, but for at most `MS` milliseconds.
+//! once. With an argument, it waits until that index differs from `INDEX`, but for at most `MS` milliseconds.
+//! For example, a client runs `PRAGMA dqlite_wait` and gets 40. It then runs
+//! `PRAGMA dqlite_wait = '40,5000'`, which returns 43 as soon as log entry 43 changes the database, or 40
+//! after five seconds without a change.
 
 use std::sync::Arc;
 use std::time::Duration;

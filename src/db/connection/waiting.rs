@@ -1,9 +1,14 @@
 //! Makes a SQL statement wait until it may write, and reports the cause if the wait times out.
 //!
-//! A write can have to wait for two things. First, it needs the database's *write lane*, the FIFO lock that
-//! admits one writer at a time. Second, it may have to wait for Raft to commit earlier transactions: either
-//! too many are uncommitted, or the writer's transaction has already read committed data and cannot continue
-//! on top of uncommitted changes.
+//! A write first waits for the database's *write lane*, the FIFO lock that admits one writer at a time. The
+//! previous writer releases the lane before Raft has committed its transaction, and the next writer normally
+//! executes on top of those uncommitted changes. In two cases, the next writer must also wait for Raft to
+//! commit them:
+//!
+//! * The uncommitted transactions have reached a limit on their number or size.
+//! * The writer's own transaction began with a read. That read saw only committed data, and a transaction
+//!   cannot switch halfway to the state with the uncommitted changes. So it must wait until both states are
+//!   the same.
 //!
 //! A bare "database is locked" would not tell the user what to fix. So a wait that times out fails with
 //! `SQLITE_BUSY` and a message that names the obstacle, such as another client's open transaction.

@@ -7,15 +7,17 @@
 //! So each request starts with a time budget of [`STATEMENT_BUDGET_US`] (1 ms), and SQLite's progress
 //! callback calls [`Budget::check`] every few thousand bytecode instructions. When the budget is used up, and
 //! periodically after that, `check` makes sure that another thread serves the worker's other connections.
-//! That is an idle worker, or a new thread that takes over the role of this worker (`block_in_place`). The
-//! statement itself continues on its thread. No statement is restarted, and long statements do not hold up
-//! short ones, however many there are. Long statements then share the processors through [`Turns`].
+//! Either an idle worker takes them, or tokio's `block_in_place` moves them to a new thread. The long
+//! statement keeps running on its original thread, so it never has to be restarted. To leave processor time
+//! for short statements, long statements also need a permit from [`Turns`], which lets only a few of them run
+//! at a time.
 //!
 //! The same callback interrupts a statement if its client has left, the node has lost the leadership, or the
 //! node stops.
 //!
-//! The budget belongs to a whole request. A request with many short statements counts as one long statement,
-//! and yields to other tasks between two statements ([`Budget::pause`]).
+//! One request can contain many short statements, which together would block the worker just as long. So all
+//! statements of a request share one budget. When that budget is used up, [`Budget::pause`] yields to other
+//! tasks between two statements.
 
 use super::turns::{CompilationPlace, Place, Stopped, TimeSlice, Turns, blocking_runtime};
 use crate::config::{CLIENT_CHECK_INTERVAL_MS, STATEMENT_BUDGET_US, STATEMENT_STACK_SIZE};

@@ -1,17 +1,19 @@
 //! Keeps one processor free of threads that are stuck inside SQLite.
 //!
-//! Long statements normally [take turns](super::turns) on the processors, and give way from SQLite's progress
-//! callback. But SQLite does not call that callback during a single bytecode instruction, and one instruction
-//! can take minutes, for example `instr` on megabytes of text. If dozens of such threads run on every
-//! processor, each step of a short request has to wait for the kernel's scheduler.
+//! Long SQL statements normally [take turns](super::turns) on the processors, so that one processor stays
+//! free for short requests. A statement waits for its turn inside SQLite's progress callback. But SQLite does
+//! not call that callback during a single bytecode instruction, and one instruction can take minutes, for
+//! example `instr` on megabytes of text. If dozens of such threads run on every processor, each step of a
+//! short request has to wait for the kernel's scheduler.
 //!
-//! So if a call into SQLite shows no progress for [`CONFINED_AFTER_MS`], its thread is *confined*: the first
-//! processor is removed from the thread's CPU affinity mask. The mask is restored when the call makes
-//! progress or ends. We use affinity because, unlike a lower priority, it can be undone without privileges.
+//! So if a call into SQLite does not reach the progress callback for [`CONFINED_AFTER_MS`] (25 ms), its
+//! thread is *confined*: the first processor is removed from the thread's CPU affinity mask. The mask is
+//! restored when the call reaches the callback or ends. We use affinity because, unlike a lower priority, it
+//! can be undone without privileges.
 //!
-//! A call is watched only if it starts while all regular worker threads are stuck (see [`super::reserve`]),
-//! and only until it first reaches the progress callback and takes a turn. The other calls need no watching,
-//! because there are at most as many of them as there are workers and turns.
+//! The module watches only the calls that start while all regular worker threads of the node are stuck. Only
+//! in that state does [`super::reserve`] give every new call a thread of its own, so that stuck threads can
+//! pile up.
 //!
 //! Nothing is confined if the process runs under a seccomp filter. The filter might kill the process for
 //! calling `sched_setaffinity`, as systemd's `SystemCallFilter=~@resources` does.
@@ -46,6 +48,10 @@ impl Drop for WatchedCall<'_> {
 
 impl Confinement {
     /// Starts to watch the call to SQLite that the current thread is about to make.
+    ///
+    /// A call is watched only if it starts while the spare worker is in use, and only until it first reaches
+    /// the progress callback and takes a turn. The other calls need no watching. Each of them occupies a
+    /// regular worker or a turn, so there are at most as many of them as there are workers and turns.
     pub fn watch_call(&self) -> WatchedCall<'_> {
         let thread = gettid();
         self.0.lock().entry(thread).or_insert(CallState::Free { since: Instant::now() });

@@ -5,21 +5,23 @@
 //! worker's other tasks to another thread, from SQLite's progress callback
 //! ([`Budget::check`](super::budget::Budget::check)). But SQLite does not call that callback while it
 //! compiles a statement or executes a single bytecode instruction, and either can take minutes. Examples are
-//! views that each use the previous view twice, `instr` on megabytes of text, and dropping a large table. A
-//! few such statements would block all workers, and with them all clients.
+//! compiling a long chain of views that each use the previous view twice, running `instr` on megabytes of
+//! text, and dropping a large table. A few such statements would block all workers, and with them all
+//! clients.
 //!
-//! So the runtime has one worker more than it needs. The task [`Reserve::watch`] deliberately blocks that
-//! worker, so that no statement can get stuck on it. Every few milliseconds, the task checks whether the
-//! other workers are starting SQLite calls, or else whether they can run a trivial task. If they do neither,
-//! the task frees its worker, which then serves clients. The reserve is now *in use*.
+//! So the runtime has one worker more than it needs, the *reserve*. The task [`Reserve::watch`] deliberately
+//! blocks that worker, so that tokio cannot schedule a statement on it. Every few milliseconds, the task
+//! checks whether any other worker has started a new SQLite call. If none has, the workers are either idle or
+//! stuck, and the task spawns a trivial probe task to find out. If no worker runs the probe within 40 ms, all
+//! are stuck. `watch` then stops blocking its worker, which starts to serve clients. The reserve is then *in
+//! use*.
 //!
-//! The spare worker must not get stuck as well. So until the other workers respond again, every call to
-//! SQLite first moves the tasks of its thread to another thread ([`Reserve::call`]). That costs a thread
-//! switch for each call, which is why it is not done in normal operation.
+//! The reserve must not get stuck as well. So until the other workers respond again, every call to SQLite
+//! first moves the other tasks of its thread to a new thread ([`Reserve::call`]). That costs a thread switch
+//! for each call, which is why it is not done in normal operation.
 //!
-//! Threads in such calls keep their scheduling priority. With a lower priority they would hold the memory
-//! allocator's locks for longer, and on a busy machine the short statements of other clients would wait
-//! seconds for those locks. Instead, [`Confinement`] keeps stuck threads off one processor.
+//! Many stuck threads can pile up in this way. [`Confinement`] keeps them off one processor, so that short
+//! statements still get processor time.
 
 use super::confinement::Confinement;
 use super::turns::blocking_runtime;
@@ -111,6 +113,10 @@ enum Finding {
 impl Reserve {
     /// Runs `call`, which calls SQLite or does other blocking work. If the call is known to take long, or the
     /// reserve is in use, first moves the other sessions of this thread to another thread.
+    ///
+    /// The calling thread keeps its scheduling priority. With a lower priority it would hold the memory
+    /// allocator's locks for longer, and on a busy machine the short statements of other clients would wait
+    /// seconds for those locks. Instead, [`Confinement`] keeps stuck threads off one processor.
     pub fn call<T>(&self, takes_long: bool, call: impl FnOnce() -> T) -> T {
         self.begun.increase();
         self.wake();

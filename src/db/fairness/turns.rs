@@ -13,8 +13,9 @@
 //! A statement that holds a database's write lock does not wait for a turn, because other writers are waiting
 //! for that statement.
 //!
-//! This module also limits the number of threads that long statements occupy, and the number of slow
-//! compilations that run at the same time.
+//! The module has two more semaphores. The first limits the number of long statements, because each occupies
+//! a thread even while it waits for its turn. The second limits how many statements that are slow to compile
+//! are compiled at once, because SQLite cannot pause a compilation to pass a turn on.
 
 use super::reserve::Reserve;
 use crate::config::{CLIENT_CHECK_INTERVAL_MS, LONG_STATEMENTS_MAX};

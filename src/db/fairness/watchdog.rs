@@ -2,13 +2,14 @@
 //!
 //! A statement should end when its client has left, or when the node stops or loses the leadership. Normally
 //! SQLite's progress callback ([`Budget::check`]) notices that, but SQLite calls it only between two
-//! instructions. `SELECT count(*)` scans its table in one instruction, and a forged b-tree whose pages share
-//! their children makes that scan practically endless. The statement would keep its thread and its
-//! transaction forever, and the open transaction would keep this node from following a new leader.
+//! instructions. `SELECT count(*)` scans its whole table in one instruction. A hostile client that may write
+//! raw database pages can forge a b-tree in which many pages point to the same children, which makes that
+//! scan practically endless. The statement would keep its thread and its transaction forever. And if the node
+//! lost the leadership, the locks of that transaction would keep it from applying the new leader's changes.
 //!
 //! Such instructions do check the flag that `sqlite3_interrupt` sets, but another thread has to set it. The
-//! watchdog is a task that inspects all connections once a second. If it finds a connection in the same
-//! SQLite call twice, and the statement should end, it calls `sqlite3_interrupt`.
+//! watchdog is a task that inspects all connections once a second. If two consecutive inspections find a
+//! connection in the same SQLite call, and the statement should end, the watchdog calls `sqlite3_interrupt`.
 
 use super::budget::Budget;
 use parking_lot::Mutex;

@@ -6,9 +6,11 @@
 //! that cannot be applied would stop them all.
 //!
 //! So this module checks everything that replication depends on: the page numbers, the header in page 1, and
-//! that a growing database has no gaps. It does not check b-trees; only the [schema](super::schema) is
-//! checked, separately. A page client can therefore corrupt its own database, and it bypasses the authorizer
-//! that restricts SQL. For that reason, committing pages requires a separate access right, `write-pages`.
+//! that a commit which enlarges the database leaves no gaps among the new pages. It does not check the
+//! b-trees in the pages; a [separate check](super::schema) covers only the schema. A page client can
+//! therefore corrupt the database that it writes to. And because it sends no SQL, the node's restrictions on
+//! SQL do not apply to it. For these reasons, a client may commit pages only if it has the access right
+//! `write-pages`, which is separate from the right to write with SQL.
 
 use super::upload::Upload;
 use crate::config::{PAGE_SIZE, TRANSACTION_PAGES_MAX};

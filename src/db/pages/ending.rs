@@ -6,10 +6,11 @@
 //! has been silent for the configured transaction timeout, the leader simply takes the lock away.
 //!
 //! An operator who ends a transaction expects more: the transaction must never commit. Taking the lock away
-//! does not ensure that. The client could send its commit on another connection or to another leader, which
-//! accepts a commit whenever the database has not changed since the transaction read it. So the leader
-//! changes the database first, by committing page 1 with its current content. That alters no data, but it
-//! advances the log index of the database's last change, so every server refuses the client's commit.
+//! does not ensure that. A commit does not require the earlier lock: any leader accepts it, on any
+//! connection, if the database has not changed since the transaction read it. So in the operator's case, the
+//! leader changes the database before it frees the lock, by committing page 1 with its current content. That
+//! alters no data, but it advances the log index of the database's last change. Every leader then refuses the
+//! client's commit as a conflict.
 
 use super::upload::Upload;
 use super::{PageConnection, Writing};

@@ -1,19 +1,24 @@
-//! Tracks the period after a change of the leader in which an open transaction may have lost its write lock.
+//! Tells clients after a failover that another client's open transaction may have lost its write lock, so
+//! that they can let that transaction commit first.
 //!
 //! A *page client* runs its own SQLite, and takes a database's write lock on the leader for each write
 //! transaction. The lock does not survive a failover. The open transaction can still commit on the new
-//! leader, but only if nobody else writes first. Unfortunately, other processes of the same application are
-//! often waiting for the lock at just that moment.
+//! leader, but only if nobody else writes first. But other processes of the same application are often
+//! waiting for the lock, and would get it from the new leader at once.
 //!
-//! So during a grace period, the new leader sets a flag in its reply to each lock request. A client that uses
-//! our SQLite extension and sees the flag checks whether another process on its machine has an open write
-//! transaction. If so, the client releases the lock again and reports `SQLITE_BUSY`. This only avoids failed
-//! commits; every commit is still checked for conflicts.
+//! So during a grace period, the new leader sets a flag in its reply to each lock request. Our SQLite
+//! extension, which makes an application a page client, reacts to the flag: it checks whether another process
+//! on its machine has an open write transaction. If so, the extension releases the lock again and reports
+//! `SQLITE_BUSY`. This only avoids failed commits; every commit is still checked for conflicts.
 //!
-//! The grace period starts when this leader first grants the database's lock. It ends when the database
-//! changes, because the old transaction can then no longer commit, or after at most [`FAILOVER_GRACE_MAX`].
-//! It also ends when this leader takes the lock away from a transaction, because that transaction must not
-//! keep other writers out.
+//! The grace period starts when the new leader first grants the database's lock. It ends at the first of
+//! these events:
+//!
+//! * The database changes. The transaction from before the failover can then no longer commit.
+//! * [`FAILOVER_GRACE_MAX`] (60 s) has passed.
+//! * A transaction loses a lock that the new leader has granted, for example because its client hangs and
+//!   times out. Clients cannot tell that transaction from one that was open before the failover, and must not
+//!   keep yielding to it.
 
 use std::time::Duration;
 

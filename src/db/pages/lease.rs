@@ -1,33 +1,35 @@
-//! Grants read leases and idle locks to page clients, which save these clients round trips to the leader.
+//! Grants read leases to clients that cache database pages, and lets such a client keep the write lock
+//! between its transactions. The purpose is to save round trips to the leader.
 //!
 //! A *page client* runs its own SQLite on cached database pages. Normally it must ask the leader before each
 //! read transaction whether its cache is current, and must take the database's write lock before each write
 //! transaction. A *read lease* removes the first round trip: it is the leader's promise that the database
-//! will not change for a short time. `db::read_leases` keeps that promise. This module attaches leases to the
-//! replies to three requests: VERSION and WATCH, which ask for the current state of the database, and COMMIT.
+//! will not change for a short time. `db::read_leases` keeps that promise by delaying commits. This module
+//! attaches leases to the replies to three requests: VERSION and WATCH, which ask for the current state of
+//! the database, and COMMIT.
 //!
 //! # Idle locks
 //!
 //! For a client that is the only writer, a lease can include the write lock. The client then keeps this *idle
-//! lock* between its transactions, until another writer asks for the lock.
+//! lock* between its transactions, until another writer asks for the lock or the lease ends.
 //!
-//! The client must still send a LOCK request when it starts a transaction. Without that message, a client
-//! that is suspended in the middle of a transaction would look idle, and would lose its lock when the lease
-//! ends. But LOCK may be delayed in the network, and the leader cannot tell a late LOCK from none. So either
-//! the client or the leader has to wait, and the client chooses between two kinds of idle lock:
+//! Even with an idle lock, the client sends a LOCK request when it starts a write transaction. LOCK tells the
+//! leader that the lock is now in use, and must outlast the lease. Without LOCK, a client that is suspended
+//! in the middle of a transaction would look idle, and would lose its lock at the end of the lease.
 //!
-//! | kind | if no request arrives, it ends | after sending LOCK | a hung client delays writers |
-//! |---|---|---|---|
-//! | ordinary | with the lease | the client waits for the reply | until the lease ends |
-//! | *firm* | [`LATE_LOCK_WAIT`] after the lease | the client proceeds at once | for seconds |
+//! But LOCK may be delayed in the network until after the end of the lease. The client chooses between two
+//! ways to handle that:
 //!
-//! With a firm lock, a transaction needs two round trips: one from the client to the leader for COMMIT, and
-//! one from the leader to a quorum. With several writers there is no idle lock, but commits follow each other
-//! just as quickly. The next writer is already waiting in the lock's queue, and receives the changed pages
-//! together with the lock.
+//! * With an *ordinary* idle lock, the leader frees the lock at the end of the lease. So the client must wait
+//!   for the reply to LOCK, to learn whether it still has the lock. This kind does not save the round trip of
+//!   LOCK. It only lets the lease continue during the transaction, so that the client's other threads can go
+//!   on reading.
+//! * With a *firm* idle lock, the leader waits for a late LOCK for [`LATE_LOCK_WAIT`] (10 s) after the lease.
+//!   So the client sends LOCK and proceeds at once, which saves the round trip of LOCK. The price is that a
+//!   client which hangs delays other writers for seconds.
 //!
-//! Safety does not depend on the idle lock. The client has the newest version because of the lease, and its
-//! commit is checked for conflicts like any other.
+//! Safety does not depend on the idle lock. The client has the newest state because of the lease, and the
+//! leader checks its commit for conflicts like any other.
 
 use super::upload::Upload;
 use super::{PageConnection, Writing};
@@ -197,6 +199,13 @@ impl PageConnection {
         }
     }
 
+    /// Turns `read` into the lease of a page client, and adds an idle lock if the client wants one and it can
+    /// be granted.
+    ///
+    /// With a firm idle lock, a transaction waits for only two round trips: one from the client to the leader
+    /// for COMMIT, and one from the leader to a quorum. With several writers there is no idle lock, but
+    /// commits follow each other just as quickly. The next writer is already waiting in the lock's queue, and
+    /// receives the changed pages together with the lock.
     fn with_idle_lock(&self, read: ReadLease, wants: Wants) -> PageLease {
         let transaction_timeout = self.resources.timeouts.transaction().unwrap_or(Duration::MAX);
         let firm_until = wants.firm_lock.then(|| read.end() + LATE_LOCK_WAIT.min(transaction_timeout));

@@ -22,13 +22,16 @@
 //!
 //! A commit is a compare-and-swap. The leader proposes it to Raft only if three conditions hold: the
 //! connection holds the write lock, no earlier transaction of the database is still uncommitted, and the
-//! database has not changed since the commit's base version. Equal digests would not prove the last
-//! condition, because the content may have changed and changed back. So the index is compared too.
+//! database has not changed since the commit's base version. The *base version* is the version that the
+//! client's transaction has read. Equal digests would not prove the last condition, because the content may
+//! have changed and changed back. So the leader also checks that the database's last change is not after the
+//! index of the base version.
 //!
 //! Once a commit is applied, the database has changed since its base version, and no duplicate of the commit
 //! can be proposed again. A client may therefore send a commit any number of times, to any leader. Each
-//! commit has a random id, which is stored in its log entry. A leader that cannot propose a commit first
-//! confirms that it is still the leader, and then looks for that id among the applied entries.
+//! commit has a random id, which is stored in its log entry. If the database has changed since the base
+//! version, the cause may be an earlier attempt of the same commit. The leader then confirms that it is still
+//! the leader, so that its state is current, and looks for the commit's id among the applied entries.
 //!
 //! For example, a client reads the version at index 40 and sends a commit with id 77. Leader S1 commits it as
 //! entry 43, and crashes before it replies. The client sends the same commit to the new leader S2. The
@@ -37,68 +40,36 @@
 //!
 //! # The write lock
 //!
-//! A COMMIT takes the lock by itself if necessary, so safety does not depend on LOCK. Locking at the start of
-//! a transaction only avoids conflicts, which a SQLite application does not expect after `BEGIN IMMEDIATE`.
-//! Losing the lock never harms data. The lock is the same FIFO lock for which SQL writers queue (`db::lane`),
-//! and it is in one of four states:
+//! Each database has one write lock on the leader. It is the same FIFO lock for which clients that send SQL
+//! queue (`db::lane`). A client takes the lock with LOCK at the start of a write transaction, and releases it
+//! with COMMIT or UNLOCK. The lock is also lost when the connection breaks or the leader changes.
 //!
-//! * *free*;
-//! * *held* by a transaction;
-//! * *idle*: a client keeps it between its transactions, to save a round trip;
-//! * *reserved*: it is kept free for a particular client that is about to ask for it.
+//! Losing the lock never harms data, because a COMMIT takes the lock by itself if necessary, and is checked
+//! as described above. Locking at the start of a transaction only avoids conflicts, which a SQLite
+//! application does not expect after `BEGIN IMMEDIATE`.
 //!
-//! These are its rules:
+//! For example, page clients P1 and P2 use a database whose last change is at index 41.
 //!
-//! 1. **Queue.** LOCK takes a free lock. If the lock is held, LOCK waits in the queue, or is refused if the
-//!    client does not want to wait. COMMIT and UNLOCK release the lock. A held or idle lock also ends with
-//!    its connection and with the leadership.
-//! 2. **Idle lock** (`lease`). COMMIT or WATCH can ask for an idle lock, and gets it if nobody is waiting.
-//!    The idle lock is part of a *read lease*, the leader's promise that the database will not change for a
-//!    short time. The leader asks the client to return both when another writer arrives, when half of the
-//!    lease is over, or before a planned change of the leader. Other writers wait meanwhile. The client's
-//!    next LOCK turns the idle lock into a held lock; any other request frees it. If the client is silent,
-//!    the lock is freed at the end of the lease. A client can ask for a *firm* idle lock, which is freed 10 s
-//!    later (or after the transaction timeout, if that is shorter), and for which the client need not wait
-//!    for the reply to LOCK.
-//! 3. **Polling clients** (`pollers`). A client that retries LOCK without waiting, and was refused four times
-//!    in a row, gets a position in the queue. When its turn comes, the lock is reserved for its next LOCK,
-//!    for at most 250 ms.
-//! 4. **Planned change of the leader** (`db::replication::page_locks`). The leader waits up to 3 s for idle
-//!    and held locks to end. It holds new LOCK requests back, and then sends their clients to the next
-//!    leader.
-//! 5. **Lost lock** (`failover`, and the client's `writer.rs`). A transaction that has lost the lock can
-//!    still commit if nobody else writes first. So a client that gets the lock releases it again if such a
-//!    transaction is still open. For a transaction of the same process, the client yields for up to 3 s.
-//!    With the SQLite extension, it also yields for up to 60 s to a transaction on the same machine that lost
-//!    the lock with the previous leader. On the FUSE file system, the transaction instead *renews* its lock
-//!    with another LOCK, which succeeds unless rule 7 has ended the transaction.
-//! 6. **Exclusive locking mode** (`reservation`, and the client's `Session::keep_lock`). The lock stays held
-//!    at the end of a transaction, unless the COMMIT fails or the leader is about to change. A client on the
-//!    FUSE file system also reserves the lock on all servers. If it loses the lock, other writers are kept
-//!    out for up to 3 s, so that it can renew the lock.
-//! 7. **Blocking transactions** (`ending`). The leader frees a held lock if the client is silent for the
-//!    configured transaction timeout, or if an operator asks for it. In the operator's case, the leader also
-//!    makes the transaction's base version obsolete.
-//! 8. **Fencing** (`db::fencing`). An idle or held lock is freed when its application has lost the lock of
-//!    `dqlite run --lock`, which ensures that only one instance of an application runs.
+//! 1. P2 sends LOCK, and gets the lock.
+//! 2. P1 sends a LOCK that must not wait. The leader refuses it, and P1's SQLite reports `SQLITE_BUSY`.
+//! 3. The leader crashes, and the lock is gone.
+//! 4. P2 sends its COMMIT, based on index 41, to the new leader, which takes the free lock for it. The
+//!    database is unchanged, so the commit succeeds. If P1 had committed first, P2 would get a conflict and
+//!    would have to repeat its transaction.
 //!
-//! ## Example
+//! The documentation of [`Writing`] lists all states and rules of the lock.
 //!
-//! Page clients P1 and P2 use a database whose last change is at index 40.
+//! # Submodules
 //!
-//! 1. P1 sends LOCK, and holds the lock (rule 1). Its COMMIT becomes entry 41. Nobody is waiting, so the
-//!    reply grants P1 the idle lock that it has asked for (rule 2).
-//! 2. P2 sends a LOCK that may wait for 5 s. The leader asks P1 for the idle lock. P1 returns it, and P2
-//!    holds the lock.
-//! 3. P1 sends a LOCK without a wait. It is refused, and SQLite reports `SQLITE_BUSY`.
-//! 4. The leader crashes, and the lock is gone. P2's COMMIT, based on index 41, goes to the new leader, which
-//!    takes the free lock for it. The database is unchanged, so the commit succeeds. If P1 had committed
-//!    first, P2 would get a conflict and would have to repeat its transaction.
-//!
-//! # Other submodules
-//!
-//! `upload` collects the pages of a commit. `checks` and `schema` validate them. `first_pages` sends the
-//! schema along to a client whose cache is empty.
+//! | module | job |
+//! |---|---|
+//! | `upload` | collects the pages of a commit |
+//! | `checks`, `schema` | validate those pages |
+//! | `lease` | lets a client skip VERSION, and keep the write lock between transactions |
+//! | `pollers` | keeps clients that retry LOCK without waiting from starving |
+//! | `failover`, `reservation` | help a client whose lock was lost with the previous leader |
+//! | `ending` | takes the lock from a client that hangs |
+//! | `first_pages` | sends the schema's pages to a client whose cache is empty |
 
 mod checks;
 mod ending;
@@ -168,6 +139,52 @@ pub struct PageCommits {
 
 /// The write lock of a page client: the database's write lane, and the state of the transaction that holds
 /// it. Dropping this releases the lock.
+///
+/// # States
+///
+/// * *free*;
+/// * *held* by a transaction;
+/// * *idle*: a client keeps the lock between its transactions;
+/// * *reserved*: the lock is kept free for a particular client that is about to ask for it.
+///
+/// # Rules
+///
+/// 1. **Queue.** LOCK takes a free lock. If the lock is held, LOCK waits in the queue, or is refused if the
+///    client does not want to wait. COMMIT and UNLOCK release the lock. A held or idle lock also ends with
+///    its connection and with the leadership.
+/// 2. **Idle lock** (`lease`). COMMIT or WATCH can ask for an idle lock, and gets it if nobody is waiting.
+///    The idle lock is part of a *read lease*, the leader's promise that the database will not change for a
+///    short time. The leader asks the client to return both when another writer arrives, when half of the
+///    lease is over, or before a planned change of the leader. Other writers wait meanwhile. The client's
+///    next LOCK turns the idle lock into a held lock; any other request frees it. If the client is silent,
+///    the lock is freed at the end of the lease. A client can ask for a *firm* idle lock, which is freed 10 s
+///    later (or after the transaction timeout, if that is shorter), and for which the client need not wait
+///    for the reply to LOCK.
+/// 3. **Polling clients** (`pollers`). A client that retries LOCK without waiting, and was refused four times
+///    in a row, gets a position in the queue. When its turn comes, the lock is reserved for its next LOCK,
+///    for at most 250 ms.
+/// 4. **Planned change of the leader** (`db::replication::page_locks`). The leader waits up to 3 s for idle
+///    and held locks to end. It holds new LOCK requests back, and then sends their clients to the next
+///    leader.
+/// 5. **Lost lock** (`failover`, and the client's `writer.rs`). A transaction that has lost the lock can
+///    still commit if nobody else writes first. So a client that gets the lock releases it again if such a
+///    transaction is still open. For a transaction of the same process, the client yields for up to 3 s. With
+///    the SQLite extension, it also yields for up to 60 s to a transaction on the same machine that lost the
+///    lock with the previous leader. On the FUSE file system, the transaction instead *renews* its lock with
+///    another LOCK, which succeeds unless rule 7 has ended the transaction.
+/// 6. **Exclusive locking mode** (`reservation`, and the client's `Session::keep_lock`). The lock stays held
+///    at the end of a transaction, unless the COMMIT fails or the leader is about to change. A client on the
+///    FUSE file system also reserves the lock on all servers. If it loses the lock, other writers are kept
+///    out for up to 3 s, so that it can renew the lock.
+/// 7. **Blocking transactions** (`ending`). The leader frees a held lock if the client is silent for the
+///    configured transaction timeout, or if an operator asks for it. In the operator's case, the leader also
+///    makes the transaction's base version obsolete.
+/// 8. **Fencing** (`db::fencing`). An idle or held lock is freed when its application has lost the lock of
+///    `dqlite run --lock`, which ensures that only one instance of an application runs.
+///
+/// For example, client P1 sends LOCK and holds the lock (rule 1). Nobody is waiting when P1 commits, so the
+/// reply grants P1 the idle lock that it has asked for (rule 2). Client P2 then sends a LOCK that may wait
+/// for 5 s. The leader asks P1 to return the idle lock. P1 returns it, and P2 holds the lock.
 struct Writing {
     database: Arc<ReplicatedDatabase>,
     /// The value of [`ReplicatedDatabase::void_count`] when the client got the lane.

@@ -1,26 +1,21 @@
 //! Keeps clients that poll for a database's write lock from starving.
 //!
-//! A *page client* runs its own SQLite and asks the leader for the write lock with a LOCK request. If the
-//! application has installed its own busy handler, LOCK must not wait on the leader, because the handler may
-//! exist to let other threads of the application run. Such a client, a *poller*, is refused at once and tries
-//! again later. But waiting writers get the lock in FIFO order, directly from each other, so a poller never
-//! finds the lock free as long as any writer is waiting.
+//! A *page client* runs its own SQLite and asks the leader for the write lock with a LOCK request. Most
+//! writers wait for the lock in a FIFO queue on the leader. But if the application has installed its own
+//! SQLite busy handler, LOCK must not wait there, because the application expects that handler to be called,
+//! for example to let its other threads run. Such a client, a *poller*, is refused at once and tries again
+//! later. A released lock passes directly to the next writer in the queue, so a poller never finds the lock
+//! free as long as any writer is queued.
 //!
 //! So once a poller has been refused [`STARVING_REFUSALS`] times in a row, a background task joins the lock's
-//! queue on behalf of all pollers of the database. When the task gets the lock, it *reserves* the lock until
-//! the longest-waiting poller should have tried again. That poller's next LOCK then takes over the reserved
-//! lock.
+//! queue on behalf of all pollers of the database. When the task gets the lock, it *reserves* the lock: it
+//! holds the lock until the next attempt of the longest-waiting poller is due, judging by that poller's past
+//! intervals. That poller's next LOCK then takes the lock over. If the poller has given up, the reservation
+//! expires, and the lock passes to the next writer in the queue.
 //!
 //! For example, two SQL clients write continuously, and poller P tries every 10 ms. At P's fourth refusal,
 //! the task joins the queue. When its turn comes, the task holds the lock for up to 40 ms: twice P's longest
 //! interval, plus 20 ms of slack. P's next attempt arrives within 10 ms and gets the lock.
-//!
-//! A process may send each attempt on a different connection. So a reservation does not belong to one
-//! connection: any poller that has been trying at least half as long as the longest-waiting poller may take
-//! it.
-//!
-//! A LOCK without a wait never waits for a writer. It does wait for a reservation to end, because an
-//! application expects that a SQLite file is never locked while nobody writes.
 
 use crate::db::ReplicatedDatabase;
 use crate::db::lane::{LaneGuard, LaneRequest, STALL_MS};
@@ -123,6 +118,9 @@ impl Poller {
 
     /// Takes the lane if it is reserved, and this poller is starving and has been trying at least half as
     /// long as any other poller.
+    ///
+    /// A reservation does not belong to the longest-waiting connection alone, because a process may send each
+    /// attempt on a different connection.
     pub(super) fn take_reserved(&self) -> Option<LaneGuard> {
         let pollers = &self.database.pollers;
         let mut state = pollers.state.lock();
@@ -178,9 +176,11 @@ impl Pollers {
     }
 }
 
-/// Takes the lane for a LOCK without a wait. Returns `None` if a writer holds the lane. If the lane is only
-/// reserved, or is kept as another client's idle lock, this waits for the reservation to end or for the idle
-/// lock to be recalled.
+/// Takes the lane for a LOCK without a wait. Returns `None` if a writer holds the lane.
+///
+/// If the lane is only reserved, or is kept as another client's idle lock, this waits for the reservation to
+/// end or for the idle lock to be recalled. An application expects that a SQLite file is never locked while
+/// nobody writes.
 pub(super) async fn take_unless_written(
     database: &ReplicatedDatabase,
     poller: Option<&Poller>,

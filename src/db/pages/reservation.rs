@@ -1,23 +1,24 @@
 //! Reserves a database's write lock for an application that uses the database exclusively, so that it regains
 //! the lock after a failover.
 //!
-//! An application in SQLite's exclusive locking mode assumes that nobody else writes. If it uses a replicated
-//! database through our FUSE file system, its client keeps the database's write lock on the leader. But that
-//! lock ends when the connection breaks or the leader changes. Another writer that is already waiting would
-//! then get the lock first, and the application's next commit would fail with a conflict.
+//! An application in SQLite's exclusive locking mode assumes that nobody else writes. If it opens a
+//! replicated database through our FUSE file system, the file system acts as its client towards the cluster,
+//! and keeps the database's write lock on the leader. But that lock ends when the connection breaks or the
+//! leader changes. Another writer that is already waiting would then get the lock first, and the
+//! application's next commit would fail with a conflict.
 //!
-//! So the client also registers a *reservation* ([`LockClaim`]) on every server, as a flag in its periodic
-//! KEEP request. If a leader has a reservation for a lock that is free, it keeps other writers out for
-//! [`GRACE`] (3 s). In that time the client reconnects and *renews* its lock, with a lock request that may
-//! pass the reservation.
+//! So the client also registers a *reservation* ([`LockClaim`]) on every server, because any of them may be
+//! the next leader. The reservation is a flag in KEEP, a request that the client sends to each server
+//! periodically. If a leader has a reservation for a lock that is free, it keeps other writers out for
+//! [`GRACE`] (3 s). In that time the client reconnects and *renews* its lock: it sends a lock request that is
+//! marked as a renewal, and reservations do not hold such requests back.
 //!
-//! For example, leader S1 crashes, and S2 is elected. A SQL writer reaches S2 first and gets the free lock.
-//! S2 has the reservation, so the writer must release the lock and retry every 20 ms. The exclusive client
-//! arrives 100 ms later and renews its lock. If it had not come within 3 s, the SQL writer would have
+//! For example, leader S1 crashes, and S2 is elected. Another writer reaches S2 first. The lock is free, but
+//! S2 has the reservation, so it makes that writer wait, and checks again every 20 ms. The exclusive client
+//! arrives 100 ms later and renews its lock. If it had not come within 3 s, the other writer would have
 //! proceeded.
 //!
-//! A reservation only avoids failed commits; every commit is still checked for conflicts. A reservation is
-//! ignored if its application has lost the lock of `dqlite run --lock` (see `db::fencing`).
+//! A reservation only avoids failed commits; every commit is still checked for conflicts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -158,6 +159,8 @@ impl Reservation {
         let mut waited = Duration::ZERO;
         loop {
             let lane = acquire().await?;
+            // A reservation does not count if its application has lost the lock of `dqlite run --lock`, and
+            // so was replaced by another instance. See `db::fencing`.
             self.end_fenced_claims(registry);
             if !self.keeps_out() {
                 return Ok(lane);

@@ -10,10 +10,12 @@
 //! is the dangerous step. So this module decodes the b-tree of the table `sqlite_schema` itself (SQLite file
 //! format, sections 1.6 and 2.1), and passes the SQL texts to [`check_definitions`].
 //!
-//! There are two modes. An administrator is trusted: the check runs only when the schema cookie changes, and
-//! skips malformed rows. The pages of any other client may be forged. For those clients the check is
-//! *strict*: it runs whenever a page of `sqlite_schema` changes, and it refuses everything that SQLite might
-//! decode differently than this module does.
+//! How thorough the check is depends on the client's access rights. An administrator is trusted to send pages
+//! that a real SQLite has written. The check then runs only when the schema cookie in the database header
+//! changes, and skips malformed rows. Any other client may forge pages, for example to change the schema
+//! without changing the cookie. For those clients the check is *strict*: it runs whenever a page of
+//! `sqlite_schema` changes. It also refuses any unusual encoding in which SQLite might find another SQL text
+//! than this module does.
 
 use super::checks::malformed;
 use super::upload::Upload;

@@ -5,10 +5,13 @@
 //! several requests, called *parts*. [`Upload`] checks that each part continues the previous part, and
 //! applies the limits for size and memory from the first part on, so that an oversized commit fails early.
 //!
-//! A commit can be very large, so its pages are in memory at most twice: first in the request and in the
-//! `Upload`, and later in the transaction and in its log entry. For that to hold, nothing else may keep a
-//! slice of the request's buffer, not even the database name. In *disk mode*, the setting for databases that
-//! are larger than memory, the pages of a large commit are written to a temporary file as they arrive.
+//! A commit can be very large, so the leader holds at most two copies of its pages at any time. While the
+//! commit arrives, the copies are the request's buffer and the `Upload`. Afterwards they are the transaction,
+//! which takes over the pages of the `Upload`, and the encoded log entry. The request's buffer must have been
+//! freed by then. It is reference-counted, so no code may keep a slice of it, not even the database name.
+//!
+//! In *disk mode*, the setting for databases that are larger than memory, the pages of a large commit are
+//! written to a temporary file as they arrive.
 
 use super::SMALL_COMMIT_PAGES_MAX;
 use super::checks::malformed;

@@ -3,7 +3,7 @@
 //! A write transaction is replicated as one FRAMES command, which contains the pages that the transaction has
 //! changed. The format is that of C dqlite, Canonical's original implementation, so that both implementations
 //! can run in one cluster and read each other's logs. Our additions use only fields and trailing bytes that C
-//! dqlite ignores, with one exception that is described under "Large transactions".
+//! dqlite ignores. The one exception is the staged commit, which is described under "Large transactions".
 //!
 //! # Format
 //!
@@ -22,21 +22,23 @@
 //! Pages are applied in order, so if a page occurs twice, its last image counts. The types OPEN (1), UNDO (3)
 //! and CHECKPOINT (4) are decoded and have no effect. Old C dqlite leaders still write CHECKPOINT.
 //!
-//! We add three things. C dqlite writes 0 for the first two. It ignores all three, and so do our own releases
-//! that predate them.
+//! Three fields carry our additions. C dqlite writes 0 for the transaction id and the flags, and writes no
+//! receipt. It ignores all three when it reads, and so do our own releases that predate them.
 //!
 //! * The *transaction id* lets a client that has lost a reply ask whether its transaction was committed. It
-//!   is 0 if the client cannot ask.
-//! * Flag 1 says that the database has *page clients* on the leader: clients that run their own SQLite and
-//!   read pages. Followers then keep recent versions of the database, in case they become the leader.
-//! * The *receipt* is the result of the SQL request, for a client that asks for the outcome. See
-//!   [`crate::wire::outcome`].
+//!   is 0 if the client's request had no id.
+//! * The *flags* have the value 1 if the leader is serving the database to clients that run their own SQLite
+//!   and read pages. Such clients may still need the pages of a slightly older state. Followers then also
+//!   keep those older pages, so that they can serve these clients after a failover.
+//! * The *receipt* is the result of the SQL request, such as the last row id. A client that has lost the
+//!   reply gets this result when it asks about the transaction id. See [`crate::wire::outcome`].
 //!
 //! # Large transactions
 //!
 //! A large transaction is [staged](super::staging): its pages are sent in several entries, the *pieces*, and
-//! a final *staged commit* applies them. A *discard* drops the pieces of an abandoned transaction. C dqlite
-//! takes a piece or a discard for an UNDO and ignores it, but it cannot apply a staged commit.
+//! a final *staged commit* applies them. A *discard* drops the pieces of an abandoned transaction. Pieces and
+//! discards are encoded as UNDO commands, so C dqlite ignores them. C dqlite cannot apply a staged commit, so
+//! a leader does not stage while it has a follower that runs C dqlite.
 //!
 //! ```text
 //!  piece          an UNDO with the id "stagedpg", u64 pages in earlier pieces, then FRAMES from byte 8 on

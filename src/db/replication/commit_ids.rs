@@ -6,8 +6,9 @@
 //! so every server records the id of each entry that it applies.
 //!
 //! The list is in memory and has a limited size, so a missing id does not always mean "not committed". The
-//! client also names a log index from before its request. If the list is complete from that index on, a
-//! missing id means that the transaction was not committed. Otherwise the result is "forgotten".
+//! client therefore also names a log index that it saw before it sent the commit; its entry can only come
+//! after that index. If the list still has all ids after that index, a missing id means that the transaction
+//! was not committed. Otherwise the result is "forgotten".
 //!
 //! One busy database could push the ids of all other databases out of the list within seconds. So each
 //! database also keeps its last [`OLDER_IDS_MAX`] ids that have left the main list. [`CommitIds::find`]

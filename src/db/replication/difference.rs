@@ -7,16 +7,17 @@
 //! differ. The follower assembles the leader's snapshot from its own pages and the received pages.
 //!
 //! [`Source`] is the leader's side, and [`Assembly`] is the follower's side. Neither uses sockets, files or a
-//! clock, so the simulator can run them. In a node, both run on the thread `dqlite/restore`.
-//! `raft::difference` decides when to use this kind of transfer, and `net::difference` carries the messages.
+//! clock, so tests can run them in a simulated cluster. In a real node, both run on the background thread
+//! named `dqlite/restore`. `raft::difference` decides when to use this kind of transfer, and
+//! `net::difference` carries the messages.
 //!
 //! # Example
 //!
 //! Leader S1 has one database, `app`, with 600 pages. Follower S2 has an old state of `app` with 590 pages,
 //! in which pages 1 and 300 differ. S2 also has a database `tmp` that has since been deleted.
 //!
-//! 1. S2 sends a random key. S1 replies with the *catalog*, the list of its databases and their sizes: `app`,
-//!    600 pages. `tmp` is not listed, so it will not be in the result.
+//! 1. S2 sends a random key for the hash function, keyed BLAKE3. S1 replies with the *catalog*, the list of
+//!    its databases and their sizes: `app`, 600 pages. `tmp` is not listed, so it will not be in the result.
 //! 2. S2 hashes its pages with the key. It sends the first 8 bytes of each hash, in three batches: pages 1 to
 //!    256, 257 to 512, and 513 to 600. For pages 591 to 600, which it lacks, it sends zeros.
 //! 3. S1 hashes its own pages and compares. Its three replies contain page 1, page 300, and pages 591 to 600.
@@ -25,22 +26,23 @@
 //! # Why it is safe
 //!
 //! 1. **Raft sees an ordinary snapshot.** The [`Source`] is an immutable capture of committed state. The
-//!    [`Assembly`] writes the same bytes that the leader would have written for that state, and the Raft core
-//!    receives them as an InstallSnapshot message. The follower's log and databases do not change before
-//!    that, so a failure or a crash leaves only a temporary file.
-//! 2. **Nothing is assumed about the follower.** Its databases, the *base*, are only a supply of pages. They
-//!    may be old, damaged, or from another history of the cluster. Names, sizes and order come only from the
-//!    leader's catalog, so databases and pages that the leader has deleted do not survive on the follower.
+//!    [`Assembly`] writes the same bytes that the leader would have written for that state, and the
+//!    follower's Raft state machine receives them as an InstallSnapshot message. The follower's log and
+//!    databases do not change before that, so a failure or a crash leaves only a temporary file.
+//! 2. **Nothing is assumed about the follower.** Its databases are only a supply of pages. They may be old,
+//!    damaged, or unrelated to the leader's. Names, sizes and order come only from the leader's catalog, so
+//!    databases and pages that the leader has deleted do not survive on the follower.
 //! 3. **The result is verified, including the pages that were not sent.** Each side keeps a running hash over
 //!    the catalog and then over the full hash of every page, in order. The leader hashes its own pages, and
 //!    the follower hashes the pages that it puts into the result. Each reply carries the leader's running
 //!    hash, and the follower stops if its own differs. A wrong result thus requires a collision of all 256
 //!    bits of BLAKE3.
-//! 4. **Clients cannot make the transfer fail by writing crafted pages.** A page is skipped if 64 bits of its
-//!    hash are equal on both sides. The hash is keyed, and the follower draws the key after both states were
-//!    captured. So whatever the pages contain, two different pages match with a probability of 2^-64. Rule 3
-//!    detects such a match, and the next attempt uses another key. The XXH3 checksums that a node keeps for
-//!    its pages and databases decide nothing here, because they do not resist crafted data.
+//! 4. **Clients cannot make the transfer fail by writing crafted pages.** A page is not sent if 64 bits of
+//!    its hash are equal on both sides. If a client could write two different pages with equal bits, the
+//!    verification in point 3 would fail at every attempt. But the follower draws the key only after the
+//!    pages of both sides are fixed. So whatever the pages contain, two different pages match with a
+//!    probability of 2^-64, and the next attempt uses another key. This is also why the transfer does not
+//!    reuse the unkeyed XXH3 checksums that a node already keeps for its pages and databases.
 //!
 //! # Messages
 //!
@@ -58,8 +60,9 @@
 //! catalog   for each database: text name | u64 number of pages
 //! ```
 //!
-//! The follower knows the snapshot's size in advance. The catalog is complete when its databases add up to
-//! that size.
+//! In the drawing, `|` separates consecutive fields. A long catalog is sent in several parts, and has no end
+//! marker. The follower knows the snapshot's total size before the transfer starts, and asks for further
+//! parts until the listed databases add up to that size.
 
 use super::snapshot::{HEAD_SIZE, Snapshot, SnapshotError, database_head, head};
 use crate::codec::{Reader, Truncated, Writer};

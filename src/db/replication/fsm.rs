@@ -9,9 +9,11 @@
 //! Any other entry, from another leader or from the log on disk, is decoded and applied by [`Fsm::apply`].
 //!
 //! A large transaction is [staged](super::staging): it arrives as several entries with pages (*pieces*), and
-//! a final entry that commits them. The state machine sets the pieces aside until that final entry. Snapshots
-//! cannot contain pieces. So while any pieces are set aside, [`Fsm::capture`] returns the state from before
-//! the first piece, and the pieces remain in the log after the snapshot.
+//! a final entry that commits them. The state machine sets the pieces aside until that final entry. The
+//! snapshot format cannot store pieces, so a snapshot that ended between the first piece and the final entry
+//! would lose them. While any pieces are set aside, [`Fsm::capture`] therefore returns the state at the log
+//! index before the first piece. A server that starts from that snapshot finds all pieces in the log after
+//! it.
 
 use super::command::{self, Command, CommandError, Frames, StagedCommit};
 use super::snapshot::Snapshot;

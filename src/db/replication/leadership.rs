@@ -1,9 +1,10 @@
 //! Tells the tasks that serve clients whether this node is the leader, and whether its leader lease is valid.
 //!
 //! All Raft state belongs to one thread, the Raft thread. But every client request needs to know whether this
-//! node leads, and a linearizable read needs to know that no other leader can exist yet. A message to the
-//! Raft thread for each request would make reads slow. So the Raft thread copies these facts into
-//! [`Leadership`] after each step, and other threads read them directly.
+//! node leads, and a linearizable read also needs a valid *leader lease*: a period in which a quorum has
+//! promised to elect no other leader. A message to the Raft thread for each request would make reads slow. So
+//! the Raft thread copies these facts into [`Leadership`] after each step, and other threads read them
+//! directly.
 //!
 //! A node can lose the leadership and win it again while a client's connection is open, and another leader
 //! may have changed the databases in between. So `Leadership` also counts how often the node has lost the

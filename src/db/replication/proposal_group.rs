@@ -2,17 +2,18 @@
 //! 2 ms.
 //!
 //! Each batch of log entries has a fixed cost: a wake-up of the thread that runs Raft, a message to each
-//! follower, and on each server a disk write with about two blocks of overhead. A lone transaction should pay
-//! that cost at once, for low latency. But in two situations an early commit gains nothing, and a transaction
-//! waits to form a *group* with later transactions:
+//! follower, and on each server a disk write, which costs about two disk blocks in addition to the entries. A
+//! lone transaction should pay that cost at once, for low latency. But in two situations an early commit
+//! gains nothing, and a transaction waits to form a *group* with later transactions:
 //!
-//! * **Other writers are queuing for the same database.** SQLite executes one writer at a time, so it limits
-//!   the throughput, and an early commit would only let the client rejoin that queue earlier. The transaction
-//!   waits for some of the queued writers. The group ends while others are still queued, so that they keep
-//!   SQLite busy during the commit.
-//! * **All threads that serve clients are busy.** Processor time then limits the throughput, even if the
-//!   writers use different databases or read in between. The transaction waits until one of these threads
-//!   runs out of work.
+//! * **At least three other writers are queued for the same database.** SQLite executes one writer at a time,
+//!   so SQLite limits the throughput, not Raft. An early commit would only let the client rejoin that queue
+//!   earlier. So the transaction waits while the queued writers execute. The group ends when it has two
+//!   transactions for each writer that is still queued, or when fewer than three writers are queued. The
+//!   remaining writers keep SQLite busy while Raft commits the group.
+//! * **All threads that serve clients are busy.** Processor time then limits the throughput, whichever
+//!   databases the clients use, and fewer batches save processor time. The transaction waits until one of
+//!   these threads runs out of work.
 //!
 //! For example, ten writers each have a small transaction for one database. The first transaction is executed
 //! with nine writers in the queue, and waits. So do the next five. The seventh leaves three writers in the
@@ -20,8 +21,7 @@
 //! together, while SQLite executes the other three.
 //!
 //! In all other situations a transaction is proposed at once, and a read never waits. A group also ends when
-//! it reaches [`GROUP_BYTES_MAX`], or when a client needs the group's commit in order to continue, as it does
-//! after BEGIN.
+//! it reaches [`GROUP_BYTES_MAX`] (256 KiB).
 
 use crate::config::IDLE_PROPOSALS_CAPACITY;
 use crate::db::SessionRequest;
@@ -46,6 +46,10 @@ const GROUP_WAIT_MS: u64 = 1;
 
 /// The sessions' side of the grouping: decides whether a transaction may wait, and signals when the group has
 /// ended. A node has one group at a time, for all databases.
+///
+/// A group ends early when a session needs the group's commit in order to continue ([`ProposalGroup::end`]).
+/// For example, a session that has executed BEGIN on top of uncommitted transactions replies only after their
+/// commit.
 #[derive(Default)]
 pub struct ProposalGroup {
     size: Mutex<GroupSize>,

@@ -15,11 +15,14 @@
 //!
 //! Numbers are little-endian. A name ends with a NUL and is padded to a multiple of 8 bytes.
 //!
-//! This implementation never writes a WAL, so its `wal_size` is always 0. `main_size` must equal the database
-//! size in the header of page 1, because C dqlite up to 1.18.2 uses that header to find where the WAL starts.
+//! A database consists of its main file and an optional write-ahead log (WAL): a 32-byte header and `k`
+//! frames, each with a 24-byte header and one page. This implementation puts all pages into the main file, so
+//! its `wal_size` is always 0. `main_size` must equal the database size in the header of page 1, because C
+//! dqlite up to 1.18.2 uses that header to find where the WAL starts.
 //!
-//! C dqlite up to 1.16 does write a WAL. When such a snapshot is read, the WAL is merged into the main part:
-//! the last frame of each page counts, and the last frame of the WAL states the size of the database.
+//! C dqlite up to 1.16 does write a WAL. When such a snapshot is read, this module applies the WAL to the
+//! main file, like a checkpoint: each page gets the content of its last frame, and the last frame of the WAL
+//! states the size of the database.
 
 use crate::codec::{Truncated, Writer};
 use crate::config::{DATABASE_NAME_MAX, MOVED_PAGES_MAX, PAGE_SIZE};

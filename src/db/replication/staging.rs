@@ -8,9 +8,10 @@
 //! then applies all pieces at once.
 //!
 //! SQLite has finished the transaction before the first piece is made, so a ROLLBACK leaves nothing in the
-//! log. One background task on the leader makes all pieces. It proposes a few pieces at a time and waits for
-//! their commit, so other databases never wait behind more than [`TURN_PIECES`] pieces. If the pages are on
-//! disk, this task reads them, and the thread that runs Raft never has to.
+//! log. One background task on the leader makes all pieces. It proposes at most [`TURN_PIECES`] (4) pieces at
+//! a time and waits for their commit, so a write to another database never waits behind more than that. If
+//! the transaction's pages are in a temporary file, this task reads them, so the thread that runs Raft never
+//! waits for that file.
 //!
 //! # Example
 //!
@@ -23,43 +24,39 @@
 //! ```
 //!
 //! Each piece has 255 pages. The writes to `small` are committed and visible at 104 and 109. Readers of `big`
-//! see nothing new until entry 112 is applied. A snapshot that is taken before that has the state at
-//! index 99. If the leader crashes after entry 108, the first entry of the next term makes all servers drop
-//! the eight pieces, and the transaction is not committed.
+//! see nothing new until entry 112 is applied. A snapshot that is taken between entries 100 and 112 ends at
+//! index 99 (rule 5 below). If the leader crashes after entry 108, the first entry of the next term makes all
+//! servers drop the eight pieces, and the transaction is not committed.
 //!
 //! # Why this is safe
 //!
 //! 1. **All or nothing.** Pieces change no database: each server keeps their pages aside
 //!    ([`StagedPages`](crate::vfs::StagedPages)). The staged commit applies them as one ordinary transaction.
-//!    Only that entry carries the id by which a client can ask for the outcome, and only that entry waits for
-//!    clients to return their read leases (promises that the database will not change). So both mechanisms
-//!    work as for any transaction. Until the staged commit is proposed, any failure means "not committed".
+//!    Until the staged commit is proposed, any failure means "not committed".
 //! 2. **Order.** Earlier transactions of the same database were proposed before the first piece. Later
 //!    transactions wait in a queue ([`Line`]) until the staged commit is proposed. So the database does not
 //!    change between the pieces and their commit.
-//! 3. **Pieces of different transactions never mix.** All entries of a staging carry the
-//!    [`ReplicatedDatabase::void_count`] of their transaction. That count changes when an entry is refused or
-//!    the leadership ends, and no further entry of the staging is appended after that. A first piece drops
-//!    all earlier pieces of its database, and each further piece must continue the previous piece. A server
-//!    that lacks pages at a staged commit stops.
-//! 4. **Abandoned pieces do not stay.** They are dropped by the next term, by the next transaction of their
-//!    database, and by an installed snapshot. In addition, a leader appends a *discard* entry for any pieces
-//!    that it is not continuing. That covers a staging which the leader has given up, and a sole voter that
-//!    restarts in the same term.
-//! 5. **No snapshot divides a staging.** While any pieces are set aside, snapshots have the state from before
-//!    the first piece ([`Fsm::capture`](super::fsm::Fsm::capture)). A server that starts from a snapshot
-//!    therefore finds all pieces of a later commit in the log after it, and the snapshot format needs no
-//!    change. Stagings overlap only for a bounded time ([`Stager::admit`]), so snapshots keep advancing.
+//! 3. **Pieces of different transactions never mix.** Once an entry of a staging is refused, or the
+//!    leadership ends, the leader appends no further entry of that staging. On every server, a first piece
+//!    drops all earlier pieces of its database, and each further piece must continue the previous piece. A
+//!    server that still lacks pages at a staged commit halts rather than apply a part of a transaction.
+//! 4. **Abandoned pieces do not stay.** A server drops its pieces when it applies an entry of a later term or
+//!    another transaction of their database, or installs a snapshot. Those events can be a long time away if
+//!    the leader gives a staging up, or if the only voter restarts without a new term. So a leader that finds
+//!    pieces which it is not continuing appends a *discard* entry, which drops them on all servers.
+//! 5. **No snapshot divides a staging.** The snapshot format cannot store pieces. So while any pieces are set
+//!    aside, a snapshot has the state from before the first piece
+//!    ([`Fsm::capture`](super::fsm::Fsm::capture)). A server that starts from that snapshot finds all pieces
+//!    in the log after it. An endless series of overlapping stagings would keep snapshots from advancing, so
+//!    [`Stager::admit`] ensures that there are regular moments without any pieces.
 //! 6. **Older servers never show wrong data.** C dqlite (Canonical's original implementation) and our
-//!    releases before 0.1.2 do not know staging. To them, a piece is a command without an effect, and a
-//!    staged commit is an unknown command, beyond which they apply nothing. Three rules keep them from
-//!    getting stuck there. A leader stages nothing while it has such a follower. It sends a snapshot to such
-//!    a server that joins later (`raft/staging.rs`). And a node that may be downgraded to such a release
-//!    avoids staging (`node/raft_thread/way_back.rs`); nodes that are started through the C API do so by
-//!    default.
-//! 7. **Pieces do not fill the disks of a quorum.** No snapshot could free that space, because of rule 5. So
-//!    the leader asks the voters for room before a large transaction starts, and gives the transaction up
-//!    when they have only their reserved space left.
+//!    releases before 0.1.2 do not know staging. They ignore a piece, and they stop applying the log at a
+//!    staged commit. So the leader does not stage while it has such a follower, and uses a single large entry
+//!    instead. If such a server joins later, the leader sends it a snapshot that already contains the
+//!    transaction (`raft/staging.rs`).
+//! 7. **Pieces do not fill the disks of a quorum.** Because of rule 5, log compaction cannot remove the
+//!    pieces of an unfinished staging. So the leader asks the voters whether they have room before it starts,
+//!    and gives the transaction up when their disks are nearly full.
 
 use super::command::{self, Additions};
 use crate::config::{DISK_FULL_RETRY_MS, PAGE_SIZE, TRANSACTION_PAGES_MAX};
@@ -202,6 +199,18 @@ impl Resources {
 }
 
 /// The state of the staging task.
+///
+/// Three details complete the rules in the module documentation:
+///
+/// * Only the staged commit carries the id by which a client can ask for the outcome of its request. And only
+///   that entry waits for clients to return their read leases, the leader's promises that the database will
+///   not change. So both mechanisms work as for any transaction (rule 1).
+/// * All entries of a staging carry the [`ReplicatedDatabase::void_count`] of their transaction. That count
+///   changes when an entry is refused or the leadership ends, and an entry with an outdated count is not
+///   appended (rule 3).
+/// * An older implementation could not start from a log that contains a staged commit (rule 6). So a node
+///   that may be downgraded avoids staging (`node/raft_thread/way_back.rs`). Nodes that are started through
+///   the C API do so by default, unless they have a memory budget.
 struct Stager {
     resources: Arc<Resources>,
     small_pages_max: usize,

@@ -11,11 +11,13 @@
 //! A refused statement fails with `SQLITE_AUTH` and "not authorized", unless we have a more specific message.
 //!
 //! The authorizer is also the only callback that SQLite makes regularly during a compilation: once for each
-//! column and subquery. We use that for three more jobs. First, the authorizer records [`Properties`] of the
-//! statement that SQLite's API does not report. Second, it ends a compilation that is about to overflow the
-//! stack. Third, it calls the connection's progress hook, which SQLite itself calls only during execution.
-//! Without that, nobody could cancel a compilation that takes minutes, as it can if each of many views uses
-//! the previous view twice.
+//! column and subquery. So it has three more jobs:
+//!
+//! * It records facts about the statement that SQLite's API does not report ([`Properties`]).
+//! * It fails a compilation that is about to overflow the stack.
+//! * It calls the connection's progress callback, which can cancel the statement. SQLite itself calls that
+//!   callback only during execution. A compilation can take minutes, for example if each of many views uses
+//!   the previous view twice, and nobody could cancel it otherwise.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::sync::Arc;

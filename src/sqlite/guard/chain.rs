@@ -10,7 +10,8 @@
 //! `a`, `b` and `c` need 2, 3 and 1 KiB, and an unrelated view `d` needs 4 KiB, the deepest chain needs 6
 //! KiB.
 //!
-//! Names are matched without knowing what they refer to, so the result can be too high, but never too low.
+//! Every mention of a definition's name counts as a use, even if it really refers to a column with the same
+//! name. So the result can be too high, but never too low.
 
 use std::collections::HashMap;
 

@@ -4,8 +4,9 @@
 //! SQLite compiles a statement by inserting a copy of each *definition* that the statement uses: each view,
 //! common table expression, generated column and trigger. If twenty views each use the previous view twice, a
 //! short SELECT from the last view expands to a million copies. SQLite cannot be interrupted while it makes
-//! those copies, and it slows down all other statements meanwhile. So the node must recognise such a
-//! statement in advance, in order to limit how many are compiled at once.
+//! those copies, and it constantly takes the process-wide lock of its memory allocator, which slows down all
+//! other statements. So the node must recognise such a statement in advance, in order to limit how many are
+//! compiled at once.
 //!
 //! The *expanded size* of a text is its own length, plus the expanded size of a definition for each time that
 //! the text mentions the definition's name. For example, if view `a` has 1,000 bytes, and view `b` has 100

@@ -5,8 +5,8 @@
 //! setting of `sqlite3_limit` prevents that, so any client could get the server killed for lack of memory.
 //!
 //! This module therefore sets SQLite's hard heap limit. When the limit is reached, SQLite fails the statement
-//! with `SQLITE_NOMEM`, and the process survives. The content of the databases is not in SQLite's heap and
-//! does not count.
+//! with `SQLITE_NOMEM`, and the process survives. The node keeps the pages of its databases in memory too,
+//! but it allocates them itself, so they do not count against this limit.
 
 pub use dqlite_protocol::system_memory::available_memory;
 

@@ -5,12 +5,10 @@
 //! stack, and crash the server, with a path such as `$.a.a.a...`.
 //!
 //! Every connection therefore gets wrappers that replace these functions. A wrapper fails if a path has more
-//! than [`JSON_PATH_STEPS_MAX`] steps, and otherwise calls the original function. The wrapper hides the
-//! original on its own connection, so it runs the original in a SELECT on a private in-memory connection,
-//! which it opens at its first call.
-//!
-//! SQLite marks a value as JSON with a subtype, and a bound parameter loses that subtype. So the SELECT
-//! passes each JSON argument through `json()` again.
+//! than [`JSON_PATH_STEPS_MAX`] steps, and otherwise calls the original function. SQLite has no API for
+//! calling a built-in function directly, and on the client's connection the function's name refers to the
+//! wrapper. So the wrapper opens a private in-memory connection at its first call, and runs a statement such
+//! as `SELECT json_set(?, ?, ?)` there.
 
 use std::ffi::{CStr, CString, c_int, c_void};
 use std::ptr;
@@ -223,6 +221,11 @@ impl Bounded {
         code
     }
 
+    /// Compiles the SELECT that calls the original function, and opens the private connection if necessary.
+    /// `is_json` says for each argument whether it is JSON. Returns SQLite's result code.
+    ///
+    /// SQLite marks a value as JSON with a subtype, and a bound parameter loses that subtype. So the SELECT
+    /// passes each JSON argument through `json()` again.
     fn compile(&mut self, is_json: Vec<bool>) -> c_int {
         if self.original.is_null() {
             let flags = ffi::SQLITE_OPEN_READWRITE

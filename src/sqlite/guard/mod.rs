@@ -13,7 +13,7 @@
 //! | [`stack`] | measures the remaining stack while SQLite compiles |
 //! | [`nesting`], `chain` | estimate the stack that a statement needs, before SQLite sees it |
 //! | [`schema_check`] | checks the nesting of the schema after a statement has changed it |
-//! | [`schema_load`] | checks each definition again just before SQLite parses it, with twice the limit |
+//! | [`schema_load`] | checks each stored CREATE statement again just before SQLite parses it |
 //! | [`json_paths`] | limits the recursion of SQLite's JSON functions |
 
 pub mod authorizer;

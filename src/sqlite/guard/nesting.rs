@@ -4,13 +4,14 @@
 //! A stack overflow kills the whole process, and SQLite does not limit all of its recursion. It has no limit
 //! for chains of common table expressions, views and generated columns, for subqueries in FROM, or for
 //! repeated COLLATE. It resolves these recursively without any callback, so we cannot stop it once it has
-//! started. It also substitutes their expressions into each other, which bypasses its own limit for the depth
-//! of an expression.
+//! started. SQLite does limit the depth of each expression as it is written. But it later substitutes the
+//! expressions of views and subqueries into each other, and the result can be much deeper than that limit.
 //!
 //! So this module scans the tokens of a statement before SQLite sees it. Each level of parentheses, each CASE
 //! and each operator is charged a fixed number of bytes, and the estimate is the cost of the deepest path.
-//! Only depth counts: lists, and definitions that do not use each other, may have any length. For example,
-//! `IN (1, 2, 3, ...)` with a million values needs two levels, but a million nested subqueries are refused.
+//! Only depth counts, not length: a statement may have long lists, or many common table expressions that do
+//! not use each other. For example, `IN (1, 2, 3, ...)` with a million values needs two levels, but a million
+//! nested subqueries are refused.
 //!
 //! The costs are the largest that were measured with SQLite 3.34, 3.40 and 3.54 on x86-64, rounded up.
 

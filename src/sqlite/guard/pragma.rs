@@ -6,8 +6,8 @@
 //!
 //! Other pragmas need special handling. The node must know before a statement runs whether it writes, because
 //! a write has to wait for other writers and be replicated. For several pragmas, SQLite's
-//! `sqlite3_stmt_readonly` gives the wrong answer. And many pragmas take effect while they are compiled,
-//! instead of when they are executed.
+//! `sqlite3_stmt_readonly` gives the wrong answer. And many pragmas take effect already while they are
+//! compiled. The node must postpone that effect, because a client may prepare a statement without running it.
 //!
 //! [`Pragma::of`] sorts a pragma into these categories by its name and argument. SQLite's authorizer callback
 //! then enforces the result.

@@ -9,8 +9,9 @@
 //! reads the stored definitions and estimates the stack that the deepest chain needs. If that exceeds
 //! [`STACK_MAX`], the caller undoes the statement.
 //!
-//! The check uses only the column `sql` of `sqlite_schema`. With `PRAGMA writable_schema`, a client can put
-//! anything into the other columns, and SQLite ignores them.
+//! The check takes the name and the kind of each definition from its CREATE statement, in the column `sql` of
+//! `sqlite_schema`, as SQLite does. It does not trust the other columns, such as `name` and `type`, because a
+//! client can put anything into them with `PRAGMA writable_schema`.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};

@@ -1,15 +1,17 @@
 //! Stops SQLite from loading a schema that is nested so deeply that it would overflow the stack.
 //!
 //! This is the last line of defence. The node already checks the nesting when a statement changes the schema,
-//! and when a client commits raw pages. But those checks can be bypassed. For example, a client can forge a
-//! table that shares a b-tree page with `sqlite_schema`, and then store a definition with an ordinary INSERT.
-//! So this module checks each definition again, at the moment before SQLite parses it.
+//! and when a client that runs its own SQLite sends finished database pages. But those checks can be
+//! bypassed. For example, a client can forge a table that shares a b-tree page with `sqlite_schema`, and then
+//! add a CREATE VIEW statement to the schema with an ordinary INSERT into that table. So this module checks
+//! each stored CREATE statement, or *definition*, again at the moment before SQLite parses it.
 //!
 //! SQLite has no hook for that, so we use two tricks. SQLite reads its schema with an internal query, and the
 //! rows of that query reach the callback of `sqlite3_trace_v2` before they are parsed. That callback
 //! ([`check_row`]) cannot make the query fail. So if a definition is too deep, the callback lowers
-//! `SQLITE_LIMIT_SQL_LENGTH` until the next row or statement. SQLite then cannot parse the definition, and
-//! reports a malformed schema instead of crashing.
+//! `SQLITE_LIMIT_SQL_LENGTH` below the length of that definition. SQLite then refuses to parse the
+//! definition, and reports a malformed schema instead of crashing. The limit is restored at the next row or
+//! statement.
 
 use std::collections::HashMap;
 use std::ffi::{c_int, c_uint, c_void};
