@@ -5,10 +5,12 @@
 //! loads its modules with `RTLD_DEEPBIND`. Such a module and its SQLite bind directly to the real functions,
 //! so our methods would never be installed.
 //!
-//! Interposing `dlopen` is not an option, because the search path of `dlopen` depends on the library that
-//! calls it. Instead we define `__gmon_start__`, a profiling hook that the startup code of every shared
-//! library calls if some library in the process defines it. Each time the hook runs, it looks for newly
-//! loaded libraries named `libsqlite3*` and installs our methods in them.
+//! Interposing `dlopen` is not an option. The search path of `dlopen` depends on the library that calls it,
+//! so if our wrapper became the caller, the application's libraries might not be found.
+//!
+//! Instead we define `__gmon_start__`, a profiling hook that the startup code of every shared library calls
+//! if some library in the process defines it. Each time the hook runs, it looks for newly loaded libraries
+//! named `libsqlite3*` and installs our methods in them.
 
 use std::ffi::{CString, c_int};
 use std::panic::catch_unwind;

@@ -7,10 +7,11 @@
 //! `LD_PRELOAD`.
 //!
 //! This library interposes `sqlite3_open`, `sqlite3_open_v2`, `sqlite3_open16` and `sqlite3_os_init`. Each
-//! replacement calls the real function, and also installs small stub methods in the default VFS of the
-//! caller's SQLite. The stubs pass ordinary files on to SQLite's original methods, and start the extension
-//! the first time they meet a database in a cluster. Because the decision is made in the VFS, SQLite itself
-//! interprets URIs, relative paths and symbolic links, and `ATTACH` works too.
+//! replacement forwards the call to the real SQLite, and also installs small stub methods in the default VFS
+//! of the caller's SQLite. The stubs pass ordinary files on to SQLite's original methods, and start the
+//! extension the first time they meet a database in a cluster. The stubs recognize a link file only when
+//! SQLite asks the VFS to open it. So SQLite has already interpreted URIs, relative paths and symbolic links,
+//! and files that are opened with `ATTACH` are covered too.
 //!
 //! # Modules
 //!

@@ -4,8 +4,9 @@
 //! This library is loaded with `LD_PRELOAD` and interposes functions such as `sqlite3_open`, so it must
 //! forward each call to the real function. The usual `dlsym(RTLD_NEXT, ..)` is not enough: it searches only
 //! the global scope, whereas Python and other interpreters load their modules, and with them SQLite, with
-//! `RTLD_LOCAL`. A process can also contain several copies of SQLite. [`Library::of_caller`] therefore also
-//! walks the call stack and searches the dependencies of the calling libraries.
+//! `RTLD_LOCAL`. A process can also contain several copies of SQLite, and each call must reach the copy that
+//! its caller uses. [`Library::of_caller`] therefore walks the call stack and searches the dependencies of
+//! the calling libraries.
 //!
 //! The module also locates files that are installed next to this library, such as our SQLite extension
 //! `vfs.so`.

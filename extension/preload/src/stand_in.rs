@@ -1,16 +1,20 @@
 //! Installs stub VFS methods that start our SQLite extension only when an application first needs it.
 //!
-//! `dqlite run` preloads this library into an unmodified application, so that the application can use
-//! databases in a dqlite cluster. The SQLite extension `vfs.so` does the real work. But the library is also
-//! preloaded into processes that open only local files, and these should not have to start the extension,
-//! which runs a self-test and registers `fork` and `exit` handlers.
+//! The command `dqlite run` preloads this library into an unmodified application, so that the application can
+//! use databases in a dqlite cluster. Such a database is named by a URI that lists servers, or by a link
+//! file: a small text file that stands in place of an SQLite file and contains such a URI. Plain SQLite
+//! understands neither. Our SQLite extension `vfs.so` does, once it has been started by a call of its entry
+//! point.
 //!
-//! [`install`] therefore replaces just `xOpen` and `xFullPathname` in SQLite's own `unix` VFS, and registers
-//! a copy of that VFS under the name `dqlite`. The stubs pass local files on to SQLite's original methods.
-//! They start the extension when they see a URI that names a cluster, or a link file (a small text file that
-//! stands in place of an SQLite file and names a database in a cluster). The extension then overwrites the
-//! stubs with its own methods, in the same `sqlite3_vfs` objects. So no connection ever has to switch to
-//! another VFS, not even a connection that was opened before the extension started.
+//! [`install`] loads `vfs.so`, but does not start it. It replaces `xOpen` and `xFullPathname` in SQLite's own
+//! `unix` VFS with stubs, and registers a copy of that VFS under the name `dqlite`. The stubs pass local
+//! files on to SQLite's original methods. The first time a stub sees a database in a cluster, it starts the
+//! extension and forwards the call to the extension. A process that opens only local files never starts the
+//! extension.
+//!
+//! When the extension starts, it overwrites the stubs with its own methods, in the same `sqlite3_vfs`
+//! objects. So no connection ever has to switch to another VFS, not even a connection that was opened before
+//! the extension started.
 
 use std::cell::Cell;
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};

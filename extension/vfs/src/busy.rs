@@ -6,18 +6,22 @@
 //! polls like this would keep losing to the writers in the queue.
 //!
 //! The VFS method `xSleep` cannot simply join the queue. It is not told for which connection it sleeps, nor
-//! whether a retry will follow, so it could acquire a lock that nobody releases. The wait is therefore
-//! deferred. When `xSleep` is called right after this thread was refused the write lock, it records the
-//! duration and returns at once. When SQLite then retries the transaction, the connection spends that
-//! duration in the queue. So the cluster's write lock is never held while SQLite holds no lock.
+//! whether a retry will follow, so it could acquire a lock that nobody releases.
+//!
+//! The wait is therefore deferred. When `xSleep` is called right after this thread was refused the write
+//! lock, it records the duration and returns at once. When SQLite then begins the transaction again, the
+//! connection spends that duration in the queue. A lock that is granted during this wait belongs to an open
+//! transaction, and is released when SQLite ends that transaction. If SQLite does not retry, nothing has been
+//! requested, so nothing needs to be released.
 //!
 //! # Example
 //!
 //! 1. A connection is refused the write lock, and calls [`Writer::refuse`].
 //! 2. The busy handler calls `xSleep` for 1 ms. [`sleep`] records the 1 ms and returns immediately.
 //! 3. SQLite restarts the transaction. [`Writer::begin`] returns 1 ms, and the connection waits in the
-//!    leader's queue for up to that long. If the lock is not granted, the cycle repeats with the handler's
-//!    next sleep, 2 ms.
+//!    leader's queue for up to that long.
+//! 4. If the lock is granted, the transaction writes. Otherwise the cycle repeats with the handler's next
+//!    sleep, 2 ms.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -2,26 +2,30 @@
 //! cluster.
 //!
 //! A VFS is never told that a transaction begins or commits. It sees only locks, reads and writes, and must
-//! infer the transactions from those. This module presents the database to SQLite as a file in WAL mode. The
-//! main file is a [`MainFile`], which fetches pages from the cluster. The WAL and the WAL-index are memory
-//! that is private to the connection.
+//! infer the transactions from those. A [`Connection`] does this for one SQLite connection. It presents the
+//! database to SQLite as a file in WAL mode. Reads of the main file fetch pages from the cluster
+//! ([`MainFile`]). The WAL and the WAL-index exist only in the memory of the `Connection`, and are not shared
+//! with other SQLite connections.
 //!
 //! # The steps of a write transaction
 //!
-//! 1. SQLite takes a read lock on the WAL-index, and the connection fetches the newest state of the database.
-//!    If that state differs from the one that SQLite has cached, the connection rewrites the header of the
-//!    WAL-index. SQLite notices the new header, drops its page cache, and takes the read lock again.
-//! 2. SQLite takes the write lock on the WAL-index. The connection asks the leader for the database's write
+//! 1. SQLite takes a read lock on the WAL-index, and the `Connection` finds out whether the database in the
+//!    cluster has changed since its previous transaction. If so, SQLite's page cache is stale, and the
+//!    `Connection` rewrites the header of the WAL-index. SQLite notices the new header, drops its page cache,
+//!    and takes the read lock again.
+//! 2. SQLite takes the write lock on the WAL-index. The `Connection` asks the leader for the database's write
 //!    lock, without waiting, and returns `SQLITE_BUSY` if another writer has it.
-//! 3. SQLite writes frames to the WAL. During the write that completes the commit frame, the connection sends
-//!    the changed pages to the cluster and waits for the commit. If that fails, the write returns an error
-//!    and SQLite rolls back.
-//! 4. SQLite reports the commit with `SQLITE_FCNTL_COMMIT_PHASETWO`. As a safeguard,
-//!    [`Connection::confirm_commit`] fails the commit if the WAL-index lists frames that were never sent.
-//! 5. SQLite releases its last lock, and the connection marks the WAL as checkpointed. From then on SQLite
-//!    reads all pages from the main file, which includes the commit.
+//! 3. SQLite writes frames to the WAL. During the write that completes the commit frame, the `Connection`
+//!    sends the changed pages to the cluster and waits for the commit. If that fails, the write returns an
+//!    error and SQLite rolls back.
+//! 4. SQLite announces its commit to the VFS with `SQLITE_FCNTL_COMMIT_PHASETWO`.
+//!    [`Connection::confirm_commit`] returns an error if SQLite has committed frames that step 3 did not
+//!    send. Without this check, an SQLite release that wrote its WAL in another order could lose commits
+//!    silently.
+//! 5. SQLite releases its last lock, and the `Connection` marks the WAL as checkpointed. From then on SQLite
+//!    reads all pages from the main file, that is, from the cluster, which has the committed pages.
 //!
-//! All of this runs on the application's threads. SQLite calls a connection from one thread at a time.
+//! All of this runs on the application's threads. SQLite calls a `Connection` from one thread at a time.
 
 use std::path::PathBuf;
 use std::time::Instant;

@@ -1,24 +1,15 @@
 //! Implements the `sqlite3_io_methods` that SQLite calls on the main file and the WAL of a database in a
 //! dqlite cluster.
 //!
-//! Neither file exists on disk. [`Connection`] emulates both, and turns SQLite's locks and writes into
+//! This crate is a VFS that lets an application's own SQLite use such a database. Neither the main file nor
+//! the WAL exists on disk. [`Connection`] emulates both, and turns SQLite's locks and writes into
 //! transactions in the cluster. This module is the unsafe boundary in front of it: each method converts its C
 //! arguments, calls the `Connection`, converts errors to SQLite result codes, and keeps panics from unwinding
 //! into SQLite.
 //!
-//! The two files of a connection share one `Database` structure without a lock. This is sound because SQLite
-//! calls both files from one thread at a time, and closes the WAL before the main file, which owns the
-//! structure.
-//!
-//! # Calls back into SQLite
-//!
-//! A few methods also call back into the SQLite connection that is calling them:
-//!
-//! * `decline_exclusive_mode` switches off `locking_mode=EXCLUSIVE`. In that mode SQLite would stop taking
-//!   the locks from which the `Connection` infers transactions.
-//! * `Database::make_noticed` keeps SQLite from silently ignoring a failed read.
-//! * `Database::allow_for_earlier_commits` corrects the error of a transaction that spans several attached
-//!   databases and may be partly committed.
+//! SQLite opens the main file and the WAL as two `sqlite3_file` objects. Both point to one `Database`
+//! structure, which holds the `Connection` and has no mutex. This is sound because SQLite calls both files
+//! from one thread at a time, and closes the WAL before the main file, which owns the structure.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

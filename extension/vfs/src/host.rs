@@ -8,10 +8,12 @@
 //! * **Signals.** The client's threads start with all signals blocked, so that they never receive a signal
 //!   that is meant for the application.
 //! * **`fork`.** The client's mutexes are held across the `fork`, so that the child inherits a consistent
-//!   state. The child then closes its copies of the sockets. Otherwise they would keep the parent's write
-//!   lock in the cluster alive after the parent is killed.
-//! * **`exit`.** The client returns its read leases, which are the leader's promises that a database will not
-//!   change for a short time. Otherwise the next writer would have to wait until the leases expire.
+//!   state. The child then closes its copies of the sockets. The cluster's leader releases a client's write
+//!   lock when the client's connection closes. If the parent were killed during a write, a copy of the socket
+//!   in the child would keep that connection open, and other writers would stay locked out.
+//! * **`exit`.** The client may hold read leases. A read lease is the leader's promise that a database will
+//!   not change for a short time, so that the client can read from its cache. A writer has to wait until all
+//!   leases are returned or have expired, so the client returns its leases when the application exits.
 
 use std::mem::MaybeUninit;
 use std::os::fd::BorrowedFd;

@@ -5,17 +5,20 @@
 //! and opened the path again, SQLite would create a local database, and later writes would silently not be
 //! replicated. If it copied the file as a backup, writes to the "copy" would change the original database.
 //!
-//! To detect this, the command `dqlite link` stores the link's own path in the link file. It also writes the
-//! URI into a second, hidden file next to the link, called the *record* (`.app.db.dqlite` for `app.db`). When
-//! a path is opened:
+//! The command `dqlite link`, which creates link files, therefore also writes a hidden file next to the link,
+//! called the *record* (`.app.db.dqlite` for `app.db`). The record contains the same URI, and survives when
+//! the application deletes or overwrites the link. When the application opens `app.db` and the record exists:
 //!
-//! * If the link is missing or empty but its record exists, the path still leads to the cluster. The
-//!   extension prints a warning, and writes the link file again if the application opens it for writing.
-//! * If a local database has replaced the link, the extension uses the local database and warns that it is
-//!   not replicated.
-//! * If the link is not at the path that it names, it is a copy. The first write prints a warning, or with
-//!   `copies=refuse` the open fails. A link that was moved together with its directory is not a copy. The
-//!   record tells the two cases apart, because it contains the inode number of the directory.
+//! * If `app.db` is missing or empty, our SQLite extension takes the URI from the record, so the path still
+//!   leads to the cluster. The extension prints a warning, and recreates the link file if the application
+//!   opens it for writing.
+//! * If `app.db` has become an ordinary SQLite database, the extension uses that local database and warns
+//!   that it is not replicated.
+//!
+//! To make copies recognizable, `dqlite link` stores the link's own path in the link file. For example, after
+//! `cp /data/app.db /data/backup.db`, the file `backup.db` still contains the path `/data/app.db`. The first
+//! write through `backup.db` then prints a warning. If the URI has the parameter `copies=refuse`, opening
+//! `backup.db` fails instead.
 //!
 //! `client/src/link_file.rs` defines the file formats.
 
@@ -120,6 +123,9 @@ impl Record {
 
     /// Whether the link that was created at `original` is at `link` because its directory was moved or
     /// mounted elsewhere, rather than because the link was copied.
+    ///
+    /// In both cases the link is not at the path that it names. But a directory keeps its inode number when
+    /// it is moved, and the record contains the inode number of the directory in which the link was created.
     fn has_moved_with(&self, original: &str, link: &Path) -> bool {
         let inode = link.parent().and_then(|directory| directory.metadata().ok()).map(|found| found.ino());
         self.uri.parameter(ORIGINAL) == Some(original) && inode.is_some() && inode == self.directory_inode

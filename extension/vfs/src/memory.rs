@@ -4,11 +4,11 @@
 //! happen here, because a write transaction keeps all its changed pages in memory. But Rust aborts the
 //! process when an ordinary allocation fails.
 //!
-//! The extension's global allocator therefore holds a reserve of 4 MiB, which it never touches. When an
-//! allocation fails, the allocator frees the reserve and tries again, so that the current VFS call can
-//! finish. Every VFS call that may need more memory begins with [`check`], which allocates the reserve again.
-//! If that fails even after the page caches are emptied, the call returns `SQLITE_IOERR_NOMEM` before it has
-//! done anything.
+//! The extension's global allocator therefore sets aside a block of 4 MiB as a reserve, and stores nothing in
+//! it. When an allocation fails, the allocator frees the reserve and tries again, so that the current VFS
+//! call can finish. Every VFS call that may need more memory begins with [`check`], which allocates the
+//! reserve again if it was freed. If there is no room for the reserve even after the extension has emptied
+//! its caches of database pages, the call returns `SQLITE_IOERR_NOMEM` before it has done anything.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ptr;

@@ -1,7 +1,7 @@
 //! Implements `xOpen`: decides whether SQLite is opening a local file or a database in a dqlite cluster.
 //!
-//! The extension patches SQLite's default VFS, so every file that the application's SQLite opens passes
-//! through here. A main database is in a cluster in three cases:
+//! This crate is an SQLite extension that patches SQLite's default VFS, so every file that the application's
+//! SQLite opens passes through here. A main database is in a cluster in three cases:
 //!
 //! * Its URI has a `servers` parameter, as in `file:app?vfs=dqlite&servers=10.0.0.1:9001`.
 //! * Its path holds a link file: a small text file that stands in place of an SQLite file and contains such a
@@ -10,8 +10,8 @@
 //!   second, hidden file for this case, so that SQLite does not silently create an unreplicated database
 //!   there.
 //!
-//! Such a database and its WAL get the extension's own file methods. All other files, including journals and
-//! temporary files, are opened by SQLite's original method.
+//! Such a database and its WAL get the extension's own `sqlite3_io_methods`, which exchange pages with the
+//! cluster. All other files, including journals and temporary files, are opened by SQLite's original method.
 
 use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;

@@ -1,13 +1,15 @@
 //! Patches our methods into SQLite's existing default VFS, in place.
 //!
-//! The extension must see every file that the application opens, because any path may turn out to name a
-//! database in a dqlite cluster. The usual way is to register a new default VFS. But SQLite matches shared
-//! caches and shared in-memory databases by the address of their VFS. A connection opened before the
-//! extension was loaded and a connection opened afterwards would then no longer share their database.
+//! This crate is an SQLite extension that must see every file that the application opens, because any path
+//! may turn out to name a database in a dqlite cluster. The usual way is to register a new default VFS. But
+//! SQLite matches shared caches and shared in-memory databases by the address of their VFS. A connection
+//! opened before the extension was loaded and a connection opened afterwards would then no longer share their
+//! database.
 //!
 //! So [`replace_methods`] overwrites four function pointers in the existing `sqlite3_vfs`, with atomic stores
-//! because other threads may be calling them. Our methods still need the original ones for local files, and a
-//! process can contain several copies of SQLite. [`Copies`] therefore keeps the original VFS of each copy.
+//! because other threads may be calling them. Our methods pass local files on to the original methods, so
+//! those must be saved first. A process can contain several copies of the SQLite library, each with its own
+//! methods, so [`Copies`] saves one original VFS for each copy.
 //!
 //! The crate in `extension/preload` includes this source file too, so the file must not use any module of
 //! this crate except `c_types`.

@@ -1,15 +1,19 @@
 //! Decides how to handle the pragmas that cannot work on a database in a dqlite cluster as they do on a local
 //! file.
 //!
-//! SQLite offers each pragma to the VFS before executing it, and `file.rs` then calls [`treatment`]. The
-//! extension infers transactions from the locks and writes of SQLite's WAL mode, so a database must stay in
-//! WAL mode with normal locking. Attempts to change `journal_mode` or `locking_mode` are therefore declined:
-//! the pragma succeeds, but returns the unchanged mode. An error would stop the many applications that set a
-//! mode when they connect.
+//! This crate is a VFS that lets an application's own SQLite use a database in a cluster. It infers
+//! transactions from the locks and writes of SQLite's WAL mode, so the database must stay in WAL mode with
+//! normal locking. SQLite offers each pragma to the VFS before executing it, and [`treatment`] then chooses
+//! what happens:
 //!
-//! The module also recognizes `auto_vacuum`, which must reach a database that does not exist yet, and
-//! `dqlite_last_error`, which returns the message behind the last error code. dqlite's other pragmas work
-//! only in SQL that is sent to a server. They are refused here, because SQLite would silently ignore them.
+//! * An attempt to change `journal_mode` or `locking_mode` succeeds, but returns the unchanged mode. An error
+//!   would stop the many applications that set a mode when they connect.
+//! * `auto_vacuum` must be chosen before a database is created, so the VFS remembers the value in case this
+//!   connection creates the database.
+//! * `dqlite_last_error` is answered by the VFS. It returns the message of the connection's last error,
+//!   because a VFS can otherwise report only a result code.
+//! * dqlite's other pragmas, such as `delete_database`, are implemented by the servers, which never see this
+//!   application's SQL. They fail with an error here, because SQLite would silently ignore them.
 
 /// The way in which the extension handles a pragma.
 #[derive(Debug, PartialEq, Eq)]

@@ -2,17 +2,20 @@
 //! dqlite cluster.
 //!
 //! Applications should not have to select a special VFS, and must still be able to use local files for
-//! `ATTACH`, `VACUUM INTO` and temporary tables. So the extension's VFS is SQLite's own `unix` VFS with four
-//! methods replaced. Each of them falls back to the original method for local files:
+//! `ATTACH`, `VACUUM INTO` and temporary tables. So the VFS of this SQLite extension is SQLite's own `unix`
+//! VFS with four methods replaced. Each of them falls back to the original method for local files:
 //!
-//! * `xFullPathname` gives a URI that lists servers a path that identifies both the cluster and the database.
+//! * `xFullPathname` handles URIs such as `file:app?servers=10.0.0.1:9001`. It returns a path that includes
+//!   the servers, so that SQLite does not confuse databases of the same name in two clusters.
 //! * `xOpen` decides whether a database is local or in a cluster (`opening.rs`).
-//! * `xAccess` reports that the WAL of a database in a cluster exists, although that WAL is only in memory.
-//! * `xSleep` turns the sleeps of the busy handler into a wait for the cluster's write lock (`busy.rs`).
+//! * `xAccess` reports that the WAL of a database in a cluster exists, although the extension keeps that WAL
+//!   only in memory.
+//! * `xSleep` turns the sleeps of the busy handler into a wait in the leader's queue for the database's write
+//!   lock (`busy.rs`).
 //!
-//! The methods are patched into the existing VFS object, which stays the same for the life of the process
-//! (`overlay.rs` explains why). They are also registered under the names `dqlite` and `dqlite-links`, for
-//! URIs and applications that name a VFS.
+//! The methods are patched into the existing `sqlite3_vfs` object, so that connections opened before and
+//! after loading the extension use the same VFS (`overlay.rs`). Copies of that VFS are registered as `dqlite`
+//! and under the alias `dqlite-links`, for applications that ask for a VFS by name.
 
 use std::cell::RefCell;
 use std::ffi::{CStr, CString, c_char, c_int};
