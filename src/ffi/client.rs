@@ -2,8 +2,9 @@
 //!
 //! The API is modelled on SQLite's own. This file has the functions that open, configure and close a client;
 //! prepared statements are in [`super::statement`]. All of them are thin wrappers around [`CSession`], a
-//! blocking interface to the Rust client, which finds the leader and retries after a failover. The calling
-//! thread drives that client, so a `dqlite_client` needs no permanent thread of its own.
+//! blocking interface to the Rust client, which finds the leader and retries after a failover. The Rust
+//! client is async, and its futures are polled on the calling thread, so a `dqlite_client` needs no permanent
+//! thread of its own.
 //!
 //! A client handle is not a real pointer, but a key into a table (see [`super::objects`]). A closed or
 //! invalid handle therefore gives `DQLITE_MISUSE` instead of undefined behaviour.

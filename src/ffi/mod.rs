@@ -11,11 +11,12 @@
 //! The doc comments of the exported functions are written for C programmers, and have no `# Safety` sections.
 //! Instead, this contract applies to all of them. The `SAFETY` comments in the submodules refer to it.
 //!
-//! * **Handles.** A node or server handle is NULL, or was returned by its `create` function and has not been
-//!   destroyed. NULL gives `DQLITE_MISUSE`. A destroyed handle often does too, as long as its freed memory
-//!   has not been reused. `dqlite_node_create` returns a handle even if it fails, as in C dqlite, and that
-//!   handle must be destroyed. Client and statement handles are never dereferenced, so any value is safe (see
-//!   `objects`).
+//! * **Node and server handles.** A `dqlite_node *` or `dqlite_server *` is NULL, or was returned by its
+//!   `create` function and has not been destroyed. NULL gives `DQLITE_MISUSE`. Using a destroyed handle
+//!   breaks the contract. A magic number in the object detects that mistake, but only until the freed memory
+//!   is reused.
+//! * **Client and statement handles.** Any value is safe, because these handles are keys into a table and are
+//!   never dereferenced.
 //! * **Strings.** A string argument is NULL or NUL-terminated. The function copies it.
 //! * **Output pointers.** An output pointer is NULL, which is an error, or points to writable memory of its
 //!   type.

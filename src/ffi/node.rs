@@ -5,9 +5,9 @@
 //! a server. A C function can return only an integer code, so the handle also stores the message of the last
 //! error for `dqlite_node_errmsg`.
 //!
-//! For the same reason `dqlite_node_create` returns a handle even if it fails: the caller needs the handle to
-//! get the message. Such a handle contains no node, and only `dqlite_node_errmsg` and `dqlite_node_destroy`
-//! accept it.
+//! `dqlite_node_create` returns a handle even if it fails, because the caller needs the handle to get the
+//! message. Canonical's original C implementation does the same. Such a handle contains no node, so only
+//! `dqlite_node_errmsg` and `dqlite_node_destroy` accept it. The caller must still destroy it.
 
 use std::ffi::{c_char, c_int, c_uint, c_ulonglong, c_void};
 

@@ -8,9 +8,9 @@
 //! objects are reference-counted: a call in progress keeps its object alive even if another thread closes the
 //! handle.
 //!
-//! After `fork`, the child starts with an empty table. Threads of the parent may have held any lock at that
-//! moment, and the sockets still belong to the parent. The child therefore neither uses nor drops the
-//! inherited objects.
+//! After `fork`, the child must neither use nor drop the inherited objects: their locks may be held by
+//! threads that exist only in the parent, and the parent still uses their sockets. A `fork` handler therefore
+//! leaks the old table in the child, and replaces it with an empty table.
 
 use std::cell::UnsafeCell;
 use std::collections::BTreeMap;

@@ -3,11 +3,13 @@
 //!
 //! The kernel may deliver a process-directed signal to any thread that does not block it. An application that
 //! waits for `SIGTERM` with `sigwait`, for example, would miss the signal if one of our threads received it.
-//! So all our threads block signals, except those that report a fault of the thread itself. A new thread
-//! inherits the signal mask of its creator, so the mask is in place before the thread runs.
+//! So all our threads block signals, except those that report a fault of the thread itself. The signals are
+//! blocked in the creating thread before a new thread is spawned. The new thread inherits that signal mask,
+//! so there is no moment at which it could receive a signal.
 //!
-//! The module also registers `fork` handlers for the host name resolver, so that a child process does not
-//! inherit the resolver's lock in a locked state.
+//! The library's cache of host name lookups has a mutex. If the application forked while another thread held
+//! that mutex, it would stay locked in the child forever. So this module also registers `fork` handlers that
+//! take the mutex before the `fork`, and release it afterwards in both processes.
 
 use std::mem::MaybeUninit;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -7,12 +7,15 @@
 //!
 //! The thread `dqlite/server` therefore acts as an ordinary client of the cluster:
 //!
-//! 1. If required, it asks the leader to add this server. The caller of [`Contact::start`] waits for this
-//!    step.
-//! 2. If required, it asks the leader to make this server a voter, because the cluster has too few.
-//! 3. Every 30 s, and whenever the node learns of a new address, it fetches the list of servers from the
-//!    leader. It stores the list in the data directory and passes it to the node.
-//! 4. It periodically checks the files with this server's id and that list for damage (`scrub.rs`).
+//! 1. If this server may not have joined yet, the thread looks for the server in the leader's list of
+//!    servers, and asks the leader to add it if it is missing. The caller of [`Contact::start`] waits for
+//!    this step.
+//! 2. The leader adds a server as a spare. If the cluster has fewer voters than [`Contact::voters`] and at
+//!    least three servers, the thread asks the leader to make this server a voter.
+//! 3. Every 30 s, and whenever a new address appears in the node's Raft configuration, the thread fetches the
+//!    list of servers from the leader. It stores the list in the data directory and passes it to the node.
+//! 4. The thread periodically rereads the two files that store this server's id and the list of servers, and
+//!    rewrites a file that is damaged (`scrub.rs`).
 //!
 //! The thread has its own async runtime, and the Raft node never waits for it. Both the Rust API and the C
 //! API's `dqlite_server` use this thread.

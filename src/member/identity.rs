@@ -1,9 +1,10 @@
 //! Reads and writes the files that store a server's identity (its id and address), and reassigns that
 //! identity after a forced recovery.
 //!
-//! An application that uses `dqlite_node_create` passes the id and the address at every start. All other
-//! servers keep them in the data directory, next to a list of the cluster's servers. There are two formats,
-//! for compatibility with go-dqlite and C dqlite (Canonical's Go library and original C implementation):
+//! A server must keep its id across restarts. With the low-level `dqlite_node_create`, the application passes
+//! the id and the address at every start. The higher-level APIs store both in the data directory instead,
+//! next to a list of the cluster's servers. There are two formats, for compatibility with go-dqlite and C
+//! dqlite (Canonical's Go library and original C implementation):
 //!
 //! | format | identity | list of servers | used by |
 //! |---|---|---|---|
@@ -15,11 +16,11 @@
 //! When a cluster has lost its quorum, `dqlite recover` forces a new configuration into one data directory,
 //! and the operator copies that directory to every server. All copies then contain the identity of the same
 //! server. So the recovery also leaves the new list of servers in the directory, as `recovered.yaml`. At its
-//! next start, each server takes the id that this list has for its own address, writes the two files of its
-//! format, and removes `recovered.yaml`.
+//! next start, each server takes the id that this list has for its own address, rewrites its identity file
+//! and its list of servers, and removes `recovered.yaml`.
 //!
-//! go-dqlite and C dqlite do not know this file. For servers that run those, the operator has to write the
-//! identity file.
+//! go-dqlite and C dqlite ignore `recovered.yaml`. On a server that runs one of them, the operator has to
+//! correct the identity file by hand.
 
 use std::fs;
 use std::io;

@@ -5,21 +5,18 @@
 //! stored identity or chooses a new one, and then [`Setup::start`] does the following on the calling thread:
 //!
 //! 1. It creates the node and binds its socket.
-//! 2. If the server's address has changed, it checks that the server is not still running at the old address.
-//!    Otherwise a cloned data directory would give two running servers the same id, and that id could vote
-//!    twice.
-//! 3. If the application has listed all servers and this server is not a member yet, it agrees on an id with
-//!    the other servers (`founding`), and stores that id.
+//! 2. If the server is started with another address than the stored one, it checks that the server is not
+//!    still running at the old address. Otherwise a cloned data directory would give two running servers the
+//!    same id, and that id could vote twice.
+//! 3. If the application has supplied the addresses of all servers and this server has not joined a cluster
+//!    yet, it polls those servers (`founding`). Their replies determine whether this server bootstraps or
+//!    joins, and under which id. That id replaces the caller's choice, and is stored at once.
 //! 4. It starts the node.
-//! 5. It stores the identity, if that is new or has changed.
+//! 5. It stores the identity, if the identity is new or the address has changed.
 //!
 //! Only then does the caller ask the leader to add the server ([`Started::contact`]). The order matters: if
 //! the server joined first and crashed before it had stored its id, the next start would choose a new id and
 //! try to add the same server twice.
-//!
-//! A damaged identity file makes the start fail, because an id must never be guessed. A damaged list of
-//! servers is less serious, and a node of the Rust API rebuilds that list from its Raft log. Such a node also
-//! waits for a leader only until it has joined once, whereas a `dqlite_server` waits at every start.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -73,6 +70,9 @@ pub struct Setup {
 
 /// A server's identity and what it knows about its cluster, as determined from the data directory and the
 /// settings.
+///
+/// A damaged identity file makes the start fail, because an id must never be guessed. A damaged list of
+/// servers is less serious, and a node of the Rust API rebuilds that list from its Raft log.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Identity {
     /// This server's id and address. The role is meaningless.
@@ -355,6 +355,9 @@ fn check_move(node: &RawNode, directory: &Path, identity: &Identity, list: &[Str
 impl Started {
     /// Starts the thread that joins the cluster and keeps the list of servers current. The arguments become
     /// the fields of the same names in [`Contact`].
+    ///
+    /// The Rust API passes a `join_timeout`, and so waits for a leader, only until the server has joined
+    /// once. A `dqlite_server` waits at every start, because its files do not record whether it has joined.
     pub fn contact(
         &self,
         files: OwnFiles,

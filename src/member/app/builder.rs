@@ -1,9 +1,11 @@
 //! Defines [`NodeBuilder`], with which a Rust application configures and starts an embedded dqlite server.
 //!
 //! The builder's methods only record settings. They are validated when the node is started (`start.rs`), so
-//! that the methods can be chained and need not return errors. The defaults differ from those of the C API,
-//! which must behave like Canonical's original C library: for example, the node assigns the roles of the
-//! servers automatically, and replaces a silent leader before the election timeout.
+//! that the methods can be chained and need not return errors.
+//!
+//! The defaults differ from those of the C API, which must behave like Canonical's original C library. For
+//! example, two features are on by default here and off in the C API: the automatic choice of which servers
+//! vote, and the replacement of an unresponsive leader before the election timeout.
 
 use std::io;
 use std::os::fd::OwnedFd;

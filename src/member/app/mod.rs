@@ -2,9 +2,10 @@
 //! process.
 //!
 //! The underlying `node::RawNode`, which the C API exposes directly, leaves cluster management to the
-//! application. `Node` takes care of it. It bootstraps or joins its cluster, keeps the desired number of
-//! voters, and provides a client for SQL. When it is stopped, it first hands its leadership and its role to
-//! other servers, so that the cluster continues without waiting for an election timeout.
+//! application. `Node` takes care of it. It bootstraps or joins its cluster, promotes and demotes servers so
+//! that the configured number of them vote, and provides a client for SQL. When it is stopped, it first
+//! performs a handover: it passes its leadership and its role, such as voter, to other servers, so that the
+//! cluster continues without waiting for an election timeout.
 //!
 //! ```text
 //! builder ─▶ read id from files ─▶ start RawNode ─▶ join ─▶ running ─▶ handover ─▶ stopped

@@ -6,16 +6,20 @@
 //! no running node that could answer, so this module provides a minimal server for dqlite's client protocol.
 //!
 //! It refuses every request with the error text [`WAITS`], by which another server recognizes a waiting
-//! server. The one exception is CLUSTER, the request for the list of servers, with the special format
-//! [`FOUNDING_FORMAT`]. The response reuses the list of servers to carry the waiting server's state:
+//! server. The one exception lets other servers fetch the plan. It is a CLUSTER request, which normally asks
+//! for the list of servers, with the value [`FOUNDING_FORMAT`] in its `format` field. The response is encoded
+//! as an ordinary list of servers, but its entries mean something else:
 //!
 //! ```text
-//! first entry      this server's address, with a nonce of this start in place of the id
+//! first entry      this server's address, with a random number in place of the id
 //! other entries    the plan, if this server has stored one
 //! ```
 //!
-//! The special request is sent only to a server that has already refused a request with [`WAITS`]. So servers
-//! that run Canonical's original C implementation, which do not know the format, never receive it.
+//! The random number is chosen at each start. A server that polls one of its own addresses recognizes itself
+//! by that number.
+//!
+//! Canonical's original C implementation does not know `FOUNDING_FORMAT`. It never receives that request,
+//! because a server sends it only after it has been refused with [`WAITS`].
 
 use std::convert::Infallible;
 use std::sync::Arc;

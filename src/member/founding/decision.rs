@@ -6,12 +6,14 @@
 //! server polls all servers in its configured list, and [`Locator::decide`] applies these rules to the
 //! replies:
 //!
-//! * If any server has a cluster, join that cluster. A server that has no id in the cluster yet waits for a
-//!   leader, because only the leader is sure to know whether this address already has an id.
+//! * If any server has a cluster, join that cluster. The new server may have been a member before it lost its
+//!   disk, and must then reuse its old id. So unless it has stored an id, it waits for a reply from the
+//!   leader, and looks up its own address in the leader's configuration. A follower's configuration could be
+//!   out of date.
 //! * If every listed server replies that it is waiting too, compute the first Raft configuration (the *plan*)
 //!   and store it. Start with the plan once every other server reports the same plan.
-//! * Otherwise wait, and say why. This covers a listed server that is down, lists that differ, and replies
-//!   from two different clusters.
+//! * Otherwise wait, and give the operator the reason. For example, a listed server is down, the servers were
+//!   given different lists, or the replies come from two different clusters.
 //!
 //! The rules do no I/O, so they can be tested without a network. The parent module has an example and the
 //! argument for safety.

@@ -5,49 +5,49 @@
 //! list of all servers, and no server is special. Before its Raft node starts, a server with an empty
 //! directory repeatedly polls the listed servers:
 //!
-//! * If they have a cluster, the server joins it. If the cluster's leader already lists the server's address,
-//!   the server takes over that entry's id. Otherwise it is added as a new server.
+//! * If any of them has a cluster, the server joins that cluster. If the leader's configuration already
+//!   contains the server's address, the server takes over the id that belongs to that address. Otherwise it
+//!   is added as a new server.
 //! * If all of them reply that they are also waiting for a cluster, they bootstrap one together.
 //! * In any other case, for example if one of them is down, the server keeps waiting.
 //!
 //! # Bootstrapping together
 //!
-//! Each server computes the same *plan* from the addresses that the servers report as their own. The plan is
-//! the first Raft configuration, with all ids and roles. So the cluster never goes through a phase with a
-//! single voter, whose disk would hold the only copy of a write. A server is *prepared* once it has written
-//! the plan to its file `founding.yaml`. It starts its node when all other servers are prepared with the same
-//! plan, or when one of them already runs with that plan.
+//! Each server computes the first Raft configuration, called the *plan*, from the sorted addresses of all
+//! servers. The plan contains every server with its id and role. So the cluster never goes through a phase
+//! with a single voter, whose disk would hold the only copy of a write.
+//!
+//! A server is *prepared* once it has written the plan to its file `founding.yaml`, and from then on includes
+//! the plan in its replies. A prepared server starts its node when all other servers are prepared with the
+//! same plan, or when one of them is already running with that plan as its configuration.
 //!
 //! For example, S1, S2 and S3 each have the list S1, S2, S3:
 //!
 //! 1. S1 and S2 start. S3 does not reply, so both wait.
-//! 2. S3 starts. Each server hears "waiting" from the other two, and writes the plan with three voters.
-//! 3. S1 sees that S2 and S3 are prepared with the same plan, and starts its node. S2 and S3 either see the
-//!    same, or see that S1 runs with the ids of their plan. They start too.
+//! 2. S3 starts. Each server gets the reply "waiting" from the other two, and writes the plan, which has
+//!    three voters.
+//! 3. S1 sees that S2 and S3 are prepared with the same plan, and starts its node. At their next poll, S2 and
+//!    S3 find S1 running with their plan, and start too.
 //! 4. Later S3 loses its disk and restarts. S1 and S2 reply that they have a cluster, so S3 joins under its
 //!    old id. If S1 and S2 were down, S3 would wait for them.
 //!
 //! # Why it is safe
 //!
 //! **No second cluster.** A server prepares only if every other server has just replied that it is waiting. A
-//! server that has stored an id as a member never gives this reply: either its node runs, or it is down. So a
-//! single server that has kept its directory prevents another bootstrap. Servers with different lists compute
-//! different plans, and none of them proceeds.
+//! server that belongs to a cluster and still has its directory never gives this reply: either its node runs,
+//! or it is down. So a single such server prevents another bootstrap. Servers that were given different lists
+//! compute different plans, and a server does not bootstrap while a server on its list reports a different
+//! plan.
 //!
-//! **Servers that bootstrap may vote at once.** When a server prepared, no other server held a vote or a log
-//! entry. So nothing depends on promises that the server may have made with an earlier directory. In
-//! contrast, a server that takes over an old id (S3 in step 4) may have forgotten votes and acknowledged
-//! entries, and so starts in a state in which it does not vote (`raft::amnesia`). No node starts before all
-//! plans are on disk, so a server that crashes during the bootstrap still returns as one of the initial
-//! servers.
+//! **No forgotten votes.** Raft requires a server to remember its votes and the entries that it has
+//! acknowledged. S3 in step 4 has forgotten both, while S1 and S2 may still rely on them. So S3 starts in a
+//! state in which it does not vote (`raft::amnesia`). Servers that bootstrap need no such restriction, even
+//! if they had another directory before. When they prepared, none of them held a vote or a log entry, so
+//! nobody relies on anything that they have forgotten.
 //!
-//! # Host names that resolve to several servers
-//!
-//! Such a name is looked up again for each poll, and may not include all servers yet. The servers therefore
-//! bootstrap only once there are at least as many of them as the desired number of voters. Servers that
-//! appear later join. A name that resolves only to this server is ambiguous, because it may just be an alias
-//! of a server that is meant to run alone. Unless the application has set the number of voters, the server
-//! waits a limited time (`ALIAS_WAIT`) for other servers, and then bootstraps alone.
+//! **A crash during the bootstrap is harmless.** No node starts before every server has the plan on disk. A
+//! server that crashes therefore finds the plan at its restart. The plan shows that the server has not lost
+//! its disk, so it starts as one of the initial servers and may vote at once.
 //!
 //! # Modules
 //!
@@ -200,6 +200,17 @@ impl Founding<'_> {
     ///
     /// `node` must have bound its socket, and must not have been started. Afterwards the caller must store
     /// the identity, and then call [`set_bootstrap`].
+    ///
+    /// # Host names that resolve to several servers
+    ///
+    /// A listed host name may stand for several servers, and may not resolve to all of them yet. It is
+    /// therefore looked up again for each poll, and the servers bootstrap only once there are at least as
+    /// many of them as the desired number of voters. Servers that appear later join the cluster.
+    ///
+    /// If the list is a single name that resolves only to this server, more servers may be about to appear.
+    /// But the name may also just be an alias of a server that is meant to run alone. Unless the application
+    /// has set the number of voters, the server waits for other servers for at most `ALIAS_WAIT`, and then
+    /// bootstraps alone.
     pub fn find_place(&self, node: &mut RawNode) -> Result<Place, Error> {
         let has_log = node.last_entry()? != (0, 0);
         if has_log && self.earlier_id.is_none() {

@@ -3,11 +3,12 @@
 //! A server with an empty data directory must not bootstrap a cluster if one already exists. So before its
 //! Raft node starts, it contacts all servers in its configured list concurrently, as an ordinary client. For
 //! each address the result is one of three [`Answer`]s: the server there is also waiting for a cluster, it is
-//! running (with its configuration and its leader), or it does not reply. The poll also follows the replies
-//! to the leader or to other members that are not in the list. `decision.rs` then evaluates the answers.
+//! running (with its configuration and its leader), or it does not reply. `decision.rs` then evaluates the
+//! answers.
 //!
-//! A listed host name may resolve to several servers, or to several network interfaces of one server.
-//! [`expand`] tells these cases apart.
+//! The cluster's leader may be missing from the configured list. So if a running server names a leader, that
+//! leader is polled too. If a running server knows no leader, all servers in its Raft configuration are
+//! polled.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,6 +47,9 @@ pub enum Answer {
 }
 
 /// Resolves the host names in `listed`, and polls the resulting addresses and this server's `own` address.
+///
+/// A host name may resolve to several servers, or to several network interfaces of one server. The answers
+/// tell these cases apart.
 ///
 /// Returns the answers, together with a version of `listed` in which each name that stands for several
 /// servers is replaced by their addresses. A name that stands for one server with several addresses is kept.

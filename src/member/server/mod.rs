@@ -1,11 +1,11 @@
 //! Implements the object behind `dqlite_server` in the C API: a node that bootstraps or joins its cluster by
 //! itself.
 //!
-//! A bare node ([`RawNode`]) needs the application to supply its id and to add it to a cluster, and it cannot
-//! be restarted. A [`Server`] needs only a directory and some addresses. Its first start chooses an id, and
-//! stores id and address in the file `server-info`. Later starts reuse both, unless the server's address has
-//! really changed. The file `node-store` remembers the other servers, so that a restarted server finds its
-//! cluster. Each start creates a new `RawNode`, so a stopped `Server` can be started again.
+//! A bare node ([`RawNode`]) needs the application to supply its id and to add it to a cluster, and cannot be
+//! started again once it has stopped. A [`Server`] needs only a directory and some addresses. Its first start
+//! chooses an id, and stores id and address in the file `server-info`. Later starts read both from that file.
+//! The file `node-store` remembers the other servers, so that a restarted server finds its cluster. Each
+//! start creates a new `RawNode`, so a stopped `Server` can be started again.
 //!
 //! ```text
 //! start ─▶ read files ─▶ start node ─▶ write server-info ─▶ join ─▶ write node-store ─▶ running ─▶ stop
@@ -13,9 +13,9 @@
 //!   └───────────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! [`files`] reads and writes the two files. If the application lists all servers of the cluster,
-//! [`founding`] determines the id together with those servers. [`contact`](super::contact) joins the cluster
-//! and keeps `node-store` current.
+//! [`files`] reads and writes the two files. If the application supplies the addresses of all servers, the
+//! first start polls those servers to learn whether a cluster exists and which id to use ([`founding`]).
+//! [`contact`](super::contact) joins the cluster and keeps `node-store` current.
 
 pub mod files;
 
