@@ -1,10 +1,10 @@
 //! Wraps a client's socket so that it can be taken out of tokio's event loop while the server busy-polls it.
 //!
-//! After a server has answered a fast client, the task that serves the connection may spin on the socket for
-//! a moment instead of sleeping, which saves a wake-up. But as long as the socket is registered with tokio's
-//! epoll instance, each arriving request also wakes another runtime thread. That thread finds nothing to do,
-//! and takes a processor away from a client on the same machine. With a single client on two processors, this
-//! costs more than half of the throughput of short reads.
+//! Some clients send their next request within microseconds of a response. The task that serves such a client
+//! spins on the socket for a moment instead of sleeping, which saves the time for a wake-up. But as long as
+//! the socket is registered with tokio's epoll instance, each arriving request also wakes another runtime
+//! thread. That thread finds nothing to do, and takes a processor away from a client on the same machine.
+//! With a single client on two processors, this costs more than half of the throughput of short reads.
 //!
 //! The task therefore calls [`ClientSocket::unregister`] before it polls. Non-blocking reads and writes work
 //! in both states, and any operation that has to wait registers the socket again.

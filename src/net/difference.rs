@@ -14,10 +14,11 @@
 //! frame    u32 size, little-endian | content
 //! ```
 //!
-//! The leader sends one response for each request, in order. A follower may need a long time before it can
-//! send its first request, because it may have to apply its whole log. Meanwhile it sends empty frames and
-//! gets empty frames back, so that each side knows that the other is alive. After the last response, the
-//! connection carries Raft messages again. Any failure closes the connection.
+//! The leader sends one response for each request, in order. Before its first request, the follower applies
+//! the committed entries in its log, so that it does not fetch pages that it can produce itself. That may
+//! take long. Meanwhile the follower sends empty frames and gets empty frames back, so that each side knows
+//! that the other is alive. After the last response, the connection carries Raft messages again. Any failure
+//! closes the connection.
 //!
 //! These functions run as tasks on the thread that runs Raft, which must never block. So they hand all
 //! hashing and disk I/O to a blocking thread.

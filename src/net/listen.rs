@@ -2,13 +2,12 @@
 //!
 //! Binding and listening are separate steps. The C API binds when the application sets the address, so that a
 //! bad address is reported at once, but no connection may be accepted before the node starts. A
-//! [`BoundSocket`] therefore becomes a [`Listener`] only at the start. One consequence is that two nodes can
-//! bind the same TCP address, because `SO_REUSEADDR` allows that while neither listens. The second node then
-//! fails when it starts.
+//! [`BoundSocket`] therefore becomes a [`Listener`] only at the start.
 //!
 //! A flood of clients must not use up the file descriptors that the node needs for its log and for other
-//! servers. [`Room`] tells the caller, for each accepted connection, which kinds of connection the process
-//! can still afford.
+//! servers. So for each accepted connection, [`Room`] estimates how many descriptors are left. When they run
+//! low, the node serves only other servers and short connections from clients. When only a reserve for its
+//! own files is left, the node serves no new connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -91,6 +90,8 @@ fn open(family: AddressFamily) -> io::Result<OwnedFd> {
 fn bind_tcp(address: &SocketAddr) -> io::Result<(OwnedFd, BindAddress)> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = open(family)?;
+    // With `SO_REUSEADDR`, two nodes can bind the same address as long as neither listens. The conflict then
+    // shows only when the second node starts and calls `listen`.
     sockopt::set_socket_reuseaddr(&socket, true)?;
     net::bind(&socket, address)?;
     let chosen = SocketAddr::try_from(net::getsockname(&socket)?)?;

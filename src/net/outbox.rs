@@ -3,22 +3,13 @@
 //!
 //! The other server may be slow or unreachable. The Raft thread therefore only adds messages to an
 //! [`Outbox`], and the connection's async task writes them to the socket. To bound memory, the queue is
-//! limited in bytes and in number of messages, counting the messages that the task is writing. A message that
-//! does not fit is dropped, which is safe because Raft retransmits.
+//! limited in bytes and in number of messages, counting the messages that the task is writing. Once the queue
+//! has reached a limit, further messages are dropped, which is safe because Raft retransmits.
 //!
-//! As a fast path, another thread may write a message directly to the socket while the queue is empty, which
-//! saves waking the task ([`Outbox::push_now`]). The disk thread of a follower sends its acknowledgements in
-//! this way.
-//!
-//! # How the limits apply
-//!
-//! * A message of any size is accepted as long as the queue is below its limits. Otherwise a large message
-//!   would never fit while small messages keep arriving. The overshoot costs no extra memory, because the
-//!   message shares its entries with the Raft log.
-//! * The byte limit does not apply to messages without log entries. If a heartbeat that follows a large entry
-//!   were dropped, the leader would conclude that the entry was lost, and would send it again.
-//! * The content of a snapshot does not count, because at most one snapshot is queued, and it is read from
-//!   disk piece by piece while it is sent. Later messages wait behind the snapshot.
+//! A follower acknowledges entries from the thread that has written them to disk. Queuing such a message
+//! would mean waking the task on another thread. So as a fast path, [`Outbox::push_now`] writes a message
+//! directly to the socket, without blocking. It does so only while no other message is queued or being
+//! written, which keeps the messages in order.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, Read};
@@ -110,6 +101,17 @@ impl Queue {
 }
 
 /// The queue of outgoing messages for one server.
+///
+/// # How the limits apply
+///
+/// * A message of any size is accepted as long as the queue is below its limits. Otherwise a large message
+///   would never fit while small messages keep arriving. The overshoot costs no extra memory, because the
+///   message shares its entries with the Raft log.
+/// * The byte limit does not apply to messages without log entries, such as a heartbeat that follows a large
+///   entry. A dropped message makes the server count as unreachable, so the leader would conclude that the
+///   entry was lost, and would send it again.
+/// * The content of a snapshot does not count, because at most one snapshot is queued, and it is read from
+///   disk piece by piece while it is sent. Later messages wait behind the snapshot.
 #[derive(Default)]
 pub struct Outbox {
     state: Ordered<Mutex<Queue>, OUTBOX>,

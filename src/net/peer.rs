@@ -11,32 +11,27 @@
 //!
 //! # Threads
 //!
-//! The tasks run on the Raft thread itself. So sending wakes no other thread, and all messages from one step
-//! of Raft go out in one write. Only connecting happens on another runtime, because the application may
-//! supply a connect function that blocks for a long time, and a runtime cannot shut down during such a call.
+//! The tasks run on the Raft thread's own async runtime. So sending wakes no other thread, and the messages
+//! that Raft has queued for a server before it yields go out in one write.
+//!
+//! Only the opening of a connection runs on another runtime. The application may supply its own connect
+//! function, which can block for a long time. A runtime cannot shut down during such a call, so the call
+//! would otherwise keep the Raft thread from stopping.
 //!
 //! # Reconnecting
 //!
 //! ```text
 //! waiting --(something to send)--> connecting --> connected
 //!    ^                                 |              |
-//!    +------ delay, 20 ms to 1 s <-----+--- failed <--+      the queue is dropped, Unreachable is reported
+//!    +------ delay, 20 ms to 1 s <-----+--- failed <--+      the queue is dropped, and Raft is notified
 //! ```
 //!
-//! If a connection fails that was used recently, the task reconnects without waiting for a new message, so
-//! that a follower is cut off from its leader as briefly as possible. The delay doubles after each failure.
-//! It is reset only by a connection that has lasted 1 s, because a server that is not ready accepts
-//! connections and then closes them.
+//! Any message in the last 5 s counts as "something to send". So after a failure on a busy connection, the
+//! task reconnects without waiting for a new message, and a follower is cut off from its leader as briefly as
+//! possible.
 //!
-//! # Special cases
-//!
-//! * If the other server closed the connection, the task also waits until that server sends something, for at
-//!   most 1 s. The server is probably stopping, while a proxy in front of it (for TLS or HTTP) may still
-//!   accept connections. An application that uses go-dqlite, Canonical's Go library, panics on such a
-//!   connection.
-//! * A connection to a host name is closed if the server is silent and the name no longer resolves to the
-//!   connected address. A different server may have that address by then, and would swallow all messages.
-//! * One connection can be kept open even without messages. See [`Peers::keep`].
+//! The delay doubles after each failure. A server that is not ready accepts connections and then closes them,
+//! so merely connecting does not reset the delay. Only a connection that has lasted 1 s resets it to 20 ms.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -455,8 +450,11 @@ impl Task {
             }
             tokio::time::sleep(delay).await;
             delay = longest.min(delay * 2);
-            // Waiting for a sign of life protects a proxy in front of a stopping server. Skip that wait for
-            // the kept connection over plain TCP, where no proxy is involved.
+            // If the other server has closed the connection, also wait until that server sends something, for
+            // at most 1 s. The server is probably stopping, while a proxy in front of it (for TLS or HTTP)
+            // may still accept connections. An application that uses go-dqlite, Canonical's Go library,
+            // panics on such a connection. Skip this wait for the kept connection over plain TCP, where no
+            // proxy is involved.
             let is_plain = matches!(self.shared.connect, Connect::Tcp | Connect::TcpWithNames);
             if matches!(error, PeerError::Closed) && !(is_kept && is_plain) {
                 let _ = tokio::time::timeout(longest, self.heard.notified()).await;
@@ -510,6 +508,9 @@ impl Task {
 
     /// Waits until the server has been silent for a while, and its host name no longer resolves to the
     /// address to which `stream` is connected.
+    ///
+    /// The caller then closes the connection. A different server may have the old address by now, and would
+    /// swallow all messages.
     async fn renamed(&self, stream: &Stream) {
         let connected = stream.peer_address();
         loop {
