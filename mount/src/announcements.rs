@@ -3,31 +3,33 @@
 //! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
 //!
 //! `dqlite run --lock DATABASE` runs an application on one machine at a time, under a lock that is stored in
-//! the cluster. The lock holder has a fencing token, which the mount must send with the application's writes.
-//! The leader can then refuse those writes once another machine holds the lock.
+//! the cluster. Each `dqlite run` has a fencing token, which consists of a random number and the name of the
+//! database. The mount must send that token with the application's writes, so that the leader can refuse the
+//! writes once another machine holds the lock.
 //!
-//! Normally the mount reads the token from the application's environment in `/proc`, when the application
-//! opens a database. That fails if the mount runs in another PID namespace, for example in a sidecar
-//! container. So before `dqlite run` starts the application, it also writes the token to the mount's special
-//! file `.health`, and keeps the file open. A mount that cannot see the writing process stores this
-//! *announcement* until the file is closed. Meanwhile, every process that the mount cannot see gets the token
-//! if it opens the locked database for writing.
+//! Normally the mount reads the token from the application's environment in `/proc`. That fails if the mount
+//! runs in another PID namespace, for example in a sidecar container. So before `dqlite run` starts the
+//! application, it also writes the token to `.health`, a special file in the root of the mount, and keeps
+//! that file open. The mount stores this *announcement* until the file is closed. During that time, if a
+//! process that is hidden from the mount opens the database for writing, the mount attaches the announced
+//! token to that connection.
 //!
 //! # Example
 //!
-//! 1. `dqlite run --lock shop` has the token `77:shop`. It calls [`announce`], and starts application A once
-//!    it holds the lock.
-//! 2. A opens the database `shop`. The mount finds no such process in `/proc`, and gives the connection the
-//!    newest token that was announced for `shop`, which is `77:shop`.
+//! 1. `dqlite run --lock shop` chooses the token `77:shop`, and passes it to [`announce`]. Once it holds the
+//!    lock, it starts application A.
+//! 2. A opens the database `shop`. The mount cannot find A in `/proc`, so it attaches the announced token
+//!    `77:shop` to A's connection.
 //! 3. A's container freezes, and another machine takes the lock. When A resumes, its commit carries
-//!    `77:shop`, and the leader refuses the commit. Without the token, A would write beside its successor.
+//!    `77:shop`, and the leader refuses the commit. Without the token, both machines would write.
 //!
-//! # Other applications
+//! # Unrelated applications
 //!
-//! The mount cannot tell hidden processes apart. If an unrelated application B opens `shop` during step 2, B
-//! gets the token too. But A does not outlive `dqlite run`, which keeps `.health` open. So a connection that
-//! outlives the announcement is not A's, and the mount removes the token from that connection before its next
-//! transaction.
+//! The mount cannot tell hidden processes apart. If an unrelated application B opens `shop` while the
+//! announcement exists, B's connection gets the token too, and B's writes would be refused forever once the
+//! lock has moved. So when the announcement has ended, the mount removes the token from the connection before
+//! its next transaction. Removing the token is safe: the announcement lasts until `dqlite run` exits, and A
+//! never outlives `dqlite run`. A connection that starts a transaction afterwards therefore cannot be A's.
 
 use std::fs::File;
 use std::io::{self, Write};

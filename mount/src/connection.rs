@@ -2,71 +2,48 @@
 //! cluster.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! An application on the mount runs its own SQLite, in WAL mode, on a main file, a WAL and a WAL-index that
-//! belong to this connection alone. The mount sees no SQL. It infers the beginning and end of each
-//! transaction from SQLite's `fcntl` locks on the WAL-index (the *index* for short).
+//! An application on the mount runs its own SQLite in WAL mode. Each connection has a private main file, WAL
+//! and WAL-index (the `-shm` file). The mount sees no SQL, so it infers the beginning and end of each
+//! transaction from SQLite's `fcntl` locks on the WAL-index:
 //!
-//! When SQLite takes a read lock, the mount begins a read transaction in the cluster. The state of the
-//! database that this transaction reads is its *view*, and the main file shows the pages of the view. When
-//! SQLite takes the write lock, the mount takes the database's write lock in the cluster. When SQLite
-//! completes a commit frame in the WAL, the mount commits the frames in the cluster before that `write` call
-//! returns.
+//! * When SQLite takes a read lock, the mount pins the newest committed state of the database in the cluster.
+//!   That state is the transaction's *view*, and reads of the main file return its pages.
+//! * When SQLite takes the write lock, the mount takes the database's write lock in the cluster.
+//! * When SQLite writes a commit frame to the WAL, the mount commits the transaction's pages in the cluster
+//!   before that `write` call returns.
 //!
-//! SQLite keeps its page cache until the header of the index changes. So if another client has committed
-//! since the last transaction, the mount empties the WAL and stores a new header in the index. Otherwise
-//! SQLite would mix cached pages of the old state with pages of the new state.
+//! SQLite keeps its page cache until the header of the WAL-index changes. So if another client has committed
+//! since the connection's last transaction, the mount stores a new header. Otherwise SQLite would mix cached
+//! pages of the old state with pages of the new state. The mount also empties the WAL then, because the WAL
+//! holds only this connection's earlier commits, which the new view includes.
 //!
 //! # Example
 //!
-//! A connection last read the database at log index 40. Another machine has since committed at log index 41.
-//! The application runs an `UPDATE`:
+//! A connection last read the database as of Raft log index 40. Another machine has since committed at log
+//! index 41. The application runs an `UPDATE`:
 //!
-//! 1. SQLite asks for read lock 1 (byte 124 of the index). The mount begins a transaction, and gets the view
-//!    at 41. Because the view has changed, the mount stores a new header, and then grants the lock. The phase
-//!    is *relocking*.
+//! 1. SQLite asks for a read lock. The mount gets the view at 41. Because the view has changed, the mount
+//!    stores a new header, and then grants the lock.
 //! 2. SQLite notices the new header, releases the lock, drops its cache, and asks for a read lock again. The
-//!    mount keeps the view at 41, which matches the header. The phase is *reading*, and SQLite reads pages.
-//! 3. SQLite asks for the write lock (byte 120). The mount gets the lock from the leader, and the phase is
-//!    *writing*. If another client had held the lock or had committed after 41, the mount would have refused,
-//!    and SQLite would have reported `SQLITE_BUSY`.
+//!    mount expects this second request, and keeps the view at 41, which matches the header. SQLite reads
+//!    pages.
+//! 3. SQLite asks for the write lock, and the mount gets the lock from the leader. If another client had held
+//!    the lock or had committed after 41, the mount would have refused, and SQLite would have reported
+//!    `SQLITE_BUSY`.
 //! 4. SQLite writes two frames to the WAL. The second is a commit frame, so the mount sends both pages to the
 //!    leader, which commits them at log index 42.
-//! 5. SQLite releases the write lock and then the read lock. The mount ends the transaction, and the phase is
-//!    *idle*.
+//! 5. SQLite releases the write lock and then the read lock. The mount unpins the view.
 //!
-//! # All transitions
+//! [`Connection::lock_index`] has the complete state machine, and [`Connection`] describes how errors are
+//! handled.
 //!
-//! | phase | event | action | next phase |
-//! |---|---|---|---|
-//! | idle | read lock | begin a transaction, whose view is unchanged | reading |
-//! | idle | read lock | begin; new view or long WAL: empty the WAL, store a header | relocking |
-//! | idle | read lock | beginning fails: store an invalid header, and refuse the lock | idle |
-//! | relocking | unlock, read lock | keep the view | reading |
-//! | idle, reading | write lock | begin if idle, and take the write lock in the cluster | writing |
-//! | writing | write to the WAL | keep the bytes; commit if they complete a transaction | writing |
-//! | writing | write unlock | drop unsent frames, release the write lock in the cluster | reading |
-//! | reading | last unlock | end the transaction | idle |
-//! | any | the holder of the locks closes the index | drop frames and locks | idle |
-//! | idle | checkpoint | grant its locks, mark all frames as checkpointed | idle |
+//! # Submodules
 //!
-//! # Errors
-//!
-//! After a failed read, SQLite rolls the transaction back, and may hide the error from the application. So a
-//! read fails only if it can never succeed. The connection is then *broken*: all its later transactions fail
-//! too. If the cluster is merely unreachable, a method returns `BUSY_RECOVERY` and changes nothing, and the
-//! caller repeats the call.
-//!
-//! SQLite interprets every refused lock as "busy", and may retry. So if no retry could get the write lock,
-//! for example without the right to write, the mount grants the lock and fails the commit instead.
-//!
-//! After `fork`, several processes may use one connection. Only one of them at a time gets locks.
-//!
-//! # Structure
-//!
-//! This module does I/O only through its [`Source`] (the session with the cluster), through [`Saved`] (the
-//! copy of its state that survives a crash of the mount's worker process), and through a callback that
-//! changes the index. `state` has the plain data, `record` and `handover` save and restore it, `exclusive`
-//! handles `locking_mode=EXCLUSIVE`, and `creation` handles the first transactions of a new database.
+//! * `state` defines the data that describes a connection.
+//! * `record` and `handover` save and restore that data, so that a transaction survives a crash of the
+//!   process that serves the mount.
+//! * `exclusive` supports `PRAGMA locking_mode=EXCLUSIVE`.
+//! * `creation` handles the first transactions of a new database.
 
 mod creation;
 mod exclusive;
@@ -124,6 +101,21 @@ const REOPEN: &str = "The connection has failed for good: open it again. The dat
 pub type Store<'a> = &'a mut dyn FnMut(Change) -> Result<(), Error>;
 
 /// One SQLite connection of an application, with its open transaction.
+///
+/// A connection does I/O only through its [`Source`], which talks to the cluster, through [`Saved`], the copy
+/// of its state that survives a crash of the worker process, and through a [`Store`] callback.
+///
+/// After `fork`, several processes may use one connection. Only one of them at a time gets locks.
+///
+/// # Errors
+///
+/// After a failed read, SQLite rolls the transaction back, and may hide the error from the application. So a
+/// read fails only if it can never succeed. The connection is then *broken*: all its later transactions fail
+/// too. If the cluster is merely unreachable, a method returns `BUSY_RECOVERY` and changes nothing, and the
+/// caller repeats the call.
+///
+/// SQLite interprets every refused lock as "busy", and may retry. So if no retry could get the write lock,
+/// for example without the right to write, the mount grants the lock and fails the commit instead.
 pub struct Connection {
     main: MainFile,
     wal: Wal,
@@ -364,8 +356,24 @@ impl Connection {
         bytes.contains(&IN_USE_BYTE) && self.state.index_user != Some(owner)
     }
 
-    /// Handles an `fcntl` lock or unlock on the index, as the table in the module header describes. An unlock
-    /// takes effect even if it returns an error.
+    /// Handles an `fcntl` lock or unlock on the index, as the table below describes. An unlock takes effect
+    /// even if it returns an error.
+    ///
+    /// The phase *relocking* means that the mount has just stored a new header, so SQLite will release its
+    /// read lock and ask for a read lock again.
+    ///
+    /// | phase | event | action | next phase |
+    /// |---|---|---|---|
+    /// | idle | read lock | begin a transaction, whose view is unchanged | reading |
+    /// | idle | read lock | begin; new view or long WAL: empty the WAL, store a header | relocking |
+    /// | idle | read lock | beginning fails: store an invalid header, and refuse the lock | idle |
+    /// | relocking | unlock, read lock | keep the view | reading |
+    /// | idle, reading | write lock | begin if idle, and take the write lock in the cluster | writing |
+    /// | writing | write to the WAL | keep the bytes; commit if they complete a transaction | writing |
+    /// | writing | write unlock | drop unsent frames, release the write lock in the cluster | reading |
+    /// | reading | last unlock | end the transaction | idle |
+    /// | any | the holder of the locks closes the index | drop frames and locks | idle |
+    /// | idle | checkpoint | grant its locks, mark all frames as checkpointed | idle |
     pub fn lock_index(&mut self, lock: &Lock, store: Store<'_>) -> Result<(), Error> {
         if lock.bytes.contains(&IN_USE_BYTE) {
             return self.lock_in_use_byte(lock);

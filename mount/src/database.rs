@@ -7,16 +7,18 @@
 //!
 //! # Creating a database
 //!
-//! The cluster has a database only after its first commit. Until then, the name `DIR/db/app` (for the
-//! database `app` under the mount point `DIR`) is missing, or is an empty regular file that an application
-//! has created and that only this mount knows. After the first commit, the name is a symbolic link, through
-//! which the mount gives each connection a private file.
+//! Applications open the database `app` as `DIR/db/app`, where `DIR` is the mount point. Normally that name
+//! is a symbolic link, through which the mount gives each connection a private file. But the cluster stores a
+//! database only from its first commit on. Until then, the name either does not exist, or is an empty regular
+//! file that an application has created and that only this mount knows.
 //!
-//! That change could break an open that is in progress, because SQLite first checks whether a path is a link,
-//! and later opens the path with `O_NOFOLLOW`. For example, process A finds that `app` is not a link, process
-//! B makes the first commit, and A's open would then fail with `ELOOP`. So the name stays a regular file for
-//! the processes that have recently found it not to be a link, until none of them has looked it up for two
-//! seconds.
+//! The change from a regular file to a link could break an open that is in progress. SQLite first checks
+//! whether a path is a link, and if not, opens the path with `O_NOFOLLOW`. For example, process A finds that
+//! `app` is not a link, and process B then makes the first commit. If `app` became a link at once, A's open
+//! would fail with `ELOOP`.
+//!
+//! So the mount remembers the processes that have seen the name before the first commit, and keeps showing a
+//! regular file to them. They see the link once none of them has looked the name up for two seconds.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -10,15 +10,16 @@
 //!
 //! 1. The lookup of `app` returns a symbolic link.
 //! 2. Reading the link returns a private name, such as `@5f3a@app`.
-//! 3. The lookup of `@5f3a@app` returns a new inode. Until it is opened, such an inode is called an *offer*.
-//! 4. Opening the inode turns the offer into a connection, which this module keeps until its last file is
-//!    closed.
+//! 3. The lookup of `@5f3a@app` returns a new inode. The code calls such an inode an *offer* until it is
+//!    opened.
+//! 4. SQLite opens that inode as its main file, and this module creates the mount's state for one connection.
+//!    The state lasts until SQLite has closed all files of the connection.
 //! 5. The lookups of `@5f3a@app-wal` and `@5f3a@app-shm` return the WAL and the WAL-index of that connection.
 //!
-//! The kernel locks the directory during a lookup, a create and an unlink, so waiting for the cluster there
-//! can delay other applications. A lookup of an existing database therefore accepts a recently cached size
-//! and status. The mount asks the cluster for the current status in step 2, where the directory is not
-//! locked.
+//! The kernel locks the directory during a lookup, a create and an unlink. If one of these calls waits for
+//! the cluster, it can delay other applications that use the directory. So step 1 does not ask the cluster if
+//! the mount has recently learned that the database exists, and uses the cached size. The mount asks the
+//! cluster for current information in step 2, because reading a link does not lock the directory.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;

@@ -7,13 +7,15 @@
 //!
 //! ```text
 //! app                public name of the database "app": a link to a new private name
-//! @5f3a@app          private name: the main file of one connection. Its WAL and index end with -wal and -shm
-//! a%2Fb              public name of the database "a/b"
+//! @5f3a@app          private name: the main file of one connection
+//! @5f3a@app-wal      the WAL of that connection; its WAL-index ends with -shm
 //! NAME-mj1A2B3C94D   SQLite's super-journal for the connection with the main file NAME
 //! ```
 //!
-//! A database name may contain characters that have a meaning in such file names. Percent escapes keep the
-//! two apart: they spell a slash, a leading `@`, and the hyphen of a final `-wal`, `-shm` or similar suffix.
+//! A database can have a name that is not a valid file name, such as `a/b`, or that looks like one of the
+//! other forms, such as `app-wal`. Its file name then uses percent escapes, as in a URL: `a/b` appears as
+//! `a%2Fb`. The mount escapes a slash, a leading `@`, and the hyphen of a final `-wal`, `-shm` or other
+//! suffix that SQLite uses.
 
 use std::ffi::OsStr;
 use std::fs;

@@ -5,9 +5,10 @@
 //! responsible for the inode, and encodes the reply. It also lists directories and negotiates the FUSE
 //! features. The methods run on the threads that read `/dev/fuse`, and may block.
 //!
-//! If the serving process crashes, its successor runs the unanswered requests again. The handle of an open
-//! file is therefore the id of the request that opened the file. A repeated request yields the same handle,
-//! so no file is opened or closed twice.
+//! If the process that serves the mount crashes, another process takes over and runs the unanswered requests
+//! again. An OPEN request can therefore run twice. To make that harmless, the file handle that OPEN returns
+//! is the kernel's id of that request. The second run yields the same handle, and so does not leave a second
+//! open file behind.
 //!
 //! `fsync` is not implemented, and after the first `ENOSYS` the kernel stops sending it. No sync is needed,
 //! because a commit is on the disks of the cluster when SQLite's write to the WAL returns.

@@ -1,15 +1,17 @@
-//! Holds back new transactions while the mount's worker process is about to exit or waits for a successor.
+//! Holds back new transactions while the mount's worker process is about to be replaced.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's requests.
 //!
-//! The worker is replaced on a reload or a restart of `dqlite mount`. Open transactions survive that, but
-//! their write locks in the cluster end with the worker. A client on another machine could then take the lock
-//! and commit, which would make the open transaction fail.
+//! The worker is replaced when `dqlite mount` is upgraded or restarted. The next worker continues the
+//! applications' open transactions. But the leader releases a database's write lock when the old worker's
+//! network connection closes. A client on another machine could then take the lock and commit, which would
+//! make the open transaction fail.
 //!
-//! So the worker first closes this gate, and gives the current writers time to finish. A lock request that
-//! would start a new transaction, or a new write, blocks at the gate and stays unanswered. The next worker
-//! runs that request again, so the application notices only a pause.
+//! So the worker tries to exit at a moment when no transaction is writing. It closes a *gate*, and gives the
+//! current writers time to finish. While the gate is closed, the worker does not reply to SQLite's requests
+//! for a file lock that would start a new transaction or a new write. The next worker runs those requests
+//! again, so the application notices only a pause.
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -9,34 +9,25 @@
 //! kernel reads after an eviction. The copy is in shared memory, and survives a crash of the mount's worker
 //! process.
 //!
-//! The mount changes only the first 136 bytes, both in this copy and in the page cache. For example, when
-//! another client has committed, the mount writes a new header, which makes SQLite drop its cached pages.
+//! The mount changes only the first 136 bytes of the file, which hold the header and the counters that follow
+//! it. It makes each change both in the backing copy and in the page cache. For example, when another client
+//! has committed, the mount writes a new header, which makes SQLite drop its cached pages.
 //!
 //! # Late write-backs
 //!
-//! A write-back with the old header can arrive after such a change, and must not undo the change. So each
-//! header that the mount writes has a new sequence number, the *stamp*, in words that SQLite preserves but
-//! does not use. The header in a write-back is ignored unless it has the current stamp.
+//! The kernel may already have started to write back a page with the old header when the mount stores a new
+//! header. That write-back must not undo the change. So the mount puts a new sequence number, the *stamp*,
+//! into each header that it writes, in words that SQLite preserves but does not use. It ignores the header in
+//! a write-back unless that header has the current stamp.
 //!
 //! # Rotating the read locks
 //!
-//! SQLite holds one of five read locks (0 to 4) during a transaction. If the mount dies meanwhile, SQLite's
-//! unlock fails, and SQLite believes that it still holds the lock. If SQLite chose the same lock for its next
-//! transaction, it would not ask the kernel, would never notice that the mount is gone, and would read its
-//! outdated cache forever. So before the mount grants a read lock, it arranges for SQLite to choose another
-//! lock next time.
-//!
-//! SQLite chooses by the *read marks* in the WAL-index, which hold a frame count for each lock. It takes lock
-//! 0 if all frames are checkpointed. Otherwise, or if lock 0 is refused, it takes the last of the locks 1 to
-//! 4 that has the highest usable mark. The mount grants only the locks 1 to 3, and copies the mark to the
-//! following lock each time. When lock 3 is released, the rotation starts again at 1. For example, with 5
-//! frames in the WAL and `-` for an unused mark:
-//!
-//! | marks 1 to 4 | SQLite asks for | the mount first sets the marks to |
-//! |---|---|---|
-//! | `5 - - -` | lock 1 | `5 5 - -` |
-//! | `5 5 - -` | lock 2 | `5 5 5 -` |
-//! | `5 5 5 -` | lock 3 | `5 5 5 5`, and to `5 - - -` at the unlock |
+//! The mount also edits the WAL-index so that consecutive transactions use different ones of SQLite's five
+//! read locks. Suppose that the mount dies during a transaction. SQLite's unlock then fails, and SQLite
+//! believes that it still holds the lock. If SQLite chose the same lock for its next transaction, it would
+//! make no lock call. It would never notice that the mount is gone, and would read its outdated cache
+//! forever. A different lock forces a lock call, which fails. [`Change`] shows how the mount controls
+//! SQLite's choice.
 
 use std::ops::Range;
 
@@ -67,6 +58,22 @@ const TRIED_OFFSET: usize = 128;
 const NO_FRAMES: u32 = u32::MAX;
 
 /// A change that the mount makes to the WAL-index while SQLite is waiting for a lock call to return.
+///
+/// # Rotating the read locks
+///
+/// SQLite chooses among its read locks 0 to 4 by the *read marks* in the WAL-index, which hold a frame count
+/// for each lock. It takes lock 0 if all frames are checkpointed. Otherwise, or if lock 0 is refused, it
+/// takes the last of the locks 1 to 4 that has the highest usable mark.
+///
+/// The mount grants only the locks 1 to 3. Before it grants a lock, it copies that lock's mark to the
+/// following lock, which SQLite will therefore choose next time. When lock 3 is released, the rotation starts
+/// again at 1. For example, with 5 frames in the WAL and `-` for an unused mark:
+///
+/// | marks 1 to 4 | SQLite asks for | the mount first sets the marks to |
+/// |---|---|---|
+/// | `5 - - -` | lock 1 | `5 5 - -` |
+/// | `5 5 - -` | lock 2 | `5 5 5 -` |
+/// | `5 5 5 -` | lock 3 | `5 5 5 5`, and to `5 - - -` at the unlock |
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
     /// Writes the header of an empty WAL, for a database of `pages` pages at the Raft log index `log_index`.

@@ -5,18 +5,16 @@
 //!
 //! If two SQLite connections of one process opened the same inode, SQLite would share the locks between them,
 //! and the mount could not follow their transactions. So every lookup of a database's main file returns a new
-//! inode, called an *offer* until it is opened. Each offer has a serial number that is never reused. The main
-//! file, the WAL and the WAL-index of the resulting connection have the inodes `4 * serial`, `4 * serial + 1`
-//! and `4 * serial + 2`. The symbolic link through which applications reach a database has a serial number of
-//! its own, and the inode `4 * serial + 3`.
+//! inode, called an *offer* until it is opened.
 //!
-//! Most offers are never opened. The table therefore keeps only the newest offers and links, and starts empty
-//! when the mount's worker process is replaced. That is safe: a request for an unknown inode fails with
-//! `ESTALE`, and the kernel then looks the name up again.
+//! Each offer has a serial number that is never reused. The main file, the WAL and the WAL-index of the
+//! resulting connection have the inodes `4 * serial`, `4 * serial + 1` and `4 * serial + 2`. The path that
+//! applications open is a symbolic link to the main file. Such a link takes a serial number from the same
+//! counter, and has the inode `4 * serial + 3`.
 //!
-//! The kernel keeps outdated directory entries until it needs the memory, and the mount never asks it to drop
-//! one. Such a notification waits for the lock of the directory, and no signal interrupts that wait. A mount
-//! that was killed at that moment would hang forever.
+//! Most offers are never opened, because every `stat` creates one too. The table in this module therefore
+//! keeps only the newest offers and links, and starts empty when the worker is replaced. Forgetting an inode
+//! is safe: a request for an unknown inode fails with `ESTALE`, and the kernel then looks the name up again.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -104,6 +102,10 @@ pub struct Offer {
 }
 
 /// Table of the links and offers, and the source of serial numbers.
+///
+/// When the table drops an inode, the mount does not ask the kernel to drop the directory entry; the kernel
+/// keeps outdated entries until it needs the memory. Such a notification would wait for the lock of the
+/// directory, and no signal interrupts that wait. A mount that was killed at that moment would hang forever.
 pub struct Inodes {
     next_serial: u64,
     /// First serial that this worker has not reserved. It is saved in `cell`, and the next worker starts

@@ -13,9 +13,10 @@
 //! calls from the file system.
 //!
 //! Every SQLite connection therefore gets a private main file, WAL and WAL-index. `DIR/db/app` is a symbolic
-//! link whose target is a new name each time the link is read, such as `@5f3a@app`. SQLite resolves the link,
-//! derives the names of the WAL and the WAL-index from the target, and tells files apart by their inodes. So
-//! connections share nothing, and the mount sees each of their locks.
+//! link whose target is a new name each time the link is read, such as `@5f3a@app`. SQLite resolves the link
+//! and opens `@5f3a@app`, `@5f3a@app-wal` and `@5f3a@app-shm`. These files have inodes of their own, so
+//! SQLite takes each connection for the only user of a separate database. It shares no locks between
+//! connections, and the mount sees every lock.
 //!
 //! # Two processes
 //!
@@ -33,21 +34,22 @@
 //! * `fuse`: reads requests from the kernel, and sends the replies.
 //! * `file_system`: dispatches each request.
 //!   * `health`: the files that liveness and readiness probes read.
-//!   * `watched_link`: the symbolic links of the option `--link`.
-//!   * `usage`: tells `dqlite run --lock` whether its application can still use the mount.
+//!   * `watched_link`: creates symbolic links to databases at fixed paths (`--link`).
+//!   * `usage`: tells `dqlite run --lock`, which runs an application on one machine at a time, whether
+//!     that application can still use the mount.
 //!   * `super_journals`: SQLite's super-journals, the only files that are stored locally.
 //!   * `directory`: lookup, open, create and unlink of databases.
 //!     * `attributes`: owners and modes.
 //!     * `caller`: what `/proc` says about the calling thread.
 //!     * `copied_links`: keeps `mv` from deleting a database.
-//!     * `announcements`: fencing tokens of applications that `/proc` hides from the mount.
-//!     * `shown_sizes`: gives an archiver the state of the database whose size it has seen.
+//!     * `announcements`: learns an application's fencing token if `/proc` does not show it.
+//!     * `shown_sizes`: keeps `tar` from truncating a database that grows while it is archived.
 //!     * `file_name` and `inodes`: file names and inode numbers.
-//!     * `main_name`: connections that have opened the same file name.
-//!     * `databases`: the cluster, and the table of its databases.
-//!     * `database`: the cached status and the creation of one database.
+//!     * `main_name`: keeps connections apart that have opened the same file name.
+//!     * `databases`: connects to the cluster, and keeps a table of its databases.
+//!     * `database`: caches the existence and size of one database.
 //!     * `flocks`: locks of `flock(2)`.
-//!   * `open_database`: the three files of a connection, waiting for the cluster, and error numbers.
+//!   * `open_database`: handles the calls on a connection's main file, WAL and WAL-index.
 //!     * `connection`: follows SQLite's locks, and commits its transactions.
 //!     * `index`: the WAL-index.
 //!     * `gate`: holds back new transactions before the worker exits.

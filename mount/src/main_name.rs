@@ -2,22 +2,27 @@
 //! file name.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! The mount needs private files for each connection in order to follow its locks. Normally each connection
-//! has a unique file name, which it gets by resolving a symbolic link. But connections share a name if the
-//! application resolves the link once and reuses the result, or if they create the database, whose name is no
-//! link yet. Each connection still has inodes of its own. However, a lookup of `NAME-wal` or `NAME-shm` does
-//! not say which connection is asking.
+//! The mount needs private files for each connection in order to follow its locks. Normally the path of a
+//! database is a symbolic link that yields a unique file name each time SQLite resolves it. But connections
+//! can still share a name:
 //!
-//! SQLite opens these two files in one call, right after it takes its shared lock on the main file. So that
-//! lock begins the connection's *turn*, during which both names lead to the files of this connection. The
-//! turn ends at the connection's first lock on the WAL-index. Only one connection has the turn at a time.
+//! * An application may resolve the link once, and open the result several times.
+//! * A database that does not exist yet has no link, so all connections that create it open the same path.
+//!
+//! Each open of the shared name `NAME` still gets an inode of its own. The problem is that a later lookup of
+//! `NAME-wal` or `NAME-shm` does not say which connection is asking.
+//!
+//! SQLite opens these two files right after it takes its shared lock on the main file, and that lock request
+//! does identify the connection. So the connections take *turns*. A turn begins at the shared lock, and ends
+//! at the connection's first lock on the WAL-index. During the turn, `NAME-wal` and `NAME-shm` lead to the
+//! files of that connection.
 //!
 //! For example, connections A and B have opened the same name. A takes its shared lock, and gets the turn.
-//! B's shared lock is granted too, but B's next call, an `fstat`, blocks. A opens its WAL and WAL-index and
-//! locks the latter. B then gets the turn, and its `fstat` returns.
+//! B's shared lock is granted too, but the mount delays its reply to the `fstat` that SQLite calls next. A
+//! opens its WAL and WAL-index, and locks the WAL-index. B then gets the turn, and its `fstat` returns.
 //!
-//! B must wait in the `fstat` and not in the lock call. SQLite holds a mutex during the lock call, and A may
-//! need that mutex to finish its turn.
+//! The mount delays B's `fstat` and not B's lock call, because SQLite holds a mutex during the lock call. If
+//! A is in the same process, A may need that mutex to finish its turn, and the two would deadlock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -13,9 +13,9 @@
 //! * It turns errors into error numbers, and logs the reasons.
 //!
 //! The choice of error numbers matters. If a read fails with `EIO`, `ENXIO` or `ERANGE`, SQLite reports a
-//! corrupt database, and some applications then discard their database. So the mount avoids these numbers,
-//! except where no other error would keep an application from losing writes unnoticed; see
-//! [`OpenDatabase::fail_read`].
+//! corrupt database, and some applications then discard their database. So the mount normally reports a
+//! failed read with another number. It uses `EIO` only if SQLite might otherwise roll back the application's
+//! writes without reporting an error. [`OpenDatabase::fail_read`] has the exact conditions.
 //!
 //! The submodule `locks` handles the lock calls.
 

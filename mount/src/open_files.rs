@@ -8,8 +8,9 @@
 //! memory, from which the next worker rebuilds the connection. The data changes seldom. The state of the
 //! connection's transaction, which changes with every call, has a separate record in `connection::record`.
 //!
-//! When the mount ends permanently, [`dismiss`] uses these records to make every connection fail with a clear
-//! error.
+//! The records have a second use when the mount shuts down for good. SQLite would take the lock errors of a
+//! dead mount for "busy", and keep retrying. So [`dismiss`] finds each open WAL-index in the records, and
+//! overwrites its header with one that makes SQLite fail at once.
 
 use std::io;
 use std::sync::Arc;

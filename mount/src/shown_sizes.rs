@@ -6,14 +6,14 @@
 //! bytes. On the mount, an open file shows one committed state of the database, by default the newest. If the
 //! database has grown since the `stat`, the copy would be cut off, and so be corrupt.
 //!
-//! The mount therefore remembers which state each `stat` has shown to each thread. If the same process then
+//! The mount therefore remembers which state each `stat` has shown to each process. If that process then
 //! opens the database for reading and the size has changed, the process gets the state that it was shown. For
-//! example, `tar` sees 100 pages at version 41, and another client then commits version 42 with 120 pages.
-//! `tar` opens the file, and reads the 100 pages of version 41.
+//! example, `tar` sees a size of 100 pages, and another client then commits a transaction that grows the
+//! database to 120 pages. `tar` opens the file, and reads the 100 pages of the state before that commit.
 //!
-//! The remembered state is not used if it is too old, if the process has committed to the database since, or
-//! if the mount cannot identify the process. The open then fails once, and the next attempt gets the newest
-//! state.
+//! The mount does not serve the earlier state if that could mislead the reader, for example if the process
+//! has itself committed since the `stat`, and so expects to see its own write. The open then fails once,
+//! which is better than a corrupt copy, and the next attempt gets the newest state.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -37,6 +37,9 @@ pub struct Shown {
     pub status: Status,
     /// Whether the application must not get this state any more, so that its open fails if the size has
     /// changed.
+    ///
+    /// This is the case if the state is too old, if the process has committed to the database since, or if
+    /// the mount cannot identify the process.
     pub is_outdated: bool,
 }
 

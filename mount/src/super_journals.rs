@@ -6,9 +6,9 @@
 //! database, and the removal of that file is the commit point. If the mount kept the file in memory, a crash
 //! would look like that removal, and the local databases would keep half a transaction.
 //!
-//! A super-journal is therefore a real file in the directory that the mount hides, and every change to it is
-//! synced. Its inode number in the mount is a hash of its name, so a restarted mount process finds the file
-//! without any saved state.
+//! A super-journal is therefore a real file, and every change to it is synced. It is stored in the local
+//! directory that the mount covers, through a descriptor for that directory. Its inode number in the mount is
+//! a hash of its name, so a restarted mount process finds the file without any saved state.
 
 use std::ffi::{CString, OsStr};
 use std::os::fd::OwnedFd;

@@ -6,9 +6,13 @@
 //! If the application's mount dies or its connection fails permanently, the lock should pass to another
 //! machine. So `dqlite run` polls the mount with [`usage_of`], and the mount replies with [`answer`].
 //!
-//! The request is a lookup of `DIR/.usage@NAME`, where `DIR` is the mount point and `NAME` is the database.
-//! The lookup always fails, and its error number is the reply. This way no file stays open, and a mount of an
-//! older release replies `ENOENT`, which means "unused".
+//! The request is a `stat` of `DIR/.usage@NAME`, where `DIR` is the mount point and `NAME` is the database.
+//! The call always fails, and its error number is the reply. For example, `EEXIST` means that the application
+//! has opened the database for writing, `EBADFD` that its connection has failed permanently, and `ENOENT`
+//! that it has not opened the database.
+//!
+//! Replying with an error number has two advantages. The poll keeps no file open in the mount. And a mount of
+//! an older release, which does not know the special name, naturally replies with the harmless `ENOENT`.
 
 use std::os::fd::OwnedFd;
 

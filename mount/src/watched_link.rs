@@ -2,13 +2,14 @@
 //!
 //! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
 //! Some applications insist on a fixed path for their database. A symbolic link at that path leads them to
-//! the database `NAME` in the mount. But an application may replace the link by a regular file, as PocketBase
-//! does when it restores a backup. Its writes then go to the local disk and are not replicated, without any
-//! error.
+//! the database `NAME` in the mount. But an application may replace the link by a regular file, for example
+//! when it restores a backup, as PocketBase does. Its writes then go to the local disk and are not
+//! replicated, without any error.
 //!
-//! So the mount checks the links periodically. It reports a replaced link in its log, to readiness probes,
-//! and to `dqlite run --lock`, which runs an application on one machine at a time. The mount never repairs a
-//! replaced link, because the local file may hold the newest data.
+//! So the mount checks the links periodically. If a link was replaced, the mount logs that and fails its
+//! readiness probe. It also reports the link to `dqlite run --lock`, the command that runs an application on
+//! one machine at a time, so that another machine can take over. The mount never repairs a replaced link,
+//! because the local file may hold the newest data.
 
 use std::fs;
 use std::io::ErrorKind;

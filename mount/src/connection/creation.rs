@@ -2,26 +2,31 @@
 //! take effect.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
+//! The cluster supports only pages of 4096 bytes. SQLite cannot change the page size of a file that has
+//! pages, so the mount normally shows a new database as a file that already has a page 1.
 //!
-//! The mount normally shows SQLite a new database as a file that already has a page 1, which fixes the page
-//! size at the 4096 bytes that the cluster requires. But SQLite can turn `auto_vacuum` on only for a file
-//! without pages, and the mount sees no statements. So the file must seem empty in the connection's first
-//! transaction, in which the pragma loads the schema, and in the second transaction, in which the pragma
-//! writes.
+//! But SQLite also turns `auto_vacuum` on only for a file without pages. That pragma runs two transactions:
+//! the first loads the schema, and the second writes the setting. The mount sees no SQL, so it shows an empty
+//! file to the first two transactions of every connection to a new database.
 //!
-//! `PRAGMA page_size` works on an empty file too. The mount can learn SQLite's page size only from the length
-//! of a read, and SQLite reads no page from an empty file. The mount therefore uses a property of SQLite: if
-//! page 1 states another page size than expected, SQLite adopts that size, keeps its `auto_vacuum` setting,
-//! and begins the transaction again. The second transaction so takes three rounds:
+//! An empty file is dangerous in the second transaction. If the application has run `PRAGMA page_size=8192`,
+//! SQLite would create the database with that size. So the mount first checks which page size SQLite intends
+//! to use. Only the length of a page read reveals that size, and SQLite reads no page from an empty file. The
+//! file must therefore have a page at first, and become empty afterwards.
 //!
-//! 1. The file is not empty. SQLite reads 4096 bytes, which shows that its page size is right. The mount
-//!    returns a page 1 that states a page size of 1024, to force another round.
-//! 2. SQLite reads 1024 bytes. The mount returns the true page 1, and SQLite goes back to 4096.
-//! 3. The file seems empty, and SQLite creates the database with its own `auto_vacuum` setting.
+//! To get SQLite to look at the file again, the mount uses a property of SQLite: if page 1 states another
+//! page size than SQLite expects, SQLite adopts that size and restarts the transaction, but keeps its
+//! `auto_vacuum` setting. The second transaction thus takes three rounds:
 //!
-//! After any other sequence of calls, such as a read of 8192 bytes in round 1, SQLite gets the ordinary
-//! page 1. The same holds if the mount's worker process is replaced in between.
+//! 1. The file has a page 1. SQLite reads 4096 bytes, so it intends to use the right size. The mount returns
+//!    a page 1 that states a page size of 1024, which forces a restart.
+//! 2. SQLite reads 1024 bytes. The mount returns the true page 1, so SQLite goes back to 4096 and restarts
+//!    again.
+//! 3. The mount shows an empty file. SQLite creates the database with 4096-byte pages and with the
+//!    application's `auto_vacuum` setting.
+//!
+//! If SQLite deviates from this sequence, for example by reading 8192 bytes in round 1, the mount shows the
+//! true page 1 from then on. The page size then stays 4096, and `auto_vacuum` stays off.
 
 use dqlite_client::main_file::{PAGE_SIZE, first_page};
 
@@ -29,6 +34,9 @@ use dqlite_client::main_file::{PAGE_SIZE, first_page};
 const OTHER_PAGE_SIZE: usize = 1024;
 
 /// Progress of a connection through the first two transactions on a new database.
+///
+/// The progress is not saved for the next worker process. If the worker is replaced in between, SQLite gets
+/// the true page 1, as after any unexpected call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Creation {
     /// The next transaction is the first, and sees an empty file.

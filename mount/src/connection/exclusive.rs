@@ -5,13 +5,13 @@
 //! when another client has written. In exclusive mode neither is possible: SQLite locks the main file once,
 //! takes no locks for transactions, and never drops its cache.
 //!
-//! The connection therefore holds the database's write lock in the cluster for as long as the mode lasts. It
-//! reads a single state of the database, which only its own commits change. The write lock can still be lost,
-//! for example in a failover. That is safe, because each commit names the state on which it is based, and the
-//! leader refuses the commit if another client has written since.
+//! So no other client may write while the mode lasts, and the connection holds the database's write lock in
+//! the cluster for all that time. The connection reads a single state of the database, which only its own
+//! commits change, and so SQLite's cache stays valid.
 //!
-//! If the application asks for another journal mode, SQLite closes its WAL. The mount lets SQLite find the
-//! WAL file again afterwards, so the connection continues in WAL mode.
+//! The write lock can still be lost, for example when the leader changes, and another client may then write.
+//! That cannot corrupt the database: each commit names the state on which it is based, and the leader refuses
+//! the commit if the database has changed since.
 
 use std::collections::BTreeMap;
 
@@ -33,6 +33,9 @@ impl Connection {
 
     /// Enters exclusive mode, and takes the write lock in the cluster. SQLite enters the mode either before
     /// it opens the WAL, or in a transaction that is about to write.
+    ///
+    /// If the application asks for another journal mode, SQLite closes its WAL. The mount lets SQLite find
+    /// the WAL file again afterwards, so the connection continues in WAL mode.
     pub(super) fn enter_exclusive_mode(&mut self) -> Result<(), Error> {
         let is_idle = self.state.phase == Phase::Idle;
         self.creation = Creation::Over;

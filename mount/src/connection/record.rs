@@ -2,38 +2,44 @@
 //! a crash of the mount's worker process.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! The worker answers the kernel's FUSE requests. If the worker dies, its parent process starts another
-//! worker, which runs all unanswered requests again. The application notices only a pause. For that, the new
-//! worker needs each connection's locks, the version of the database that the transaction reads, and the WAL
-//! frames that are not committed yet. The *record* defined here holds the locks and the version, and the
-//! frames are saved next to it.
+//! Its *worker* is the process that answers the kernel's FUSE requests. If the worker dies, its parent
+//! process starts another worker, which runs all unanswered requests again. The application notices only a
+//! pause.
+//!
+//! To continue a transaction, the new worker needs the connection's locks, the WAL frames that are not
+//! committed yet, and the *version* that the transaction reads: a state of the database, named by its Raft
+//! log index. The *record* defined here holds the locks and the version, and the frames are saved next to it.
 //!
 //! # Why a crash is safe at any moment
 //!
-//! The worker saves the record before it replies to a call that has changed the record. So the next worker
-//! runs an unanswered call either on the state before that call or on the state after it, and every call is
-//! written to be correct on both.
+//! The worker saves the record before it replies to a request that has changed the record. So a request that
+//! has a reply is always reflected in the record. A request without a reply may or may not be reflected, and
+//! every request handler is written to give the same result in both cases.
 //!
-//! A commit needs more care, because the cluster may have applied it. Before the worker sends a commit, it
-//! saves the commit's *ticket*: a random id and the version on which the commit is based. The next worker
-//! sends the commit again with the same ticket, so the leader applies it at most once.
+//! A commit needs more care, because the cluster may have applied it before the crash. Before the worker
+//! sends a commit, it adds a *ticket* to the record: a random id for the commit, and the version on which the
+//! commit is based. The next worker sends the commit again with the same ticket, so the leader can recognise
+//! the repetition.
 //!
 //! # Example
 //!
 //! A transaction reads version 41 of a database, and changes pages 2 and 7.
 //!
 //! 1. SQLite writes the frame of page 2 to the WAL. Worker W1 saves the frame and the record, and replies.
-//! 2. SQLite writes the frame of page 7, which is the commit frame. W1 saves that frame, adds the ticket (id
-//!    900, base 41) to the record, and sends the commit to the leader. W1 is killed before it can reply to
-//!    SQLite.
+//! 2. SQLite writes the frame of page 7, which is the commit frame. W1 saves that frame and the ticket (id
+//!    900, version 41), and sends the commit to the leader. W1 is killed before it can reply to SQLite.
 //! 3. Worker W2 loads the record and the frames, and runs SQLite's unanswered write again. W2 finds the
-//!    ticket, and so sends the commit with id 900 and base 41.
-//! 4. If W1's commit was applied, the leader recognises id 900 and reports success. If W1's commit never
-//!    arrived, the leader applies W2's copy. But if another client has committed on version 41 first, the
-//!    leader refuses, the write fails, and SQLite rolls back.
+//!    ticket, and sends the commit with id 900 and version 41.
 //!
-//! With a fresh id, W2 could not tell the first case from the last, and might report a failure for a
-//! transaction that is committed.
+//! There are three possible outcomes:
+//!
+//! * W1's commit was applied. The leader recognises id 900, and reports success without applying it again.
+//! * W1's commit never arrived, and the database is still at version 41. The leader applies W2's commit.
+//! * W1's commit never arrived, and another client has committed since. The leader refuses, the write fails,
+//!   and SQLite rolls back.
+//!
+//! If W2 chose a new id, the leader would refuse in the first case too, because the database is past version
+//! 41. The application would get an error for a transaction that is committed.
 
 use std::io;
 use std::sync::Arc;

@@ -13,10 +13,13 @@
 //!
 //! # Callers that the mount cannot see
 //!
-//! A mount in another PID namespace, such as a sidecar container, cannot tell a fatal signal from a handled
-//! signal. One second after any signal, it abandons a read, a write or an open, because SQLite retries these
-//! calls after `EINTR`. Other calls would fail, so they keep waiting. An application that is killed in such a
-//! call exits only when the cluster is back.
+//! If the mount runs in another PID namespace, as in a sidecar container, it cannot find the caller in
+//! `/proc`. It then cannot tell whether a signal is fatal, and decides by the kind of request:
+//!
+//! * A read, a write or an open is abandoned if it is still waiting one second after the signal. If the
+//!   signal was harmless, SQLite retries the call after `EINTR`, so the application notices nothing.
+//! * Any other request keeps waiting, because `EINTR` would make the application's operation fail. An
+//!   application that is killed during such a request exits only when the cluster is reachable again.
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -1,11 +1,12 @@
 //! Exchanges FUSE messages with the kernel in such a way that no request is lost when the serving process
 //! dies.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
+//! `dqlite mount` serves a FUSE file system that shows a cluster's databases as SQLite files. A *worker*
+//! process answers the kernel's requests. Its parent process keeps `/dev/fuse` open, so that the file system
+//! stays mounted if the worker dies, and then starts another worker.
 //!
-//! The kernel delivers each FUSE request once. If the mount's worker process died after reading a request,
-//! the application would wait for the reply forever, because the worker's parent keeps `/dev/fuse` open.
+//! But the kernel delivers each request only once. If a worker died after reading a request, the next worker
+//! would never see that request, and the application would wait for the reply forever.
 //!
 //! So the worker reads each request straight into a slot of the *inbox*, an in-memory file that the parent
 //! process also holds. The next worker asks the kernel which of the requests in the inbox are still

@@ -6,9 +6,11 @@
 //! lock request, it writes into the kernel's page cache for SQLite's WAL-index. That write may have to wait
 //! for a page fault or a write-back of the same page, which is another FUSE request and needs another reader.
 //!
-//! So before the last free reader handles its request, it starts a new reader. Surplus readers exit when they
-//! have finished a request. When the pool starts, it first runs the requests that a crashed predecessor
-//! process has read but not answered.
+//! So the pool grows on demand: when the last idle reader receives a request, it starts another reader before
+//! it handles the request. If too many readers are idle, a reader exits after finishing its request.
+//!
+//! The process that serves the mount is replaced if it crashes. So when the pool starts, it first runs the
+//! requests that the previous process has read but not answered.
 
 use std::io;
 use std::sync::Arc;

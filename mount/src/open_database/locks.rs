@@ -7,14 +7,17 @@
 //! passes these locks to the state machine in `connection`, and deals with what can happen around such a
 //! call:
 //!
-//! * The cluster is unreachable: the request is repeated, so that the application just waits.
-//! * A signal has made the application give up: the lock is undone, because the application will never
-//!   release it.
-//! * The mount's worker process is about to exit: a new transaction waits for the next worker.
-//! * Several connections use the same file name: they take turns at opening their WALs (see `main_name`).
+//! * If the cluster is unreachable, this module repeats the call, so the application just waits.
+//! * If a signal has interrupted the application's lock call, the application believes that it did not get
+//!   the lock, and will never release it. This module then releases the lock itself.
+//! * If the worker is about to be replaced, a request that would start a transaction is left for the next
+//!   worker to answer.
+//! * If several connections have opened the same file name, a lookup of the WAL's name does not say which
+//!   connection is asking. This module then lets only one of them at a time open its WAL.
 //!
-//! Other `fcntl` locks are refused, because each open file has a private inode, and so they would exclude
-//! nobody. `flock` works, through a table for each database.
+//! An application's own `fcntl` locks, on bytes that SQLite does not use, are refused. Every open of a
+//! database has a private inode, so such a lock would exclude nobody. `flock` does work, because the mount
+//! keeps one table of those locks for each database.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

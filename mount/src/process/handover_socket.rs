@@ -10,9 +10,11 @@
 //! get them:
 //!
 //! * The socket is a file in a new directory that only this user can enter.
-//! * The name of that directory has a random suffix, so nobody can create the directory first.
-//! * Root in a container has the same user id as root outside. So the peer must also be in the same mount
-//!   namespace, unless `/proc` hides the peer's namespace.
+//! * The name of that directory ends with a random suffix, so another user cannot create the directory in
+//!   advance. The next `dqlite mount` searches for the rest of the name, and checks the owner and mode.
+//! * Each side checks that its peer has the same user id. Root in a container has the same user id as root
+//!   outside, so each side also compares the peer's mount namespace with its own. That comparison is skipped
+//!   if `/proc` does not show the peer's namespace.
 
 use std::fs::{self, Permissions};
 use std::io;

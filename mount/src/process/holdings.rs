@@ -3,14 +3,16 @@
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's requests.
 //!
-//! Applications keep their open databases when the mount's worker process is replaced, or when `dqlite mount`
-//! is restarted. For that, the new process needs three things: the in-memory file in which workers save the
-//! state of all connections, the directory beneath the mount point, and each FUSE connection with its
-//! unanswered requests.
+//! Applications keep their open databases when the worker is replaced, or when `dqlite mount` is restarted.
+//! For that, the new process needs these descriptors:
 //!
-//! There can be several FUSE connections. Stopping `dqlite mount` unmounts the file system, but files that
-//! are open stay on the old FUSE connection. The next `dqlite mount` mounts again, and serves the old
-//! connection along with the new one.
+//! * the in-memory file in which workers save the state of all SQLite connections;
+//! * the local directory that the mount covers, in which the mount stores SQLite's super-journals;
+//! * each open `/dev/fuse`, together with the in-memory file that holds its unanswered requests.
+//!
+//! There can be more than one open `/dev/fuse`. Stopping `dqlite mount` detaches the file system from its
+//! directory, but the kernel still sends the requests for files that are already open to the old descriptor.
+//! The next `dqlite mount` mounts again with a new descriptor, and serves both.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

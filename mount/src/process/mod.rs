@@ -2,37 +2,43 @@
 //! upgrades and restarts of the mount.
 //!
 //! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files. A
-//! FUSE file system dies with the last descriptor of its `/dev/fuse` connection, and all files that are open
-//! on it then fail permanently. So two processes hold the descriptors. The *supervisor* is the process that
-//! the user starts: it mounts the file system, and starts a child, the *worker*, which answers the kernel's
-//! requests. Open connections live as long as either process does.
+//! FUSE file system dies when the last descriptor of its `/dev/fuse` connection is closed, and all files that
+//! are open on it then fail permanently. So two processes hold that descriptor. The *supervisor* is the
+//! process that the user starts. It mounts the file system and starts a child, the *worker*, which answers
+//! the kernel's requests. Open files stay usable as long as either process lives.
 //!
-//! Two terms describe how a worker leaves:
+//! The worker saves its state continuously in shared memory, which both processes also hold. A new worker
+//! continues from that state in the same way after a crash and after an orderly exit.
 //!
-//! * A worker *drains* before it exits: it holds back new writers, and waits briefly for the current writers
-//!   to finish.
-//! * A worker *lingers* when its supervisor is gone: it holds back new transactions, and waits to pass the
-//!   descriptors to the next `dqlite mount` for the same directory.
+//! # Crash or upgrade of the worker
 //!
-//! | event | supervisor | worker |
-//! |---|---|---|
-//! | the worker dies | starts another worker | |
-//! | SIGHUP | replaces the worker by one from the installed executable | drains and exits |
-//! | SIGTERM, SIGINT, `umount` | exits | unmounts; lingers if files are open |
-//! | SIGUSR2, or the supervisor dies | exits | lingers, and stays mounted |
-//! | a new `dqlite mount` starts | gets the descriptors, and mounts again if needed | drains and exits |
-//! | the kernel aborts the FUSE connection | mounts again | makes all connections fail |
-//! | no worker or supervisor returns in time | makes all connections fail | makes all connections fail |
+//! If the worker dies, the supervisor starts another worker. On SIGHUP, the supervisor replaces the worker by
+//! one from the installed executable, which may be a newer release. The old worker first *drains*: it holds
+//! back new write transactions, and waits briefly for the current ones to finish.
 //!
-//! On SIGTERM and SIGINT, the file system stays mounted if a process has its working directory there.
+//! # Restart of `dqlite mount`
 //!
-//! A worker saves its state continuously in shared memory, and saves nothing extra when it exits. To its
-//! successor, an orderly exit is just a crash at a convenient moment.
+//! When the supervisor exits or dies while files are open, the worker *lingers*: it stays alive with the
+//! descriptors, and holds back new transactions. The next `dqlite mount` for the same directory gets the
+//! descriptors from the lingering worker, which then drains and exits. Applications notice only a pause.
 //!
-//! `keeper` is the main loop of the supervisor, and `worker` is the main loop of the worker. `events` feeds
-//! signals to both. They exchange messages through `channel`, and `holdings` is the set of descriptors that
-//! they pass. A lingering worker listens on a `handover_socket`. `mount_point` prepares the directory, and
-//! `mount_table` mounts and unmounts.
+//! After SIGUSR2 or a crash of the supervisor, the file system stays mounted during that pause. After
+//! SIGTERM, SIGINT or `umount`, it is detached from its directory. Files that are already open survive that,
+//! and the next `dqlite mount` mounts the directory again.
+//!
+//! # Permanent failure
+//!
+//! If no new worker or supervisor takes over within `--timeout`, the remaining process makes all SQLite
+//! connections fail, and exits. The connections also fail if the kernel aborts the `/dev/fuse` connection. In
+//! that case the supervisor mounts again, so that applications can reopen their databases.
+//!
+//! # Submodules
+//!
+//! * `keeper` is the main loop of the supervisor, and `worker` is the main loop of the worker.
+//! * `events` delivers signals to both loops, and `channel` carries messages between the two processes.
+//! * `holdings` is the set of descriptors that the processes pass on.
+//! * `handover_socket` is the socket on which a lingering worker waits for the next supervisor.
+//! * `mount_point` prepares the directory, and `mount_table` mounts and unmounts.
 
 mod channel;
 mod events;

@@ -5,10 +5,10 @@
 //! refuses a directory that another mount is using, or that contains files which the mount would hide.
 //!
 //! It also leaves a *guard file* in the directory. Applications open their databases as `DIR/db/NAME`, where
-//! `DIR` is the mount point. If an application starts while nothing is mounted, it may create the directory
-//! `db` (many applications do, and root may do so anywhere), and then silently use an empty local database.
-//! The guard is a regular file named `db`, which stays hidden beneath the mount. While nothing is mounted,
-//! every path `DIR/db/NAME` therefore fails.
+//! `DIR` is the mount point. If an application starts while nothing is mounted, it may create the missing
+//! directory `db`, and then silently use an empty local database. Permissions cannot prevent that if the
+//! application runs as root. So the guard is a regular file named `db`. While nothing is mounted, every path
+//! `DIR/db/NAME` fails with `ENOTDIR`. While the file system is mounted, it hides the guard.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -98,6 +98,8 @@ pub fn is_dead(path: &Path, mount: &FuseMount) -> bool {
 
 /// Returns the id of a process whose working directory is in `mount`. After an unmount, that process would
 /// stay in the old mount and never reach the next one.
+///
+/// If there is such a process, the supervisor therefore leaves the file system mounted on SIGTERM and SIGINT.
 pub fn resident(mount: &FuseMount) -> Option<u32> {
     fs::read_dir("/proc").ok()?.flatten().find_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;

@@ -13,8 +13,9 @@
 //! connections fail, and exits.
 //!
 //! The worker normally ignores signals, because `pkill` and service managers send them to both processes, and
-//! the supervisor decides what they mean. Only a worker that has lingered for two seconds takes SIGTERM or
-//! SIGINT as the command to end the mount.
+//! the supervisor decides what they mean. A lingering worker has no supervisor, so it does end the mount on
+//! SIGTERM or SIGINT. It still ignores these signals in its first two seconds of lingering, when they are
+//! probably the worker's copy of the signal that has stopped the supervisor.
 
 use std::convert::Infallible;
 use std::fs::File;

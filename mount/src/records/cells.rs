@@ -9,16 +9,19 @@
 //! long as its [`Cell`] value.
 //!
 //! ```text
-//! cell:   head (4096 bytes)   area 1   area 2
-//! head:   kind (1 byte; 0 if unused)   area (1 byte; 0 for the head itself)   the record as JSON   0
+//! cell:   head (4096 bytes)   area 1 (32 KiB)   area 2 (32 KiB)
+//! head:   kind of record (1 byte; 0 if the cell is free)
+//!         place of the record (1 byte: 0 for the head itself, or the number of an area)
+//!         the record as JSON, if it is in the head, and a NUL
 //! ```
 //!
-//! A short record is stored in the head. The head is replaced by a single write within one memory page, which
-//! no signal can cut short. A record that does not fit is first written to the area (32 KiB) that is not in
-//! use, and the head is then switched to that area. Either way, the successor finds the old record or the new
-//! record, never a mixture.
+//! A short record is stored in the head. The head is replaced by a single `write` call within one memory
+//! page, which no signal can cut short. A record that does not fit into the head is first written to the area
+//! that is not in use, and the head is then replaced to point to that area. Either way, the successor finds
+//! the old record or the new record, never a mixture.
 //!
-//! A cell whose record is short may instead use both areas for raw data, such as WAL frames.
+//! A short record leaves both areas of its cell free. The module `transaction` uses such areas for raw data,
+//! such as WAL frames.
 
 use std::fs::File;
 use std::io;

@@ -4,10 +4,13 @@
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's requests.
 //!
-//! The mount's worker process saves each connection's state after every call, so that a successor can
-//! continue open transactions after a crash. The JSON records of the module `cells` would be too slow for
-//! that, and too small for WAL frames. This module adds two kinds of storage. Both use the raw data areas of
-//! cells (fixed-size slots of an in-memory file), whose heads name the connection.
+//! The worker saves each connection's state after every call, so that a successor can continue open
+//! transactions after a crash. The state is in an in-memory file, which the module `cells` divides into
+//! fixed-size slots called *cells*. A cell normally holds one JSON record. JSON would be too slow for data
+//! that changes with every call, and one cell is too small for a WAL.
+//!
+//! This module therefore stores raw bytes in cells, and uses each cell's JSON record only as a label that
+//! says to which connection the bytes belong. It offers two kinds of storage.
 //!
 //! A [`MappedRecord`] is a small value in mapped memory, which is stored without a system call:
 //!
@@ -18,7 +21,8 @@
 //! A new value is written to the copy that is not in use, and then the first byte is switched. So the
 //! successor finds a complete value, at whichever moment the worker was killed.
 //!
-//! A [`Stream`] is a byte array of any length, which is spread over as many cells as it needs.
+//! A [`Stream`] is a byte array of any length, such as the content of a WAL. It is spread over as many cells
+//! as it needs.
 
 use std::collections::BTreeMap;
 use std::io;
