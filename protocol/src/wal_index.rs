@@ -2,12 +2,13 @@
 //! SQLite's page cache.
 //!
 //! SQLite expects the WAL-index (the `-shm` file) to be shared by all connections to a database, and detects
-//! other connections' commits by changes of its header. In dqlite, commits can come from other machines, so
-//! each connection gets a private WAL-index instead. That is done by our VFS in a node, and by the VFS that
-//! our loadable extension adds to an application's own SQLite. SQLite maintains that index as usual for its
-//! own writes. When another connection has changed the database, the VFS writes a new header, which makes
-//! SQLite drop its outdated page cache. The FUSE file system of `dqlite mount` does the same with header
-//! bytes that this module builds.
+//! other connections' commits by changes of its header. In dqlite, commits can come from other machines,
+//! which share no memory with the connection. So each connection gets a private WAL-index, which SQLite
+//! maintains as usual for its own writes. When another connection has changed the database, dqlite writes a
+//! new header into that WAL-index, which makes SQLite drop its outdated page cache.
+//!
+//! Three components use this module: the SQLite VFS inside a node, the VFS that our loadable extension adds
+//! to an application's own SQLite, and the FUSE file system of `dqlite mount`.
 //!
 //! This module writes only the first 34 words (see <https://sqlite.org/walformat.html>). They have 32 bits
 //! and are in native byte order. Each field below is preceded by the position of its first word:

@@ -5,8 +5,9 @@
 //! our release 0.1.0 have no such id. The only evidence is then each side's list of server ids and addresses,
 //! and the lists of one cluster may differ because they are from different times.
 //!
-//! The general rule is [`lists_agree`]. The other functions serve callers for which that rule would be wrong,
-//! and each function says why.
+//! The general rule, [`lists_agree`], requires the lists to have enough in common that a coincidence is
+//! unlikely: for example, two servers with the same id and the same address. The other functions are variants
+//! for callers with less evidence, such as a client that knows only one server.
 
 use crate::config::BOOTSTRAP_IDS;
 

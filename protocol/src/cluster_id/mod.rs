@@ -5,13 +5,16 @@
 //! another cluster, and read or write the wrong data. So clients and nodes remember their cluster's id, and
 //! check each server that they meet with [`compare`].
 //!
-//! A forced recovery after the loss of a quorum gives a cluster a new id, and the cluster remembers its
-//! former ids. For example, if a recovery turns cluster X into Y, a client that knows X accepts the servers
-//! of Y. A client that knows Y refuses a server that still has X, because that server lacks the later writes.
+//! If a cluster has lost its quorum for good, an operator can force the surviving servers to continue alone.
+//! Such a *recovery* gives the cluster a new id, and the cluster remembers its former ids. For example, a
+//! recovery changes the id from X to Y. A client that knows X accepts the servers with Y, because they list X
+//! as a former id. A client that knows Y refuses a server that still has X, because that server was left out
+//! of the recovery and lacks the later writes.
 //!
 //! Some servers report no id: those of C dqlite (Canonical's original implementation) and of our release
-//! 0.1.0, and those of a new cluster in its first moments. The result is then [`Kinship::Unknown`]. Only in
-//! that case may a caller fall back on [`guess`], which compares lists of servers.
+//! 0.1.0, and those of a new cluster in its first moments. [`compare`] then returns [`Kinship::Unknown`].
+//! Only in that case may a caller fall back on [`guess`], which checks whether the two sides list the same
+//! cluster members.
 //!
 //! [`record`] defines how a server stores and sends the id. Nothing in this module uses a clock, files or
 //! sockets.

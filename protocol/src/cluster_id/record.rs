@@ -2,23 +2,28 @@
 //!
 //! The cluster id is a random number by which servers refuse connections from other clusters. A leader first
 //! *proposes* an id. The id is *settled*, which means final, once a majority of the voters has stored it.
-//! Servers exchange their records in the requests CONNECT (which opens a Raft connection) and IDENTIFY (which
-//! asks a node who it is). These requests and the file `cluster-id` use the same text. Readers ignore lines
-//! that they do not know.
+//! Only a settled id is a reason to refuse a connection.
+//!
+//! An operator can force the surviving servers of a cluster that has lost its quorum to continue alone. Such
+//! a *recovery* gives the cluster a new id, so that the servers that were left out cannot rejoin. But the
+//! survivors do not all learn the new id at once. So the record lists the members that have not been seen
+//! with the new id yet, and these members are not refused for having the old id.
+//!
+//! For example, S1, S2 and S3 have the id X. The operator runs a recovery on S1 that keeps S1 and S2. S1 gets
+//! the id Y, and its record lists S2. When S2 connects with X, S1 does not refuse it. When S3 connects with
+//! X, S1 refuses it.
+//!
+//! A record is stored as text in the file `cluster-id`. Servers send the same text in the requests CONNECT,
+//! which opens a Raft connection, and IDENTIFY, which asks a node who it is. Readers ignore lines that they
+//! do not know.
 //!
 //! ```text
 //! id 0f3c...               32 hexadecimal digits
 //! state settled            or proposed
-//! term 7                   in which a leader has proposed the id, or a recovery has made it
+//! term 7                   the Raft term in which a leader or a recovery has created the id
 //! former 91ab...           a line for each id that the cluster had before a recovery
-//! unheard 3 10.0.0.3:9001  a line for each server that has not been seen with this id yet
+//! unheard 2 10.0.0.2:9001  server id and address of each member that has not been seen with this id yet
 //! ```
-//!
-//! A cluster can get a second id, for example when an operator forces a recovery after the loss of a quorum.
-//! Members that still have the earlier id must not be locked out, and the `unheard` lines name them. For
-//! example, a recovery keeps the servers S1 and S2, and gives S1 the new id Y with an `unheard` line for S2.
-//! When S2 connects with the old id X, S1 does not refuse it. S3, which the recovery has left out, has no
-//! such line and is refused.
 
 use std::fmt;
 

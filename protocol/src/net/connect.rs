@@ -6,8 +6,9 @@
 //! Raft messages or requests need not know about it. A function of the host application may block, and so
 //! runs on a separate thread. Any method that yields a TCP socket can be wrapped in TLS.
 //!
-//! The built-in method accepts the numeric IPv4 and IPv6 addresses of [`super::addr`]. It also looks up host
-//! names with [`super::resolver`], except for nodes that were created with `dqlite_node_create` of the C API.
+//! The built-in TCP method has two variants. One accepts only the numeric IPv4 and IPv6 addresses of
+//! [`super::addr`], and is used by nodes that were created with `dqlite_node_create` of the C API. The other
+//! also accepts host names, which it looks up with [`super::resolver`].
 
 use std::collections::HashSet;
 use std::io;

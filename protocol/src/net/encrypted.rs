@@ -1,9 +1,9 @@
 //! Reads and writes a TCP connection with TLS, after [`super::tls`] has completed the handshake.
 //!
-//! The node reads and writes a connection through shared references, and moves connections between tokio
-//! runtimes. So this module drives rustls directly: the TLS state is behind a mutex, and the socket can be
-//! duplicated or detached from its runtime. The thread that reads or writes also decrypts or encrypts, so
-//! there are no extra threads or copies.
+//! A node reads and writes a connection through shared references, and moves connections between tokio
+//! runtimes. The stream type of tokio-rustls supports neither, so this module drives rustls directly. The TLS
+//! state is behind a mutex, and the socket can be duplicated or detached from its runtime. The thread that
+//! reads or writes also decrypts or encrypts, so there are no extra threads or copies.
 //!
 //! A write may encrypt more bytes than the socket accepts. The rest stays buffered, and no background task
 //! sends it. The caller must check [`Encrypted::has_unsent`], and write again (an empty write is enough), or

@@ -8,16 +8,22 @@
 //! `schema` field. A client may send one only if the server has confirmed
 //! [`Options::runs_batches`](super::options::Options::runs_batches).
 //!
+//! The numbers at the left are the message types in the frame header:
+//!
 //! ```text
-//! request 8, schema 128   u64 database, u64 n, n x { u64 changes, text sql, blob parameters of schema 1 }
+//! request 8, schema 128   u64 database, u64 n, n x { u64 changes, text sql, blob parameters }
 //! 170 RESULTS             for each statement: its ROWS frames if it has columns, and a RESULT frame
 //! 171 FAILED_AT           u64 position of a statement, from 0
 //! ```
 //!
-//! `changes` is the number of rows that the statement must change, or 2^64-1 for any number. If all
-//! statements succeed, the response is RESULTS. The first failure ends the request, and rolls back a
-//! transaction that began in the batch. The server then sends FAILED_AT, which identifies the statement,
-//! followed by the usual FAILURE response.
+//! `parameters` has the encoding that [`super::tuple`] calls schema 1. `changes` is the number of rows that
+//! the client expects the statement to change, or 2^64-1 for any number. The statement fails if it changes a
+//! different number of rows.
+//!
+//! If all statements succeed, the response is RESULTS, whose body holds the frames that each statement would
+//! have produced on its own. The first failure ends the request, and rolls back a transaction that began in
+//! the batch. The server then sends FAILED_AT, which identifies the statement, followed by the usual FAILURE
+//! response.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

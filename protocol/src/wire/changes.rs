@@ -3,9 +3,9 @@
 //!
 //! A continuous backup first takes a copy of a database, together with the copy's position (index and term)
 //! in the Raft log. It then repeatedly asks for the pages that later transactions have changed. For example,
-//! a client with a copy at index 40 sends CHANGES for 40. It gets the pages of the transactions at 43 and 47,
-//! and the new position 50; the other entries did not change this database. The next request names 50, and
-//! waits if nothing is new.
+//! a client with a copy at index 40 sends CHANGES for 40. The log ends at 50, and only the entries 43 and 47
+//! have changed this database. So the client gets the pages of these two transactions, and the new position
+//! 50. Its next request names 50, and waits if nothing is new.
 //!
 //! Both requests are sent as the request CLUSTER (which normally lists the servers) with a special value in
 //! its `format` field. C dqlite, Canonical's original implementation, replies with the failure for an unknown
@@ -23,26 +23,20 @@
 //! change     u64 index, u64 term, u64 time in ms since 1970, u64 p, p x u64 page number, p x page
 //! ```
 //!
-//! A client that has no copy yet sends index 0. The response is then FILES, a list of files: first a file of
-//! 16 bytes with index and term, and then the copy of the database. If the wait is 0, any node sends the
-//! state that it has. Otherwise only the leader replies, after it has confirmed that its state is the newest.
+//! To get its first copy, a client sends index 0. The response then has the type FILES, a list of named byte
+//! strings. The first holds the copy's index and term in 16 bytes, and the rest hold the database. There is
+//! nothing to wait for in this case, so `wait ms` has another meaning. With 0, any node sends the state that
+//! it has, which may be out of date. With any other value, only the leader replies, after it has confirmed
+//! that it still leads.
 //!
-//! Unless the index is 0, a word with the flags of [`Extras`] may follow the database name. Servers before
-//! 0.1.2 ignore that word.
-//!
-//! ```text
-//! bit 0   The client accepts a response of any size.
-//! bit 1   The client wants the changes of all databases that it may dump. The response then ends with
-//!         u64 n and n x text, the database of each change. A large change comes without its pages,
-//!         and the client asks for it again with the name of its database.
-//! bit 2   The client wants to know of a backlog. If the wait ends while the server is still skipping
-//!         entries from before the request, the response has no change, and ends with u64 0, u64 1.
-//! ```
+//! Unless the index is 0, a word of flags may follow the database name, for example to follow all databases
+//! at once. [`Extras`] describes the flags, and what they add to the response.
 //!
 //! # DIGEST
 //!
-//! With DIGEST, a client checks that its copy really is a state in this cluster's history. The response has
-//! the type RESULT, and contains the database's *digest*, a checksum of its content.
+//! A *digest* is a checksum of a database's content. DIGEST returns the digest that the database had at an
+//! earlier log index. The client compares it with the digest of its copy, to check that the copy really is a
+//! state in this cluster's history. The response reuses the type RESULT, which has two words.
 //!
 //! ```text
 //! request    u64 format              `DIGEST_FORMAT`
@@ -119,6 +113,17 @@ impl Change {
 }
 
 /// Optional flags of a CHANGES request.
+///
+/// Servers before 0.1.2 ignore the word with these flags.
+///
+/// ```text
+/// bit 0   The client accepts a response of any size.
+/// bit 1   The client wants the changes of all databases that it may dump. The response then ends with
+///         u64 n and n x text, the database of each change. A large change comes without its pages,
+///         and the client asks for it again with the name of its database.
+/// bit 2   The client wants to know of a backlog. If the wait ends while the server is still skipping
+///         entries from before the request, the response has no change, and ends with u64 0, u64 1.
+/// ```
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Extras {
     /// Whether the client accepts a response of any size.

@@ -11,15 +11,18 @@
 //!              and then the fields of a COMMIT with the next pages and its checksum
 //! ```
 //!
-//! The first part takes the database's write lock, unless the connection already holds it. The leader keeps
-//! the received pages for as long as the connection holds the lock, and replies EMPTY. The last part commits
-//! all pages atomically, and gets the same response as a COMMIT. For example, a transaction of 2100 pages is
-//! sent as five parts, which start at the pages 0, 512, 1024, 1536 and 2048 of the list.
+//! The first part takes the database's write lock, unless the connection already holds it. The leader
+//! acknowledges each part but the last with an empty response, and keeps the received pages for as long as
+//! the connection holds the lock. The last part commits all pages atomically, and gets the same response as a
+//! COMMIT. For example, a transaction of 2100 pages is sent as four parts of 512 pages and a last part of 52.
 //!
-//! A client that has lost its connection sends the whole commit again, although the first attempt may have
-//! succeeded. Only the response to the last part says whether it did. So if an earlier part fails because the
-//! database has changed, or because the right to write is missing, the client skips to the last part to learn
-//! the outcome.
+//! # Retries
+//!
+//! A client that has lost its connection sends all parts again, although its first attempt may have been
+//! committed. The leader checks for such an earlier attempt only at the last part. An earlier part may fail
+//! with "the database has changed" even if the change is the client's own first attempt. So after that
+//! failure the client skips to the last part, whose response gives the true outcome. The client does the same
+//! if a part fails because it has lost the right to write.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -17,10 +17,15 @@
 //! The server keeps the pages of these versions until the connection's next KEEP, or until shortly after the
 //! connection closes.
 //!
-//! With the flag 1, the client also reserves the database's write lock for that time. This is for SQLite's
-//! exclusive locking mode: if the client loses the lock, for example in a failover, the leader briefly keeps
-//! other writers out so that the client can take the lock again. `token` is the client's fencing token; see
-//! [`super::token`].
+//! The flag 1 in `flags` is for a client in SQLite's exclusive locking mode, which holds the database's write
+//! lock between transactions. Such a client loses the lock if its connection breaks or the leader changes,
+//! and cannot continue if another client writes before it has the lock back. The flag asks the leader to keep
+//! other writers out for a short time after such a loss. The reservation lasts as long as the listed versions
+//! are kept.
+//!
+//! `token` is a fencing token. It is sent by applications under `dqlite run --lock`, the command that runs an
+//! application on one machine at a time, so that a machine that has been replaced cannot reserve the write
+//! lock.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -5,15 +5,20 @@
 //!
 //! ```text
 //! request    CLUSTER: u64 format 1, u64 "members"
-//! response   MEMBERS: the body of SERVERS with roles, u64 n, n x u128 id: the current one, then former ones
+//! response   MEMBERS: the list of servers with their roles, as in the ordinary response SERVERS,
+//!            then u64 n, n x u128 id: first the current cluster id, then former ids
 //! ```
 //!
-//! Former ids are those that the cluster had before an operator forced a recovery from a lost quorum.
+//! A cluster gets a new id when an operator forces it to continue after the loss of a quorum. The former ids
+//! let a client from before that recovery recognise its cluster.
 //!
-//! C dqlite (Canonical's original implementation) and our release 0.1.0 ignore the second word, and send the
-//! ordinary response SERVERS. So asking for the id never costs an extra round trip. A node that does not know
-//! its cluster's id yet also sends SERVERS. The exception is the leader of a newly created cluster, which
-//! sends MEMBERS with n = 0. That tells a client that this cannot be any cluster whose id the client knows.
+//! C dqlite (Canonical's original implementation) and our release 0.1.0 ignore the second word, and send
+//! SERVERS. The client still gets the list, so asking for the id never costs an extra round trip. A node that
+//! has not learned its cluster's id yet also sends SERVERS.
+//!
+//! The leader of a newly created cluster, which has not chosen an id yet, sends MEMBERS with n = 0 instead. A
+//! client that remembers an id can then refuse this cluster, because the client's own cluster already has an
+//! id.
 
 use bytes::{BufMut, BytesMut};
 

@@ -8,9 +8,10 @@
 //! ```
 //!
 //! The protocol is that of C dqlite, Canonical's original implementation, so clients and servers of both work
-//! together. Our extensions add no request types. They reuse the request CLUSTER, which normally lists the
-//! servers, with special values in its `format` field. Every server replies to CLUSTER, so a client can tell
-//! from the reply whether an extension is supported.
+//! together. Our extensions add no request types, because an old server may never reply to an unknown type.
+//! Instead they reuse the request CLUSTER, which normally lists the servers, with special values in its
+//! `format` field. A server without the extension replies with a failure or with the list of servers, from
+//! which the client learns that the extension is missing.
 //!
 //! Texts, SQL and blobs are byte strings and need not be valid UTF-8, because neither SQLite nor C dqlite
 //! checks this. Decoded values are slices of the received frame.

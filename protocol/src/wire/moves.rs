@@ -1,14 +1,15 @@
 //! Defines the three requests with which a cluster handles a server that returns under a new address.
 //!
-//! A node with a known server id at a new address may be that server, or may be a clone of its data
-//! directory. Two nodes with one id would vote twice, so the cluster checks both addresses before it accepts
-//! the change.
+//! A node with a known server id at a new address may be that server, or may be a clone that runs on a copy
+//! of the server's data directory. Two nodes with one id would vote twice. So before the cluster accepts the
+//! new address, it contacts both the new and the old address, to check that the server does not run at both.
 //!
-//! * IDENTIFY asks a node who it is. The response is a list of small files, which
-//!   `src/node/membership/identity.rs` describes.
+//! * IDENTIFY asks a node who it is, and is used for that check. The reply has the node's server id, address
+//!   and cluster, encoded as a FILES response (a list of named byte strings).
 //! * MOVE asks the leader to write the new address into the Raft configuration.
-//! * ADMIT makes a node accept the new address without a check, so that a cluster without a leader can elect
-//!   one.
+//! * ADMIT makes one node accept Raft messages from the new address without a check. It is needed when a
+//!   majority of the servers have changed their addresses: they cannot reach each other to elect a leader,
+//!   and without a leader MOVE is impossible. The operator's command `dqlite move` then sends ADMIT.
 //!
 //! Each is sent as the request CLUSTER (which normally lists the servers), with a word in ASCII as its
 //! `format` field:
@@ -26,6 +27,8 @@
 pub enum MoveAction {
     /// Returns the identity of the node. Unless the server id in the request is 0, the node also checks
     /// whether that server runs at the given address.
+    ///
+    /// `src/node/membership/identity.rs` describes the response.
     Identify = u64::from_be_bytes(*b"identify"),
     /// Changes the address of a server in the Raft configuration. Only the leader accepts this request.
     Move = u64::from_be_bytes(*b"move\0\0\0\0"),

@@ -1,11 +1,13 @@
-//! Encodes and decodes OPTIONS, with which a client enables optional protocol features on its connection, and
-//! two messages of such features.
+//! Encodes and decodes the request OPTIONS, with which a client enables optional protocol features on its
+//! connection. The module also has the messages STATE and PATIENCE, which belong to two of these features.
 //!
 //! Our clients must also work with servers that lack these features. So after it has opened a database, a
 //! client sends the flags of the features that it wants, and the server replies with the flags that are in
 //! force. OPTIONS is sent as the request CLUSTER (type 16, which normally lists the servers) with a special
 //! value in its `format` field. C dqlite (Canonical's original implementation) and early builds of our
 //! release 0.1.0 reply with a failure or with the list of servers, which means that no feature is available.
+//!
+//! The numbers at the left are the message types in the frame header:
 //!
 //! ```text
 //! request 16     u64 "options\0", u64 flags, i64 last insert id
@@ -14,14 +16,16 @@
 //! request 16     u64 "patience", u64 milliseconds
 //! ```
 //!
-//! STATE is an extra response frame that tells the client the state of its SQLite connection after a
-//! statement, such as whether a transaction is open. The last insert id in OPTIONS carries that value over
-//! from the client's previous connection.
+//! STATE is an extra response frame. After a statement, it tells the client the state of the SQLite
+//! connection that the server runs for that client, such as whether a transaction is open. A client that
+//! reconnects gets a new SQLite connection. It sends its last insert id in OPTIONS, so that
+//! `last_insert_rowid()` keeps its value.
 //!
-//! The request PATIENCE limits how long each later request waits for other writers. The client then gets an
-//! error that names the cause before its own timeout expires, and knows that nothing was written. PATIENCE
-//! has no response, so it can precede a statement without costing a round trip. A client may send it only if
-//! [`Options::limits_waits`] is in force.
+//! PATIENCE limits how long each later request may wait for other writers to release the write lock. A client
+//! sets the limit below its own timeout. If the client timed out instead, it could not know whether its write
+//! was executed. With the limit, it gets an error from the server first, and knows that nothing was written.
+//! PATIENCE has no response, so it can precede a statement without costing a round trip. A client may send it
+//! only if [`Options::limits_waits`] is in force.
 //!
 //! Receivers ignore unknown flags and additional words, so that a later release can add both.
 

@@ -3,42 +3,41 @@
 //!
 //! If a connection breaks during a write, the client cannot simply retry, because the write might then be
 //! applied twice. So each SQL request has an id, which the leader stores in the Raft log entry of the
-//! request's commit. The entry also has a *receipt* with the request's result. The client sends the id to the
-//! current leader in an OUTCOME request, and the leader searches the committed entries for it.
+//! request's commit. The entry also has a *receipt* with the request's result. After reconnecting, the client
+//! sends the id to the current leader in the request OUTCOME, and the leader searches the committed entries
+//! for that id.
 //!
-//! ```text
-//! 140 TRACKING   u64 first id, u64 index
-//! request 16     u64 "outcome\0", u64 first id, u64 id, u64 index
-//! 141 OUTCOME    u64 0 not committed, 1 committed, 2 forgotten; if committed, a receipt
-//! receipt        i64 last insert id, u48 rows affected, u16 code
-//! ```
+//! The ids are not sent with the requests, because both sides can compute them. The node chooses a random
+//! *first id* for each connection. Both sides count the connection's SQL requests from 1, and request number
+//! n has the first id plus n.
 //!
-//! Requests do not carry their ids. The node chooses a random *first id* for each connection. Both sides
-//! count the connection's SQL requests (EXEC, QUERY, EXEC_SQL and QUERY_SQL) from 1, and request number n has
-//! the first id plus n. The extra response frame TRACKING tells the client the first id. It also names a
-//! committed log index, after which the entries of all later requests will be, so that the search can start
-//! there.
+//! The node sends the first id in an extra response frame, TRACKING. That frame also names a log index that
+//! is already committed. Every later request can only commit after that index, so the search can start there.
 //!
 //! # Example
 //!
 //! 1. TRACKING gives a client the first id 5000 and the index 40.
 //! 2. The client's third SQL request is an INSERT, and so has the id 5003. The connection breaks before the
 //!    response arrives.
-//! 3. The client sends OUTCOME with the first id 5000, the id 5003 and the index 40.
-//! 4. The leader makes sure that the request cannot commit any more, by closing the old connection if that is
-//!    still open. It finds 5003 in entry 43, and returns the receipt. If no entry after 40 had the id, the
-//!    client could safely retry.
+//! 3. The client reconnects, and sends OUTCOME with the first id 5000, the id 5003 and the index 40.
+//! 4. If the leader still has the connection with the first id 5000, it closes that connection, so that the
+//!    INSERT cannot commit after the search. Only the client of that connection knows the random first id, so
+//!    no other client can close the connection in this way.
+//! 5. The leader finds 5003 in entry 43, and returns the receipt. If no entry after 40 had the id, the leader
+//!    would reply "not committed", and the client could safely retry.
 //!
-//! Because OUTCOME can close a connection, the first id also serves as a secret that only that connection's
-//! client knows.
+//! # Layouts
 //!
-//! # Enabling the feature
+//! OUTCOME is sent as the request CLUSTER (type 16, which normally lists the servers) with a special value in
+//! its `format` field. The numbers at the left are the message types in the frame header:
 //!
-//! OUTCOME is sent as the request CLUSTER (type 16, which normally lists the servers) with a special
-//! `format`. The client enables the feature with
-//! [`Options::tracks_commits`](super::options::Options::tracks_commits), and TRACKING precedes the response
-//! to that OPTIONS request. Whenever the index has changed, TRACKING also precedes the responses to LEADER
-//! and PREPARE, and the last frame of the response to a counted request.
+//! ```text
+//! 140 TRACKING   u64 first id, u64 index
+//! request 16     u64 "outcome\0", u64 first id, u64 id, u64 index
+//! 141 OUTCOME    u64 result; if committed, a receipt
+//! result         0 not committed, 1 committed, 2 the leader's history does not reach back to the index
+//! receipt        i64 last insert id, u48 rows affected, u16 code for success or error
+//! ```
 
 use bytes::{BufMut, BytesMut};
 
@@ -57,6 +56,11 @@ const FORGOTTEN: u64 = 2;
 const ROWS_BITS: u32 = 48;
 
 /// The response TRACKING, which gives a client what it needs to ask for the outcome of its later requests.
+///
+/// The client enables the feature with [`Options::tracks_commits`](super::options::Options::tracks_commits),
+/// and TRACKING precedes the response to that OPTIONS request. The requests that are counted, and so have
+/// ids, are EXEC, QUERY, EXEC_SQL and QUERY_SQL. Whenever the index has changed, TRACKING also precedes the
+/// last frame of the response to a counted request, and the responses to LEADER and PREPARE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Tracking {
     /// The id from which the connection's requests are counted, or 0 if the connection cannot write.

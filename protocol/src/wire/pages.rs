@@ -2,13 +2,13 @@
 //! not SQL, with the cluster.
 //!
 //! A page client caches pages, and names the state of a database by a *version*: a Raft log index and a
-//! checksum of the content (the digest). A transaction reads the pages of one version. Its commit succeeds
-//! only if the database has not changed since that version, so a commit can be sent again after a lost
-//! response without being applied twice.
+//! checksum of the content (the digest). A transaction reads the pages of one version. Its commit names that
+//! version, and succeeds only if the database has not changed since. So a commit can be sent again after a
+//! lost response without being applied twice.
 //!
 //! | request | purpose | response |
 //! |---|---|---|
-//! | VERSION | get the newest version, and the pages that differ from the version held | VERSION |
+//! | VERSION | get the newest version, and which pages differ from the client's cached version | VERSION |
 //! | WATCH | like VERSION, and also get a read lease | VERSION |
 //! | READ | get consecutive pages of a version | PAGES |
 //! | LOCK | take the database's write lock | VERSION |
@@ -16,8 +16,8 @@
 //! | COMMIT | store the changed pages, and release the write lock | COMMITTED |
 //!
 //! A *read lease* is the leader's promise that the database will not change for a short time, during which
-//! the client reads its cache without any request. A lease can include an *idle lock*: the write lock, which
-//! the client then keeps between its transactions.
+//! the client reads its cache without any request. With a lease, the leader can also let the client keep the
+//! write lock between its transactions, which is called an *idle lock*.
 //!
 //! # Example
 //!
@@ -32,51 +32,34 @@
 //! # Layouts
 //!
 //! Each request is sent as the request CLUSTER (type 16, which normally lists the servers) with a word in
-//! ASCII as its `format` field. C dqlite (Canonical's original implementation) and early builds of our
-//! release 0.1.0 reply with a failure or with the list of servers. Brackets mark optional fields: `wants`
-//! asks for extras that save round trips (see [`Wants`]), and `token` is a fencing token (see
-//! [`super::token`]).
+//! ASCII as its `format` field. A server that does not support page clients replies with a failure or with
+//! the list of servers. Receivers ignore unknown flags and additional words, so new flags need no
+//! negotiation.
 //!
 //! ```text
-//! request 16     u64 format, text name, and then
-//!   "version\0"  version held, u64 maximum staleness in milliseconds, [wants]
-//!   "watch\0.."  version held, [wants]
+//! request 16     u64 format, text name of the database, and then
+//!   "version\0"  cached version, u64 maximum staleness in milliseconds, [wants]
+//!   "watch\0.."  cached version, [wants]
 //!   "readpage"   version, u32 first page, u32 count
-//!   "lockpage"   version held, u64 microseconds to wait, [wants, [token]]
+//!   "lockpage"   cached version, u64 microseconds to wait, [wants, [token]]
 //!   "unlock\0."  nothing
 //!   "commit\0."  version, u64 id, u32 size, u32 n, n x u32 page number, zeros up to a word, n x page,
-//!                [token], u64 checksum if the header says so
+//!                [token], [u64 checksum]
 //! 131 VERSION    version, u64 flags, u64 lease in microseconds, u32 size, u32 n, n x u32 page number, zeros,
 //!                n x page if the flags say so
 //! 132 PAGES      u64 n, n x page
 //! 133 COMMITTED  version, u64 flags, u64 lease in microseconds if the flags say so
 //! version        u64 index, u64 digest
-//! wants          u32 largest number of pages, u32 flags: 1 lease, 2 idle lock, 4 version if busy,
-//!                8 kept lock, 16 firm lock, 32 first pages, 64 renewal
+//! wants          u32 largest number of pages to include in the response, u32 flags
 //! ```
 //!
-//! | flag | in the response VERSION | in COMMITTED |
-//! |--:|---|---|
-//! | 1 | any page may have changed | the digest is known |
-//! | 2 | the client may write | a lease follows |
-//! | 4 | the database exists | |
-//! | 8 | the lease includes an idle lock | the same |
-//! | 16 | the contents of the listed pages follow | |
-//! | 32 | LOCK has timed out without getting the lock | |
-//! | 64 | the idle lock is *firm*: the leader keeps it for a while after the lease | the same |
-//! | 128 | an open transaction may have lost this lock with an earlier leader | |
+//! Brackets mark optional fields, and `size` is the size of the database in pages. `wants` asks for extras
+//! that save round trips, such as a lease or the contents of the changed pages. `token` is a fencing token,
+//! which lets the leader refuse the writes of an application instance that another instance has replaced.
+//! `checksum` protects a commit against an application that writes into the client's socket by mistake.
 //!
-//! The response VERSION normally lists the changed pages. With the flag 1, it lists the pages that SQLite
-//! reads first instead. Receivers ignore unknown flags and additional words, so new flags need no
-//! negotiation.
-//!
-//! # The checksum of a commit
-//!
-//! A page client shares its process with an application that may write into the client's socket by mistake,
-//! which could corrupt the pages of a commit. So a COMMIT ends with the XXH3 hash of the preceding body, and
-//! has [`HAS_CHECKSUM`] in the `extra` field of its frame header. A node that does not know this ignores
-//! both. The marker must be in the header, because inserted bytes can push the end of the body out of the
-//! frame.
+//! The flags are listed at the types that hold them: [`Wants`], [`Current`] for the response VERSION, and
+//! [`Committed`].
 
 use std::hash::Hasher;
 use std::ops::Range;
@@ -102,6 +85,11 @@ const UNLOCK_FORMAT: u64 = u64::from_be_bytes(*b"unlock\0\0");
 const COMMIT_FORMAT: u64 = u64::from_be_bytes(*b"commit\0\0");
 
 /// Value of [`Header::extra`] in a COMMIT or PART that ends with a checksum.
+///
+/// A page client shares its process with an application that may write into the client's socket by mistake,
+/// which could corrupt the pages of a commit. So a COMMIT ends with the XXH3 hash of the preceding body. A
+/// node that does not know this ignores both the hash and this marker. The marker must be in the frame
+/// header, because inserted bytes can push the end of the body out of the frame.
 const HAS_CHECKSUM: u16 = u16::from_le_bytes(*b"ck");
 
 const ALL_CHANGED: u64 = 1;
@@ -153,6 +141,8 @@ impl Version {
 }
 
 /// A request of a page client.
+///
+/// C dqlite and early builds of our release 0.1.0 do not support these requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageRequest {
     /// Name of the database.
@@ -167,6 +157,9 @@ pub struct PageRequest {
 }
 
 /// Optional extras of a request, which save the client round trips. A node may ignore any of them.
+///
+/// On the wire, the flags are 1 `lease`, 2 `idle_lock`, 4 `version_if_busy`, 8 `kept_lock`, 16 `firm_lock`,
+/// 32 `first_pages` and 64 `is_renewal`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Wants {
     /// Maximum number of changed pages whose contents the response should include.
@@ -473,6 +466,20 @@ pub enum Changed {
 }
 
 /// The response VERSION, which answers the requests VERSION, WATCH and LOCK.
+///
+/// | flag | meaning |
+/// |--:|---|
+/// | 1 | any page may have changed |
+/// | 2 | the client may write |
+/// | 4 | the database exists |
+/// | 8 | the lease includes an idle lock |
+/// | 16 | the contents of the listed pages follow |
+/// | 32 | LOCK has timed out without getting the lock |
+/// | 64 | the idle lock is firm; see [`Current::has_firm_lock`] |
+/// | 128 | an open transaction may have lost this lock with an earlier leader |
+///
+/// The response normally lists the changed pages. With the flag 1, it lists the pages that SQLite reads first
+/// instead.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Current {
     /// Newest version of the database.
@@ -567,6 +574,9 @@ impl Current {
 }
 
 /// The response COMMITTED, which answers a successful COMMIT.
+///
+/// On the wire, the flags are 1 if the digest is known, 2 if a lease follows, 8 if the lease includes an idle
+/// lock, and 64 if that lock is firm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Committed {
     /// Index of the log entry with the transaction.

@@ -3,31 +3,31 @@
 //!
 //! A follower's data may be out of date, so the client sets two bounds. The *maximum staleness* says how old
 //! the data may be; 0 demands a linearizable read. The *seen index* is the highest Raft log index that the
-//! client has observed on any node, so that its reads never go back in time.
+//! client has observed on any node. The follower must have applied that index, so that the client's reads
+//! never go back in time.
 //!
-//! * LOCAL switches a connection to follower reads, and precedes the request that opens or copies the
-//!   database (OPEN, DUMP or CHANGES). It succeeds if the node can read the database within the bounds.
-//! * AGE replaces the two bounds for later requests.
-//! * INDEX is sent by the follower to its leader, to learn which log position the follower must apply before
-//!   its data is fresh enough.
-//! * SEEN is an extra response frame that tells the client its new seen index. With
-//!   [`Options::reports_seen`](super::options::Options::reports_seen), SEEN precedes any frame that shows a
-//!   newer state of the database than the connection has shown before.
+//! For example, a client writes on the leader S1, and learns that its write has the index 50. It then reads
+//! from the follower S2 with the seen index 50. S2 has applied only 48, so it waits until it has applied
+//! entry 50, and the client sees its own write.
+//!
+//! * The client sends LOCAL, with both bounds, before it opens or copies a database. If the node can meet the
+//!   bounds, it serves this connection from its own data from then on.
+//! * The client sends AGE to replace the two bounds for later requests.
+//! * A follower sends INDEX to its leader, as in Raft's ReadIndex protocol. The response names the log
+//!   position that the follower must apply before its data is fresh enough.
+//! * A node sends SEEN, an extra response frame, to tell the client its new seen index. The client enables
+//!   SEEN with [`Options::reports_seen`](super::options::Options::reports_seen).
 //!
 //! Each request is sent as the request CLUSTER (which normally lists the servers), with a word in ASCII as
-//! its `format` field:
+//! its `format` field. The numbers 150 and 151 are response types:
 //!
 //! ```text
-//! LOCAL        u64 "local", u64 max staleness ms, u64 seen index, text name    response EMPTY
-//! AGE          u64 "maxage", u64 max staleness ms, u64 seen index              no response
-//! INDEX        u64 "index", u64 id of the asking server, u64 id of its leader  response INDEX
-//! 150 SEEN     u64 index, u64 flags: 1 the seen index of the client is beyond the end of the log
-//! 151 INDEX    u64 index, u64 term, u64 flags: 1 the leader has a lease
+//! LOCAL        u64 "local", u64 max staleness ms, u64 seen index, text database   response EMPTY
+//! AGE          u64 "maxage", u64 max staleness ms, u64 seen index                 no response
+//! INDEX        u64 "index", u64 id of the asking server, u64 id of its leader     response INDEX
+//! 150 SEEN     u64 index, u64 flags: 1 the client's seen index is beyond the end of the leader's log
+//! 151 INDEX    u64 index, u64 term, u64 flags: 1 the leader can answer without a round of heartbeats
 //! ```
-//!
-//! For example, a client writes on the leader S1, and gets SEEN with index 50. It then sends LOCAL with the
-//! seen index 50 to the follower S2, which has applied only 48. S2 serves the read once it has applied entry
-//! 50, so the client sees its own write.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -60,6 +60,8 @@ pub struct Freshness {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadRequest {
     /// LOCAL, which switches the connection to reading this node's own data.
+    ///
+    /// LOCAL precedes the request OPEN, DUMP or CHANGES.
     Local {
         /// Bounds on the age of the state that the client reads.
         freshness: Freshness,
@@ -109,6 +111,8 @@ impl ReadRequest {
 }
 
 /// The response SEEN, which tells a client how new the state is that it has been shown.
+///
+/// SEEN precedes any frame that shows a newer state of the database than the connection has shown before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Seen {
     /// Index of a committed entry. The database states that the connection has shown contain no change after

@@ -26,22 +26,25 @@
 //!
 //! # Extensions
 //!
-//! CLUSTER with format 0 or 1 lists the servers. Our own requests are CLUSTER with other formats. A new
-//! request type would get no reply from C dqlite 1.11, and could clash with its later releases.
+//! CLUSTER with format 0 or 1 lists the servers. The requests that this implementation adds are all sent as
+//! CLUSTER with other values of `format`. They do not get types of their own, because C dqlite 1.11 never
+//! replies to an unknown type, and its later releases could assign the same numbers.
 //!
-//! * Formats from [`STATUS_FORMAT`] on return the node's [`STATUS_TABLES`].
+//! * Formats from [`STATUS_FORMAT`] on return [`STATUS_TABLES`], which describe the node for monitoring.
 //! * [`super::changes`], [`super::options`], [`super::outcome`], [`super::reads`], [`super::pages`],
 //!   [`super::keep`] and [`super::moves`] describe most other formats.
-//! * Format 1 with a second word also asks for the cluster's id; see [`super::members`].
 //!
-//! CONNECT may continue with the word [`CLUSTER_ID_WORD`] and a text that describes the sender's cluster id;
-//! see [`IdRecord`].
+//! Two standard requests have optional additional words for the *cluster id*, the random number that
+//! identifies a cluster. CLUSTER with format 1 can ask for that id ([`super::members`]). CONNECT, which opens
+//! a Raft connection, can state the sender's id: the word [`CLUSTER_ID_WORD`], followed by an [`IdRecord`] as
+//! text.
 //!
 //! # Order of checks
 //!
-//! A bad request gets the same error as from C dqlite, because the checks have the same order: type, schema,
-//! body, and header of the parameters. Checks that need the node's state (leadership, database, statement,
-//! formats) are made in `src/node/session/gateway/mod.rs`.
+//! A request with several defects gets the same error as from C dqlite, because the decoder checks in the
+//! same order: the type, the schema, the fields of the body, and the count and types of the SQL parameters.
+//! Checks that need the node's state, such as whether it is the leader, come later, in
+//! `src/node/session/gateway/mod.rs`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

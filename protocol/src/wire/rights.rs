@@ -2,8 +2,14 @@
 //!
 //! An operator gives rights to a DNS name in a client's certificate, so that several applications can share a
 //! cluster without reaching each other's data. There are five levels, and each includes those before it:
-//! `dump`, `read-only`, `read-write`, `write-pages` and `admin`. Every level but `admin` can be limited to
-//! databases whose names match a pattern.
+//!
+//! * `dump` allows copying a database, as a backup does.
+//! * `read-only` allows SQL queries.
+//! * `read-write` allows SQL that writes.
+//! * `write-pages` allows committing raw database pages, for clients that run their own SQLite.
+//! * `admin` allows everything, including changes of the cluster's membership.
+//!
+//! Every level but `admin` can be limited to databases whose names match a pattern. The text form is:
 //!
 //! ```text
 //! rights   "none", or grants with spaces between them

@@ -14,9 +14,9 @@
 //! token   u64 "fencetok", i64 number of the holder, text name of the locked database
 //! ```
 //!
-//! The token is appended to the requests that take or reserve the write lock (after the `wants` field of
-//! LOCK, and after the flags of KEEP), and to those that commit (after the pages of COMMIT and PART, before
-//! their checksum). Servers that do not know tokens ignore the additional words.
+//! The token is appended to the body of each request that takes or reserves a database's write lock (LOCK and
+//! KEEP), or that commits pages (COMMIT and PART). [`super::pages`] and [`super::keep`] show its exact place.
+//! Servers that do not know tokens ignore the additional words.
 
 use std::{fmt, fs, io};
 

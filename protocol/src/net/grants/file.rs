@@ -1,17 +1,19 @@
 //! Parses a node's rights file, which says what each TLS client may do.
 //!
 //! The file is beside the node's certificate: `cluster.rights` for `cluster.crt`. Each line gives rights to a
-//! DNS name from a client's certificate, and `none` revokes all rights:
+//! DNS name from a client's certificate, in the syntax of [`crate::wire::rights`]:
 //!
 //! ```text
-//! # A name in the file has the rights of all its lines, and none from the option --allow.
-//! shop = write-pages:shop
-//! reports = none   # has left
+//! shop = write-pages:orders   # the client "shop" may read and write the database "orders"
+//! reports = none              # the client "reports" has no rights any more
 //! ```
 //!
-//! A line that cannot be parsed makes the whole file invalid. A line that is valid but has no effect, such as
-//! a line for a name that no certificate can have, is only reported to the operator, because the node must
-//! still start with such a file.
+//! A name that occurs on several lines has the rights of all those lines. The file overrides any rights that
+//! the option `--allow` gives to the same name.
+//!
+//! A line that cannot be parsed makes the whole file invalid. A line that can be parsed but has no effect,
+//! such as a line whose name is not a valid DNS name, does not keep the node from starting. It is only
+//! reported to the operator.
 
 use std::collections::BTreeMap;
 use std::fs::File;

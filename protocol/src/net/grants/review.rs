@@ -5,16 +5,20 @@
 //! them. A valid file can still fail to do what its author expects. The findings of this module go to the
 //! log, to `dqlite status` and to the metrics. They never change what a client may do.
 //!
-//! *Problems* make `dqlite status` fail:
+//! There are two kinds of finding. A *problem* makes `dqlite status` fail. These are the problems:
 //!
-//! * A revocation has no effect. It names a pattern such as `reports-*`, although names must be complete. Or
-//!   the certificate keeps its rights through a second name. Or the certificate is in the node's own
-//!   certificate file, and so has all rights.
-//! * The rights file is missing, although the node has had one since its start, or has refused a validly
-//!   signed certificate in the last ten minutes. Creating an empty file clears this problem.
+//! * A revocation uses a pattern, such as `reports-* = none`. Names are compared literally, so the line
+//!   revokes nothing.
+//! * A revoked client's certificate has a second DNS name, which still has rights.
+//! * A revoked client's certificate is itself listed in the node's file of trusted certificates. Such a
+//!   certificate always has all rights.
+//! * The rights file has disappeared while the node was running, and its revocations with it.
+//! * There is no rights file, and in the last ten minutes the node has refused a validly signed certificate
+//!   for lack of rights. The operator has probably forgotten to copy the file to this node. If the refusal is
+//!   intended, an empty file clears the problem.
 //!
-//! *Warnings* point out likely mistakes, such as a new revocation of a name that had no rights, a lesser
-//! right after a greater right for the same name, or quotes around a database name.
+//! A *warning* only points out a likely mistake. An example is the revocation of a name that never had
+//! rights, which suggests a misspelling.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -39,6 +43,9 @@ pub struct Findings {
     /// Revocations that have no effect, and a missing rights file that locks clients out.
     pub problems: Vec<String>,
     /// Likely mistakes.
+    ///
+    /// Examples are a new revocation of a name that had no rights, a lesser right after a greater right for
+    /// the same name, and quotes around a database name.
     pub warnings: Vec<String>,
 }
 

@@ -1,26 +1,36 @@
 //! Decides whether the certificate of a TLS peer is accepted, and which access rights the peer gets.
 //!
-//! Each side has a certificate file with its own certificate and the certificates that it trusts. A valid
-//! signature alone is not enough, because clients and servers may have certificates from the same issuer. A
-//! client with limited rights must not be able to act as a server, which would receive all data.
+//! Each node and client has a *certificate file*, with its own certificate and the certificates that it
+//! trusts. A valid signature by a trusted certificate is not enough to accept a peer as a server, because
+//! clients and servers may have the same issuer. A client with limited rights could then pose as a server,
+//! and receive all data. So the rules also look at the DNS names in the peer's certificate.
 //!
-//! When a node accepts a connection, from a client or from another server, the first matching row applies:
+//! A cluster is set up in one of two ways. Either all servers share one self-signed certificate, which also
+//! signs the certificates of clients. Or a certificate authority gives each server a certificate of its own,
+//! and all of these have a common DNS name. In both cases, each side takes the first DNS name of its own
+//! certificate as the *cluster's name*.
 //!
-//! | the peer's certificate | rights |
-//! |---|---|
-//! | is in the file | all |
-//! | is signed by a certificate in the file, and has DNS names with configured rights | those rights |
-//! | is signed by a certificate in the file, is valid for servers, and has the cluster's name | all |
-//! | anything else | none: refused |
+//! # Incoming connections
 //!
-//! The cluster's name is the first DNS name of this side's own certificate. The third row applies only if
-//! that certificate is not self-signed. A self-signed certificate is shared by all servers, and signs only
-//! clients.
+//! The peer may be a client or another server. The first rule that matches applies:
 //!
-//! When this side has connected to a server, it accepts the server's certificate if that certificate is in
-//! the file. A certificate that is only signed by a certificate in the file must also have one of these
-//! names: the cluster's name (the rule of go-dqlite, Canonical's Go library), the host that was dialed, or a
-//! name that has all rights.
+//! 1. If the peer's certificate is itself in the certificate file, the peer has all rights.
+//! 2. If the peer's certificate is not signed by a certificate in that file, the peer is refused.
+//! 3. If the operator has configured rights for DNS names in the peer's certificate, the peer has those
+//!    rights. If they are `none`, the peer is refused.
+//! 4. If the peer's certificate has the cluster's name and is valid for server authentication, the peer
+//!    counts as a server and has all rights. This rule is skipped if the node's own certificate is
+//!    self-signed, because all servers then share that certificate and match rule 1.
+//! 5. Any other peer is refused.
+//!
+//! # Outgoing connections
+//!
+//! The server's certificate is accepted if it is itself in the certificate file. Otherwise it must be signed
+//! by a certificate in that file, and must have one of these names:
+//!
+//! * the cluster's name, which is what go-dqlite (Canonical's Go library) requires;
+//! * the host in the address that was dialed;
+//! * a name to which the operator has given all rights.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
