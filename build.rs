@@ -17,10 +17,11 @@
 //!
 //! # Versions of `libsqlite3-sys`
 //!
-//! `Cargo.toml` accepts a range of versions of this crate, and `src/sqlite/ffi.rs` declares the items that
-//! the older versions lack. `Cargo.lock` pins 0.38, whose bindings need only SQLite 3.34. The bindings of
-//! later versions need SQLite 3.45, but the build does not fail with an older SQLite. Versions 0.38 and 0.39
-//! need their default features.
+//! `Cargo.toml` accepts a range of versions of `libsqlite3-sys`, the crate with the Rust bindings to SQLite.
+//! `src/sqlite/ffi.rs` declares the items that the older versions lack. `Cargo.lock` pins 0.38, whose
+//! bindings need only SQLite 3.34. Take care when updating: the bindings of later versions assume SQLite
+//! 3.45, and the build does not report an older SQLite as an error. Also, do not turn off the default
+//! features of versions 0.38 and 0.39, which need them.
 
 use std::env;
 use std::fs;

@@ -13,9 +13,11 @@
 //! block. So any test that merely executes a wrong order fails. In a release build, `Ordered` is only the
 //! lock itself.
 //!
-//! Two groups of locks have no level. The locks that guard starting and stopping a `server::Server` and a
-//! `node::RawNode` come before all levels, in this order, and only API calls of the application take them.
-//! Every other lock is a leaf: a thread that holds such a lock takes no further lock.
+//! Two groups of locks are not wrapped, and so are not checked. The first group is the two locks that guard
+//! the starting and stopping of a node. Only API calls of the application take them, before any lock with a
+//! level: first the lock of `server::Server`, then the lock of `node::RawNode`. The second group is all
+//! remaining locks. These cannot cause a deadlock, because a thread that holds one of them takes no further
+//! lock.
 
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};

@@ -7,13 +7,14 @@
 //!
 //! [`MemoryBudget`] therefore tracks who holds the memory. There are two [`Pool`]s, each with its own limit:
 //! SQLite's heap, and the node's buffers for requests, rows and transactions. Each session (client
-//! connection) has an [`Account`] of its share. Sessions are grouped into *tenants*, by their database or
-//! their TLS certificate, so that a client gains nothing by opening many connections.
+//! connection) has an [`Account`] of its share. Sessions are grouped into *tenants*, either all sessions of
+//! one database or all sessions with one TLS certificate, so that a client gains nothing by opening many
+//! connections.
 //!
 //! When a pool is full, only its *largest holder* is refused: the largest session of the largest tenant.
-//! Other sessions may overdraw the pool by half of its limit, as long as both pools together stay within the
-//! sum of their limits. If the overdraft persists, `node/memory_pressure.rs` takes memory back by evicting
-//! the largest holders.
+//! Other sessions still get memory, until the pool is at 150% of its limit or the two pools together reach
+//! the sum of their limits. If a pool stays above its limit, `node/memory_pressure.rs` takes memory back by
+//! *evicting* the largest holders, which makes those sessions close their databases.
 //!
 //! For example, the buffer pool has a limit of 100 MiB, of which session A holds 95 MiB and session B, of
 //! another tenant, holds 5 MiB. If A asks for one more MiB, A is refused. If B asks, B gets the memory, and A

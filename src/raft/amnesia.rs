@@ -22,56 +22,55 @@
 //!   acknowledgements commit nothing.
 //!
 //! A cluster of 2n + 1 voters tolerates n voters with amnesia: as long as a majority keeps its disks, no
-//! committed entry is lost. If more voters have amnesia, a poll of all voters lifts the restrictions; see
-//! [`roll_call`](super::roll_call).
+//! committed entry is lost. If more voters have amnesia, the others cannot elect a leader.
+//! [`roll_call`](super::roll_call) handles that case, by polling all voters for the most complete surviving
+//! log.
 //!
 //! Amnesia begins in these situations:
 //!
 //! * The server starts without a log. It cannot know whether it is new or was emptied, so it assumes the
 //!   worst.
-//! * The server finds at startup that its disk lacks votes or entries that the disk once had.
+//! * The server finds at startup that files with votes or entries are damaged or missing.
 //! * The leader notices that the server has fewer entries than it had acknowledged, and notifies the server
 //!   ([`RequestVoteResult::log_lost`]). This catches a directory that was restored from a backup, which the
 //!   server cannot detect by itself.
 //!
-//! The file `past-unknown` in the data directory records amnesia across restarts. The file is written before
-//! the server stores its first term. Like a vote, the removal of the file must be durable before the server
-//! sends any message that relies on the removal.
+//! The file `past-unknown` in the data directory records amnesia across restarts. The server creates the file
+//! before it stores any term, vote or entry. When the amnesia ends, the server removes the file durably
+//! before it votes again.
 //!
 //! # When amnesia ends
 //!
-//! Let W be the server with amnesia, and let W follow a leader L of term T. First, W needs an index e at
-//! which the log of L ended at some moment *after W's start*. W asks L for that index
-//! ([`RequestVote::asks_log_end`]). The reply repeats a random nonce from the request, which shows that L
-//! sent the reply after W's start. L also appends a no-op entry (a barrier), so that there is an entry after
-//! e even if no client writes.
+//! Amnesia ends when the other voters have committed a new entry without the server's help, and the server
+//! has received that entry.
 //!
-//! Amnesia then ends as soon as one of these conditions holds:
-//!
-//! 1. An entry after e is committed.
-//! 2. The log of W matches the log of L up to e, and there are no voters besides L and W. This is the case in
-//!    a cluster of two voters, or when a sole voter promotes a second server. The condition must hold for the
-//!    configuration at e and, if that configuration is not committed, also for the configuration before it.
-//! 3. L does not implement amnesia, the log of W matches the log of L up to e, and the configuration at e is
-//!    committed and does not make W a voter. Such a leader runs C dqlite (Canonical's original C
-//!    implementation) or the first release of this library.
+//! Let W be the server with amnesia, and let W follow a leader L of term T. "New" means that L appended the
+//! entry after *W's start*, the restart at which W came back without its data. To recognise such an entry, W
+//! asks L for the index e at which the log of L currently ends ([`RequestVote::asks_log_end`]). The reply
+//! repeats a random nonce from the request, so it cannot be a delayed reply from before the restart. L then
+//! appends a no-op entry, so that there is an entry after e even if no client writes. The amnesia ends when W
+//! learns that an entry after e is committed.
 //!
 //! In the example above, suppose that S1 stays up. S3 asks S1 where its log ends. S1 replies with e = 100 and
-//! appends a barrier at index 101. S3 receives the log up to 101, but acknowledges at most 100. When S2 has
-//! stored entry 101, S1 commits the entry and reports that to S3. Condition 1 holds, so S3 removes
-//! `past-unknown` and may vote again.
+//! appends a no-op entry at index 101. S3 receives the log up to 101, but acknowledges at most 100. When S2
+//! has stored entry 101, S1 commits the entry and reports that to S3. S3 then removes `past-unknown` and may
+//! vote again.
+//!
+//! This rule cannot work if the other voters are no quorum without W, as in a cluster of two voters, or if L
+//! runs software that does not reply to the request. `is_harmless_at` has the rules and the proofs for those
+//! two cases.
 //!
 //! # Why this is safe
 //!
-//! ## Condition 1: forgotten votes are harmless
+//! ## Forgotten votes are harmless
 //!
 //! Let E be the entry after e. Let Q be the quorum of voters that stored E in term T and thereby committed E.
-//! Let X be a candidate of a term T' > T that holds a forgotten vote of W, or let X be W itself before the
-//! loss. We show that X is never elected, so that a second vote of W in T' cannot produce a second leader.
+//! Suppose that W, before its loss, voted for a candidate X in a term T' > T. (X may be W itself.) We show
+//! that X is never elected in T', so that a second vote of W in T' cannot produce a second leader.
 //!
 //! 1. Q does not contain W, because the acknowledgements of W did not count.
-//! 2. X requested the forgotten vote before W's start, and the log of X has not changed since. L appended E
-//!    after W's start. So X lacks E.
+//! 2. X became a candidate before W's start, and a log does not change during a candidacy. L appended E after
+//!    W's start. So X lacks E.
 //! 3. No member of Q voted for X before storing E. Such a vote would have moved the member to term T', and
 //!    the member would then have rejected E, which was sent in term T.
 //! 4. After storing E, a member of Q votes only for a candidate whose log is at least as up-to-date as E. X
@@ -84,11 +83,12 @@
 //! 6. By steps 3 to 5, no member of Q votes for X. Every quorum contains a member of Q, so X is not elected,
 //!    whatever W does.
 //!
-//! Forgotten votes of term T itself are harmless too. W has an entry of term T by now, so W refuses the other
-//! candidates of term T, which have no such entry. If no entry of term T is durable on W yet, W also stores a
-//! vote for L, because a full disk and a restart could take the entry away again.
+//! Forgotten votes of term T itself are harmless too. W now has E, an entry of term T. The rivals of L in
+//! term T have no entry of that term, so their logs are less up-to-date and W refuses them. If no entry of
+//! term T is on the disk of W yet, W also stores a vote for L, so that W still refuses those rivals after a
+//! restart.
 //!
-//! ## Condition 1: forgotten acknowledgements are harmless
+//! ## Forgotten acknowledgements are harmless
 //!
 //! We show that every entry that was committed with a forgotten acknowledgement is in the log of W again.
 //!
@@ -103,33 +103,11 @@
 //! The argument also holds if the configuration changes, because the quorums of successive configurations
 //! intersect, and all changes in between were committed without W.
 //!
-//! ## Condition 2
-//!
-//! L and W are the only possible candidates. L was still in term T after W's start, so L had neither
-//! campaigned nor voted in a later term before W's start. Hence no forgotten vote can decide a later term,
-//! and no later leader has received a forgotten acknowledgement. So every entry that was committed with such
-//! an acknowledgement is in the log of L up to e, and W has that entry again.
-//!
-//! ## Condition 3
-//!
-//! Let K be the configuration at e, and assume for now that L had not been replaced before W's start. We show
-//! that every later leader has all entries that were committed with a forgotten acknowledgement.
-//!
-//! 1. Before L counts W as a voter, L must append a configuration after e. W has acknowledged nothing after e
-//!    before the loss. So a forgotten acknowledgement can only have counted for an entry before K.
-//! 2. K is committed, and W is not a voter in K. So a quorum without W stores K and all entries before K.
-//! 3. A server that lacks K therefore cannot be elected, and every later leader has the entries before K.
-//!
-//! One case remains: L may have been replaced before W's start without knowing it. Until L steps down for
-//! lack of a quorum, which takes less than an election timeout, W might end its amnesia and then vote in a
-//! term in which W had voted before. We accept this risk. A C dqlite leader sends nothing that would exclude
-//! the case, and a new server that waited for condition 1 would block a cluster of C dqlite servers that
-//! promotes it.
-//!
 //! ## Leases
 //!
-//! Amnesia never breaks a leader's [`lease`](super::lease). A server that has lost its directory has
-//! restarted, and after every start a server refuses votes for longer than any lease lasts.
+//! A leader's [`lease`](super::lease) for reads rests on promises of the followers not to vote for a short
+//! time. Forgetting such a promise is harmless: a server that has lost data has restarted, and after every
+//! start a server refuses votes for longer than any promise lasts.
 //!
 //! # Limits
 //!
@@ -139,13 +117,11 @@
 //!   what the server had acknowledged.
 //! * **A cluster of two voters** recovers from the loss of one disk only if the other voter leads until the
 //!   amnesia has ended. Otherwise no leader can be elected, because an election needs the vote of the server
-//!   with amnesia. If both voters have amnesia, the poll of all voters applies.
-//! * **C dqlite ignores `past-unknown`.** An emptied C dqlite server votes and acknowledges as soon as it has
-//!   a configuration, and then nothing is guaranteed.
-//!
-//! Further special cases are described where they are handled: leaders that do not implement amnesia at
-//! `receive_log_notice` and `press_c_leader`, an emptied server that bootstraps its cluster a second time at
-//! `may_follow`, and a sole voter with a damaged log at `restore_amnesia`.
+//!   with amnesia. If both voters have amnesia, `roll_call` lets them elect the one with the more complete
+//!   log.
+//! * **C dqlite, Canonical's original C implementation, ignores `past-unknown`.** An emptied server that runs
+//!   C dqlite votes and acknowledges as soon as it has a configuration, and can thus cause the loss described
+//!   above.
 
 use super::election::Follower;
 use super::input::{Peer, Start};
@@ -397,7 +373,7 @@ impl Raft {
     ///   first message of such a leader need not reach the end of its log. But either the end of the message
     ///   or its commit index is at or after everything that this server has acknowledged, so the higher of
     ///   the two is e. This protects all entries. For votes, the same case remains open as with a C dqlite
-    ///   leader; see condition 3 in the module documentation.
+    ///   leader; see condition 3 at `is_harmless_at`.
     pub(super) fn receive_log_notice(
         &mut self,
         from: &Peer,
@@ -482,7 +458,7 @@ impl Raft {
     }
 
     /// Records that the log matches the leader's log up to `matched`. Then ends amnesia if one of the three
-    /// conditions in the module documentation holds, or if the log has reached the position that a roll call
+    /// conditions listed at `is_harmless_at` holds, or if the log has reached the position that a roll call
     /// requires.
     pub(super) fn end_amnesia_if_safe(&mut self, matched: Index, out: &mut Outputs) {
         let commit_index = self.commit_index;
@@ -519,8 +495,44 @@ impl Raft {
         out.push(Output::PersistAmnesia { has_amnesia: false, seq });
     }
 
-    /// Whether the configuration at `end` makes forgotten votes harmless. These are conditions 2 and 3 of the
-    /// module documentation, except that the caller checks that the logs match up to `end`.
+    /// Whether the configuration at `end` makes forgotten votes harmless. These are conditions 2 and 3
+    /// below, except that the caller checks that the logs match up to `end`.
+    ///
+    /// The letters are those of the module documentation: W has amnesia, L is its leader in term T, and e is
+    /// the end of the log of L. Normally amnesia ends when an entry after e is committed (condition 1).
+    /// Amnesia also ends as soon as one of these conditions holds:
+    ///
+    /// * **Condition 2.** The log of W matches the log of L up to e, and there are no voters besides L and W.
+    ///   This is the case in a cluster of two voters, or when a sole voter promotes a second server. The
+    ///   condition must hold for the configuration at e and, if that configuration is not committed, also for
+    ///   the configuration before it.
+    /// * **Condition 3.** L does not implement amnesia, the log of W matches the log of L up to e, and the
+    ///   configuration at e is committed and does not make W a voter. Such a leader runs C dqlite or the
+    ///   first release of this library.
+    ///
+    /// # Why condition 2 is safe
+    ///
+    /// L and W are the only possible candidates. L was still in term T after W's start, so L had neither
+    /// campaigned nor voted in a later term before W's start. Hence no forgotten vote can decide a later
+    /// term, and no later leader has received a forgotten acknowledgement. So every entry that was committed
+    /// with such an acknowledgement is in the log of L up to e, and W has that entry again.
+    ///
+    /// # Why condition 3 is safe
+    ///
+    /// Let K be the configuration at e, and assume for now that L had not been replaced before W's start. We
+    /// show that every later leader has all entries that were committed with a forgotten acknowledgement.
+    ///
+    /// 1. Before L counts W as a voter, L must append a configuration after e. W has acknowledged nothing
+    ///    after e before the loss. So a forgotten acknowledgement can only have counted for an entry before
+    ///    K.
+    /// 2. K is committed, and W is not a voter in K. So a quorum without W stores K and all entries before K.
+    /// 3. A server that lacks K therefore cannot be elected, and every later leader has the entries before K.
+    ///
+    /// One case remains: L may have been replaced before W's start without knowing it. Until L steps down for
+    /// lack of a quorum, which takes less than an election timeout, W might end its amnesia and then vote in
+    /// a term in which W had voted before. We accept this risk. A C dqlite leader sends nothing that would
+    /// exclude the case, and a new server that waited for condition 1 would block a cluster of C dqlite
+    /// servers that promotes it.
     fn is_harmless_at(&self, end: LogEnd, leader: ServerId) -> bool {
         let own_id = self.options.id;
         let Some((position, configuration)) = self.configurations.at(end.index) else { return false };

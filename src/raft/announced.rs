@@ -11,9 +11,10 @@
 //! are identical up to that entry.
 //!
 //! The position may also lie beyond the end of the follower's log. For example, the leader of term 7
-//! announces entry 105 of term 7, and the follower's log ends with entry 103 of term 7. Both entries come
-//! from the same leader, so the follower commits up to 103 at once. The follower also remembers 105, and
-//! commits entries 104 and 105 as soon as they arrive.
+//! announces entry 105 of term 7, and the follower's log ends with entry 103 of term 7. The leader of term 7
+//! created both entries, so the follower's entry 103 is also in that leader's log, before the committed
+//! entry 105. The follower therefore commits up to 103 at once. The follower also remembers 105, and commits
+//! entries 104 and 105 as soon as they arrive.
 
 use super::output::Outputs;
 use super::types::{Index, Term};

@@ -1,14 +1,14 @@
 //! Reports whether a follower is up to date and able to vote, for the readiness check of a node.
 //!
 //! During a rolling restart, an operator or orchestrator waits until one node is ready before stopping the
-//! next. A follower that is merely connected is not enough: if it still lacks committed entries or may not
-//! vote, stopping another voter could leave the cluster without a working quorum. [`Raft::arrears`] therefore
-//! returns the reason, if any, why the cluster cannot rely on this follower yet. The result is only reported,
-//! and no decision of the Raft algorithm depends on it.
+//! next. A follower that is merely connected is not enough: if it still lacks committed entries or is barred
+//! from voting because it has lost data, stopping another voter could leave the cluster without a working
+//! quorum. [`Raft::arrears`] therefore returns the reason, if any, why the cluster cannot rely on this
+//! follower yet. The result is only reported, and no decision of the Raft algorithm depends on it.
 //!
 //! A follower judges its lag from the leader's messages, which show whether further entries are committed.
-//! While clients write, the slowest follower is often slightly behind. So a follower counts as lagging only
-//! if it has not had all committed entries at any time in the last two seconds.
+//! While clients write, the slowest follower is often slightly behind. So a follower counts as up to date if
+//! it had all committed entries at some moment in the last two seconds.
 
 use super::message::AppendEntries;
 use super::types::{Index, Time};

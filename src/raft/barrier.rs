@@ -2,10 +2,10 @@
 //!
 //! A leader sometimes needs to commit an entry although no client is writing. A new leader does not know
 //! which entries of earlier terms are committed until it has committed an entry of its own term, and cannot
-//! serve reads before that (section 6.4 of the Raft dissertation). Likewise, a server that has lost data may
-//! vote again only after a new entry has been committed without it; see [`amnesia`](super::amnesia). In both
-//! cases the leader appends a barrier. The barrier changes no database, but its commit proves that all
-//! entries before it are committed.
+//! serve reads before that (section 6.4 of the Raft dissertation). Likewise, a server that has lost data must
+//! not vote until the other servers have committed a new entry, which proves that its forgotten votes cannot
+//! decide an election any more (see [`amnesia`](super::amnesia)). In both cases the leader appends a barrier.
+//! The barrier changes no database, but its commit proves that all entries before it are committed.
 
 use super::Raft;
 use super::output::Outputs;

@@ -12,9 +12,10 @@
 //! acknowledged 9. Two of the three voters store entry 10, so the commit index is 10. When the disk of S1
 //! reports entry 12, the commit index moves to 12.
 //!
-//! The caller can also make the leader delay commits from a given index on. The caller does this while a
-//! client still relies on the promise that a database will not change; see
-//! [`read_leases`](super::read_leases).
+//! The caller can also make the leader delay commits from a given index on. This serves clients that cache
+//! database pages: the leader promises such a client that a database will not change for a short time, so a
+//! write to that database must not be committed until the promise has ended (see
+//! [`read_leases`](super::read_leases)).
 
 use super::configuration::Server;
 use super::error::StepError;

@@ -2,22 +2,24 @@
 //! another cluster.
 //!
 //! The *bootstrap node* is the server that creates a cluster. If its data directory is lost, it creates a
-//! second, empty cluster at its next start, while the original cluster may still be running. A bootstrap node
-//! that is still alone notices the mistake when a server of the original cluster connects. But another server
-//! that has also lost its directory may join the new cluster first. The bootstrap node is then no longer
-//! alone, and needs another way to tell that a connecting server is foreign.
+//! second, empty cluster at its next start, while the original cluster may still be running. The node must
+//! then not exchange Raft messages with the original cluster, because two unrelated logs would be mixed. As
+//! long as the node is the only member of its new cluster, the mistake is easy to notice: any server that
+//! connects must belong to another cluster. But a second server that has also lost its directory may join the
+//! new cluster first. From then on, the bootstrap node needs another way to tell members from strangers.
 //!
-//! [`Raft::is_outsider`] provides that test. As long as a cluster has never had more than two voters, no
-//! other server can be elected without the vote of the bootstrap node. So while the bootstrap node leads, its
-//! log contains every configuration that the cluster has ever had. A server that appears in none of these
-//! configurations must belong to another cluster.
+//! [`Raft::is_outsider`] provides that test. As long as a cluster has never had more than two voters, every
+//! quorum consists of all voters, so no other server can have been elected without the vote of the bootstrap
+//! node. So while the bootstrap node leads, its log contains every configuration (list of members) that the
+//! cluster has ever had. A server that appears in none of these configurations must belong to another
+//! cluster.
 //!
 //! For example, S1 bootstrapped a cluster with S2 and S3. S1 and S2 lose their disks, S1 bootstraps again,
-//! and S2 joins S1. When S3 connects, S1 finds that its new cluster only ever had S1 and S2. So S1 asks S3
-//! about its cluster before it reads any Raft message from S3.
+//! and S2 joins S1. When S3 connects, S1 finds that its new cluster only ever had S1 and S2. So S1 holds back
+//! the Raft messages of S3, and first asks S3 which cluster it belongs to.
 //!
-//! The record is dropped once the cluster has three voters, or if a snapshot hides earlier configurations. No
-//! server is reported as foreign after that.
+//! The argument fails once the cluster has had three voters, or if a snapshot has replaced the log with the
+//! earlier configurations. The record is then dropped, and `is_outsider` always returns `false`.
 
 use super::configuration::Configuration;
 use super::input::Start;

@@ -12,15 +12,16 @@
 //! # The decision
 //!
 //! A follower announces in each reply whether it accepts differences. If a reply shows that the follower is
-//! far behind, the Raft state machine records a [`Gap`] and sends that follower nothing more. The caller of
-//! the state machine then chooses at once, with [`Input::CloseGap`](super::Input::CloseGap). The caller must
-//! choose because only the caller knows the databases, and thus how much a difference would save.
+//! far behind, the Raft state machine records a [`Gap`] and sends that follower nothing more. The state
+//! machine does not know the databases, and so cannot tell how much a difference would save. Its caller
+//! therefore chooses the method, and reports the choice at once with
+//! [`Input::CloseGap`](super::Input::CloseGap).
 //!
 //! * If the leader's log no longer has the missing entries, a difference replaces the snapshot file.
-//! * If the log still has the entries, a difference is an option only if they are large enough, the follower
-//!   has just returned from an absence, and the other voters form a quorum without the follower. The reason
-//!   is that a follower stores no entries while it receives a difference, so commits must not depend on that
-//!   follower.
+//! * If the log still has the entries, a difference is an option only under three conditions. The missing
+//!   entries exceed a minimum size. The follower has just started to reply after a silence, as opposed to
+//!   being continuously slow. And the other voters form a quorum without the follower, because the follower
+//!   stores no entries while it receives a difference, and commits must not stall meanwhile.
 //! * After [`ATTEMPTS_MAX`] differences in a row that were not installed, the follower gets the log or the
 //!   snapshot file.
 //!

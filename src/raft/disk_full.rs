@@ -2,41 +2,37 @@
 //!
 //! A failed write normally halts the node, because the state of the disk is unknown afterwards. A full disk
 //! is different: the condition is common and temporary, and the storage layer knows exactly which entries
-//! were written. Halting would also stop reads, and the snapshots that could free space. So the server drops
-//! the entries that did not fit, and tries the disk again after [`DISK_FULL_RETRY_MS`].
+//! were written. Halting would also stop reads, and would prevent the snapshot after which old log files can
+//! be deleted. So the server drops the entries that did not fit, and tries the disk again after
+//! [`DISK_FULL_RETRY_MS`].
 //!
 //! Dropping these entries breaks no promise. An entry counts as stored on this server only once it is
 //! durable, and acknowledgements wait for that moment. So the entries can be removed from the log in memory,
-//! as in an ordinary truncation. The exception is entries that a quorum of other servers has already
-//! committed. These entries stay in memory, may already be applied, and are written when there is space
-//! again.
+//! as in an ordinary truncation. Only entries that are already committed must not be removed. Such entries
+//! exist if a quorum of other servers stored them first. They stay in memory, and are written when there is
+//! space again.
 //!
 //! # On a leader
 //!
 //! A leader that drops entries steps down. Its log must not become shorter within a term, because followers
 //! may hold the dropped entries. For example, if S1 dropped entry 50 of term 3 and then appended a different
 //! entry 50 in the same term, a follower with the first entry could not tell the two apart. The servers with
-//! space then elect a new leader. A sole voter cannot be replaced, so it is elected again, in a new term, as
-//! soon as possible. A server without any peers has sent its entries to nobody, so it normally fails the
-//! affected writes and remains the leader.
-//!
-//! A leader does not step down in advance, when its space merely runs low. Disks often fill up together, and
-//! the leadership would keep moving from server to server.
+//! space then elect a new leader.
 //!
 //! # On a follower
 //!
 //! A follower appends no entries until it tries the disk again. Meanwhile it replies to each AppendEntries as
 //! if to a heartbeat, so that the leader still regards the follower as alive.
 //!
-//! A server normally keeps a reserve of preallocated log space, and a follower reports to its leader when
-//! only that reserve is left. If no quorum has more space, the leader refuses new transactions. The reserve
-//! then remains available for the entries that are needed before a snapshot can free space.
-//!
 //! # Elections
 //!
-//! Votes are written as usual. A server does not campaign while its disk lacks a committed entry. While the
-//! disks of a majority are full, a new leader cannot commit the first entry of its term, so reads wait as
-//! well as writes.
+//! A full disk does not keep a server from voting, because the storage layer reuses the space of an older
+//! vote. But a server campaigns only when its whole log is on disk, so a server that holds committed entries
+//! only in memory does not campaign.
+//!
+//! While the disks of a majority are full, nothing can be committed. If the leader changes during that time,
+//! reads wait as well as writes, because a new leader may answer reads only after it has committed an entry
+//! of its own term.
 
 use super::error::StepError;
 use super::output::{Output, Outputs};
@@ -48,6 +44,13 @@ use crate::config::DISK_FULL_RETRY_MS;
 impl Raft {
     /// Handles `Input::DiskFull`: the appends from request `seq` on were dropped, and the log on disk ends at
     /// `stored`.
+    ///
+    /// A leader normally steps down here. A sole voter cannot be replaced, so it is elected again, in a new
+    /// term, as soon as possible. A server without any peers has sent its entries to nobody, so it normally
+    /// fails the affected writes and remains the leader.
+    ///
+    /// A leader does not step down in advance, when its space merely runs low. Disks often fill up together,
+    /// and the leadership would keep moving from server to server.
     pub(super) fn disk_full(&mut self, seq: Seq, stored: Index, out: &mut Outputs) -> Result<(), StepError> {
         let before = self.persistence.persisted_index();
         self.persistence.drop_appends(seq, stored)?;
@@ -98,6 +101,10 @@ impl Raft {
 
     /// Whether this server is the leader, and so many voters are short of disk space or silent that the rest
     /// is no quorum. At least one of them must be short of space. The caller then refuses new transactions.
+    ///
+    /// A server normally keeps a reserve of preallocated log space, and a follower reports to its leader when
+    /// only that reserve is left. If no quorum has more space, the leader refuses new transactions. The
+    /// reserve then remains available for the entries that are needed before a snapshot can free space.
     pub fn lacks_quorum_with_space(&self) -> bool {
         let StateData::Leader(leader) = &self.state else { return false };
         if !leader.progress.values().any(|progress| progress.is_space_low) {

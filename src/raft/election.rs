@@ -6,36 +6,27 @@
 //! server first asks whether it would win, and raises its term only if a quorum says yes. With *leader
 //! stickiness* (4.2.3), a server refuses votes while it hears from a leader.
 //!
-//! A follower does not always wait for the election timeout. If the connection from its leader closes, the
-//! follower campaigns as soon as it has kept its promise not to vote during the leader's
-//! [lease](super::lease), which takes about 170 ms. It then repeats a failed campaign a few times with
-//! similarly short timeouts.
+//! For example, S1 leads S2 and S3 in term 4, and S3 is cut off for a minute. The election timer of S3 fires
+//! again and again, but S3 gets no pre-votes and so stays in term 4. When the network returns, S3 asks once
+//! more. S1 refuses because it leads, and S2 refuses because it hears from S1. So S3 simply follows S1 again.
+//! Without these extensions, S3 would return with a higher term and force S1 to step down.
 //!
-//! # Differences from C dqlite and from the dissertation
+//! # Elections after a closed connection
 //!
-//! C dqlite is Canonical's original C implementation, with which this one can share a cluster.
+//! If the connection from the leader closes, the leader has probably failed, so a follower does not wait for
+//! the election timeout of several seconds. But the follower cannot vote at once either. With each
+//! acknowledgement it has promised not to vote for about 170 ms, and the leader relies on that promise to
+//! answer reads without contacting other servers (see [`lease`](super::lease)). So the follower campaigns,
+//! and grants votes, as soon as that promise has expired. If the campaign fails, the follower repeats it a
+//! few times with similarly short timeouts.
 //!
-//! * **A server grants votes even if it is not a voter in its own configuration** (dissertation 4.2.2), and
-//!   the candidate decides whose votes count. C dqlite refuses such votes, which can block a cluster. Suppose
-//!   that the leader S1 stores the promotion of S2 to voter, and restarts before any other server has
-//!   received that entry. S1 may now need the vote of S2, but S2 does not know that it is a voter and would
-//!   refuse for ever.
-//! * **A voter that is being demoted or removed may campaign until that change is committed** (dissertation
-//!   4.2.2). C dqlite allows this only to a leader. But the voter may be the only server with that change in
-//!   its log. It would then refuse its vote to every other candidate, and no server could be elected.
-//! * **A candidate that wins no majority goes back to pre-vote**, whereas C dqlite keeps raising the term. As
-//!   a result, only the first election after a TimeoutNow message (the leader's request to take over)
-//!   overrides leader stickiness. The proof of the lease relies on that.
-//! * **Candidates yield to each other.** When two candidates ask each other for a pre-vote, one of them
-//!   withdraws its own pre-vote. A server that grants a pre-vote after losing the connection to its leader
-//!   delays its own campaign. Both rules avoid split votes, which the short timeouts would make frequent.
-//! * **A TimeoutNow message is remembered until the log is durable.** Since release 1.16, C dqlite ignores
-//!   the message if its log is not durable yet.
-//! * **The refusal of a pre-vote reports the higher term of the refusing server.** In C dqlite, two servers
-//!   can refuse each other for ever: one because it has the more complete log, and the other because it has
-//!   the higher term.
-//! * **A server never grants two votes in one term.** C dqlite makes an exception for the target of a
-//!   leadership transfer.
+//! This is safe even if the leader is still alive. No promise is broken, and the followers that still hear
+//! from the leader refuse their votes.
+//!
+//! # Compatibility
+//!
+//! A cluster may include servers that run C dqlite, Canonical's original C implementation. Their election
+//! rules differ in details, and each difference is described at the function that implements our rule.
 
 use super::Raft;
 use super::StateData;
@@ -136,6 +127,9 @@ impl Raft {
     ///
     /// A server with amnesia may not lead, unless a roll call has shown that no voter has a more complete
     /// log.
+    ///
+    /// C dqlite lets only a leader campaign during its own demotion or removal, so its clusters can be left
+    /// without any electable server.
     fn may_lead(&self) -> bool {
         if self.amnesia.is_some() && !self.has_reached_floor() && !self.has(RaftDefect::AmnesiacCampaigns) {
             return false;
@@ -187,6 +181,9 @@ impl Raft {
 
     /// Handles the closing of the connection from the leader `id`. The leader may still be alive and hold a
     /// lease, so this only brings the campaign forward, and never to before the end of the vote window.
+    ///
+    /// The proof in [`lease`](super::lease) relies only on the vote window, so this is safe whatever closed
+    /// the connection. [`suspicion`](super::suspicion) treats a leader that falls silent in the same way.
     pub(super) fn connection_lost(&mut self, id: ServerId) {
         let StateData::Follower(follower) = &mut self.state else { return };
         if follower.leader.as_ref().is_none_or(|leader| leader.id != id) {
@@ -235,6 +232,10 @@ impl Raft {
     }
 
     /// Starts a campaign if the election timer of this follower or candidate has fired.
+    ///
+    /// A candidate that has won no majority goes back to pre-vote, whereas C dqlite keeps raising the term.
+    /// As a result, only the first election after a TimeoutNow message (the leader's request to take over)
+    /// overrides leader stickiness. The proof in [`lease`](super::lease) relies on that.
     pub(super) fn election_tick(&mut self, out: &mut Outputs) {
         if self.election_deadline().is_none_or(|deadline| self.now < deadline) {
             return;
@@ -482,6 +483,16 @@ impl Raft {
 
     /// Handles a RequestVote message: a request for a vote or pre-vote, or one of the requests of a server
     /// with amnesia that use the same message type.
+    ///
+    /// Two rules differ from C dqlite:
+    ///
+    /// * **A server grants votes even if it is not a voter in its own configuration** (dissertation 4.2.2),
+    ///   and the candidate decides whose votes count. C dqlite refuses such votes, which can block a cluster.
+    ///   Suppose that the leader S1 stores the promotion of S2 to voter, and restarts before any other server
+    ///   has received that entry. S1 may now need the vote of S2, but S2 does not know that it is a voter and
+    ///   would refuse for ever.
+    /// * **A server never grants two votes in one term.** C dqlite makes an exception for the target of a
+    ///   leadership transfer.
     pub(super) fn receive_request_vote(&mut self, from: Peer, request: RequestVote, out: &mut Outputs) {
         let RequestVote { term, candidate, pre_vote, disrupt_leader, .. } = request;
         if candidate != from.id {
@@ -532,6 +543,9 @@ impl Raft {
     /// Delays this server's own campaign after it has granted a pre-vote, so that the votes are not split. If
     /// two candidates ask each other, the candidate with the less complete log, or else with the higher id,
     /// withdraws its pre-vote for itself.
+    ///
+    /// These rules are neither in the dissertation nor in C dqlite. We need them because the short timeouts
+    /// after a closed connection would make split votes frequent.
     fn yield_to_candidate(&mut self, request: &RequestVote) {
         let behind = (request.last_term, request.last_index) > (self.log.last_term(), self.log.last_index());
         let own_id = self.options.id;
@@ -551,6 +565,12 @@ impl Raft {
         self.timer.fires_at = self.timer.fires_at.max(Time(self.now.0 + delay_ms));
     }
 
+    /// Sends the reply to a request for a vote or pre-vote.
+    ///
+    /// If this server's term is higher than the term of a pre-vote request, the refusal reports the higher
+    /// term, so that the candidate adopts it. C dqlite does not report that term, and two of its servers can
+    /// refuse each other for ever: one because it has the more complete log, and the other because it has the
+    /// higher term.
     fn answer_vote(&self, to: Peer, request: &RequestVote, granted: bool, out: &mut Outputs) {
         let result = RequestVoteResult {
             term: if request.pre_vote { self.term.max(request.term) } else { self.term },
@@ -617,6 +637,8 @@ impl Raft {
     /// Campaigns if the leader has sent TimeoutNow and this server has the same log as the leader. If that
     /// log is not durable yet, the request is kept for later. C dqlite up to 1.11 sends TimeoutNow that
     /// early, and then accepts no writes until the election or a timeout, so the request must not be dropped.
+    ///
+    /// Since release 1.16, a C dqlite follower ignores TimeoutNow if its log is not durable yet.
     pub(super) fn campaign_on_handover(&mut self, out: &mut Outputs) {
         let last_index = self.log.last_index();
         let durable = self.persistence.persisted_index() == last_index;

@@ -5,8 +5,8 @@
 //! removes conflicting entries, appends the new entries and advances its commit index. The acknowledgement
 //! leaves only when the new entries are durable, because the leader counts it towards a commit. A heartbeat
 //! is answered at once with the index that is already durable, so that a slow disk does not make the follower
-//! look dead. An acknowledgement never covers entries beyond the end of the message, because these may be
-//! left over from an earlier leader.
+//! look dead. If the follower's log extends beyond the last entry of the message, the follower does not
+//! acknowledge those further entries, because they may be left over from an earlier leader.
 //!
 //! For an InstallSnapshot, the follower asks its caller to write the snapshot and restore the databases, and
 //! replaces its log only after that has succeeded. Until then it accepts no entries, but still answers

@@ -14,42 +14,40 @@
 //! # Reads without a lease
 //!
 //! A read records the commit index and waits for a *round*: heartbeats that are sent after the read arrived,
-//! and that a quorum acknowledges. Any later leader needs the vote of a member of that quorum. The member can
-//! have granted that vote only after its acknowledgement, because otherwise it would have rejected the
-//! heartbeat. So no later leader had been elected when the read arrived.
+//! and that a quorum acknowledges. The read is answered when the round is complete and the recorded index is
+//! applied. One round confirms all reads that arrived before the round started.
 //!
-//! One round confirms all reads that arrived before the round started. The commit of an entry that was
-//! appended after the read arrived proves the same as a round.
+//! This is safe because any later leader needs the vote of a member of that quorum. A member that had already
+//! voted in a later term would have rejected the heartbeat. So the member can have voted only after its
+//! acknowledgement, and no later leader had been elected when the read arrived.
 //!
 //! # Reads with a lease
 //!
 //! With each acknowledgement, a follower promises not to vote for a short time. While the promises of a
-//! quorum last, no other leader can be elected, so the leader holds a *lease* and confirms reads at once. The
-//! duration travels in the acknowledgement, because servers may have different timeout settings.
+//! quorum last, no other leader can be elected. This period is the leader's *lease*, and during the lease the
+//! leader answers reads at once. There are three rules:
 //!
-//! Let M be [`LEASE_MS_MAX`] (150 ms), which is the same in all releases. Let W(p) be the [*vote
-//! window*](vote_window_ms) for a promise of p milliseconds: p + p/8 + 2, which allows for clock drift and
-//! rounding.
-//!
-//! * **The promise.** Each acknowledgement carries a promise p <= M in its
-//!   [`Features`](super::message::Features). The promise is the
-//!   [`Options::lease_ms`](super::Options::lease_ms) of the acknowledging server.
-//! * **The voting rule.** A server grants no vote, not even to itself, until W(p) has passed since it
-//!   processed a message from a leader. The server also grants no vote **until W(M) has passed since its own
-//!   start**, because before a restart it may have promised that much under another setting. Servers of every
-//!   role observe this rule. The only exception is an election that a leader has requested in order to
-//!   transfer its leadership.
-//! * **The lease.** If a voter has acknowledged, with promise p, a message that was sent at time s, that
-//!   voter supports the lease until s + p. The lease lasts until the latest time that a quorum supports. The
-//!   leader finds s from the stamp; the time at which the acknowledgement arrives does not matter. The
-//!   leader's own setting can only shorten the lease. The leader counts itself in the quorum, because it
-//!   grants no vote while it leads.
+//! * **The promise.** Each acknowledgement states the length p of the follower's promise, because servers may
+//!   have different settings ([`Options::lease_ms`](super::Options::lease_ms)). No release promises more than
+//!   [`LEASE_MS_MAX`], which is 150 ms.
+//! * **The voting rule.** After a server has processed a message from a leader, the server grants no vote,
+//!   not even to itself, for a time called the [*vote window*](vote_window_ms). The window lasts p + p/8 + 2
+//!   ms, which is longer than the promise in order to allow for clock drift and rounding. A restart erases
+//!   the memory of earlier promises, so **every start begins with the longest possible vote window**, as if
+//!   the server had just promised `LEASE_MS_MAX`. The rule binds every server, including servers that are not
+//!   voters yet. The only exception is an election that a leader has requested with the message TimeoutNow,
+//!   in order to transfer its leadership.
+//! * **The lease.** The leader counts each promise from the time s at which it *sent* the acknowledged
+//!   message, and looks up s by the stamp. So a follower supports the lease until s + p, however late its
+//!   reply arrives. The lease lasts for as long as a quorum of the voters supports it. The leader counts
+//!   itself in that quorum, because it grants no vote while it leads.
 //!
 //! # Example
 //!
-//! S1 leads S2 and S3 with the default settings, so p = 150 ms and W(p) = 170 ms. At time 1000, S1 sends a
-//! heartbeat with stamp 7. S2 processes the heartbeat at 1002, so S2 will not vote before 1172. When the
-//! reply with stamp 7 arrives, S1 and S2 are a quorum, and the lease lasts until 1000 + 150 = 1150.
+//! S1 leads S2 and S3 with the default settings, so a promise lasts 150 ms and a vote window lasts 170 ms. At
+//! time 1000, S1 sends a heartbeat with stamp 7. S2 processes the heartbeat at 1002, so S2 will not vote
+//! before 1172. When the reply with stamp 7 arrives, S1 and S2 are a quorum, so the lease lasts until 1150,
+//! which is 150 ms after the heartbeat was sent.
 //!
 //! At 1010 the network cuts S1 off. A read at 1100 is still answered at once, and correctly so: S3 needs the
 //! vote of S2, and cannot get that vote before 1172. A read at 1160 finds no lease and waits for a round. The
@@ -57,57 +55,33 @@
 //!
 //! # Proof
 //!
-//! *Claim:* while a leader X of term T has a lease, no leader of a later term has been elected.
+//! We show that while a leader X of term T has a lease, no leader of a later term has been elected. Let U be
+//! the first leader of a term after T. It is enough to show that the lease has ended when U is elected.
 //!
-//! 1. Let U be the first leader of a term after T.
-//! 2. The configuration of X and the configuration in which U was elected are either the same or successive,
-//!    because a further change would need another leader between X and U.
-//! 3. Two quorums of the same configuration intersect, and so do two quorums of successive configurations. So
-//!    some voter V both supports the lease of X and voted for U. Say that V processed at time c a message
-//!    that X sent at time s <= c, that V promised p, and that V voted at time u.
-//! 4. V did not vote first, because V would then have been in a later term and would have rejected the
-//!    message. So u > c, and by the voting rule one of the cases 5 to 7 applies.
-//! 5. V waited for its vote window: u >= c + W(p). That time is later than s + p, even if the two clocks
-//!    drift apart by an eighth and both are rounded to milliseconds. So the lease had ended.
-//! 6. V restarted between c and u. Then u >= c + W(M) >= c + W(p), and the lease had ended as in case 5.
-//! 7. A leader requested the election with TimeoutNow, so V did not wait. There are three possibilities:
-//!    * X requested the election. Then X has no lease. The lease ends before TimeoutNow is sent, and **does
-//!      not return in that term**, because the message may arrive arbitrarily late.
-//!    * A leader of a term before T requested the election. A candidate of this library marks only its first
-//!      election after TimeoutNow as requested. That election is in the term after the requesting leader's
-//!      term, which is at most T. So that election did not elect U.
-//!    * A leader of a term after T requested the election. That leader was elected before U, which
-//!      contradicts step 1.
+//! 1. X and U use the same configuration (set of voters), or two configurations that are one membership
+//!    change apart. A further change would have needed another leader between X and U.
+//! 2. In both cases, every quorum of X overlaps every quorum of U. So some voter V both supports the lease of
+//!    X and votes for U. Say that X sent a message at time s, and that V acknowledged the message with
+//!    promise p. The support of V then ends at s + p.
+//! 3. V processed that message before it voted for U. Otherwise V would have been in a later term, and would
+//!    have rejected the message. So the voting rule applied to the vote, which leaves the cases 4 to 6.
+//! 4. V waited for the end of its vote window. The window started no earlier than s, so it ended after s + p,
+//!    even if the two clocks drift apart by an eighth and both are rounded to milliseconds. So the lease had
+//!    ended.
+//! 5. V restarted between the message and the vote. V then waited for the longest possible window after its
+//!    start, so the lease had ended as in case 4.
+//! 6. V did not wait, because a leader requested the election with TimeoutNow. There are three possibilities:
+//!    * X requested the election. X gives up its lease before it sends TimeoutNow, and **takes no further
+//!      lease in that term**, because the message may arrive arbitrarily late.
+//!    * A leader of a term before T requested the election. The receiver of TimeoutNow may bypass the voting
+//!      rule in only one election, in the term right after the requesting leader's term. That term is at most
+//!      T, so that election did not elect U.
+//!    * A leader of a term after T requested the election. That leader was elected before U, which is
+//!      impossible because U is the first leader after T.
 //!
-//! # Failover
-//!
-//! If the connection from the leader closes ([`Input::ConnectionLost`](super::Input)), the leader has
-//! probably failed. A follower then campaigns at the end of its vote window instead of waiting for an
-//! election timeout, and also grants votes from that time on. The proof relies on the voting rule alone, so
-//! this is safe whatever closed the connection. Followers that still receive messages from the leader refuse
-//! their votes. [`suspicion`](super::suspicion) treats a leader that falls silent in the same way.
-//!
-//! # Special cases
-//!
-//! **A sole voter** always has the lease, because every other server would need its vote. A sole voter need
-//! not wait after a restart either, unless other servers may have led before; then the voting rule applies to
-//! the sole voter as well.
-//!
-//! **Servers that run C dqlite**, Canonical's original C implementation, do not observe the voting rule. They
-//! vote immediately after a restart, and the target of a leadership transfer marks all its elections as
-//! requested until it wins one. So their acknowledgements support no lease. Moreover, X has no lease at all
-//! unless every voter of its configuration is known to observe the rule. Until that configuration is
-//! committed, the same must hold for every voter of the previous configuration, because any of those voters
-//! could be U. Servers announce that they observe the rule in
-//! [`RequestVote::supports_lease`](super::message::RequestVote::supports_lease) and in
-//! [`Features`](super::message::Features). Rounds do not depend on the rule, so C dqlite servers do count in
-//! rounds; see [`round_marker`](super::round_marker).
-//!
-//! **Servers of release 0.1.0** observe the voting rule with the window of their own setting, but do not send
-//! a promise. Their promise therefore counts as 0, and a leader that needs them for its quorum confirms reads
-//! by rounds. A leader of 0.1.0 reads no promises and takes a lease of up to M. A follower recognises such a
-//! leader because its stamps lack a [fixed bit pattern](Stamp::marked), and then refuses votes for W(M) after
-//! each message.
+//! The proof assumes that all voters observe the voting rule. Servers that run C dqlite, Canonical's original
+//! C implementation, do not. So a leader with such a voter takes no lease, and confirms every read by a
+//! round.
 
 use super::configuration::Configuration;
 use super::leader::Leader;
@@ -239,6 +213,32 @@ impl Raft {
     ///
     /// The caller may let other threads read until that time, measured by the same clock that it passes to
     /// `step`.
+    ///
+    /// A follower supports the lease for as long as it has promised, but at most for the leader's own
+    /// `Options::lease_ms`. The promise arrives in the [`Features`](super::message::Features) of each
+    /// acknowledgement.
+    ///
+    /// # A sole voter
+    ///
+    /// A leader that is the only voter always has the lease, because every other server would need its vote.
+    /// If the stored configurations show that the cluster never had another server, the sole voter also skips
+    /// the vote window after a restart, because it cannot have promised anything. Otherwise the voting rule
+    /// applies to the sole voter as well; see `start_election_timer`.
+    ///
+    /// # Servers that run C dqlite
+    ///
+    /// C dqlite breaks the voting rule in two ways. Its servers vote immediately after a restart. And a
+    /// server that has received TimeoutNow marks all its elections as requested by the leader, until it wins
+    /// one. So the acknowledgements of such servers support no lease.
+    ///
+    /// Moreover, a C dqlite voter could itself become the next leader through such an election. So the leader
+    /// has no lease at all unless every voter of its configuration is known to observe the rule. Until that
+    /// configuration is committed, the same must hold for every voter of the previous configuration, because
+    /// those voters can still be elected. Servers announce that they observe the rule in
+    /// [`RequestVote::supports_lease`](super::message::RequestVote::supports_lease) and in `Features`.
+    ///
+    /// Rounds do not depend on the voting rule, so C dqlite servers do count in rounds; see
+    /// [`round_marker`](super::round_marker).
     pub fn lease_until(&self) -> Option<Time> {
         let leader = self.accepting_leader()?;
         if self.commit_index < leader.term_start && !self.has(RaftDefect::ReadBeforeTermCommit) {
@@ -312,6 +312,13 @@ impl Raft {
 
     /// Extends the promise to the longest possible lease if `stamp` comes from a leader that reads no
     /// promises, such as a leader of 0.1.0.
+    ///
+    /// Such a leader takes a lease of up to [`LEASE_MS_MAX`], whatever the follower has promised. The
+    /// follower recognises the leader because its stamps lack a [fixed bit pattern](Stamp::marked).
+    ///
+    /// In the other direction, a follower of 0.1.0 observes the voting rule with the window of its own
+    /// setting, but does not send a promise. Its promise therefore counts as 0, and a leader that needs that
+    /// follower for its quorum confirms reads by rounds.
     pub(super) fn protect_earlier_release(&mut self, stamp: Stamp) {
         if !stamp.is_marked() && !self.has(RaftDefect::EarlierReleaseUnprotected) {
             self.promise(LEASE_MS_MAX);
@@ -396,6 +403,10 @@ impl Raft {
 
     /// Completes the waiting reads that are confirmed and whose index is applied. Starts another round if the
     /// remaining reads need one.
+    ///
+    /// A read is confirmed by the lease, by a round, or by the commit of an entry that was appended after the
+    /// read arrived. Such a commit proves the same as a round: a quorum has acknowledged a message that was
+    /// sent after the read arrived.
     pub(super) fn confirm_reads(&mut self, out: &mut Outputs) {
         let StateData::Leader(leader) = &self.state else { return };
         if leader.leases.reads.is_empty() {

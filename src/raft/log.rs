@@ -17,9 +17,9 @@
 //! older entries, and complete entries for the newer ones. The two boundaries move independently.
 //!
 //! An evicted payload is usually needed only for a slow follower, and is then read from disk; see
-//! [`super::read_back`]. Entries that are not applied yet can be evicted too, after a start or on a follower
-//! whose databases are busy. Configurations stay available in decoded form in [`super::history`]. This module
-//! does not know which entries are durable; `persistence` tracks that.
+//! [`super::read_back`]. A payload is also read back if its entry was evicted before it was applied, as
+//! happens when a server starts with a long log. Configurations stay available in decoded form in
+//! [`super::history`]. This module does not know which entries are durable; `persistence` tracks that.
 
 use super::stored_log::StoredLog;
 use super::types::{Entry, EntryKind, Index, Term};

@@ -10,41 +10,36 @@
 //!
 //! # The solution
 //!
-//! A server knows its own commit index. After a restart it also knows the last committed position that the
-//! previous process recorded on disk ([`Recollection`]). The follower compares every index and term in a
-//! leader's message with its own committed entries. On a contradiction it emits
-//! [`Output::CommitsContradicted`] before any output that changes the log. The node then sets a copy of its
-//! log and snapshot aside, and alerts the operator.
+//! Each AppendEntries shows the terms that the leader's log has at certain indexes. The follower compares
+//! these terms with its own committed entries. If they differ, the leader lacks a committed entry, and the
+//! follower emits [`Output::CommitsContradicted`] before it changes its log. The node then saves a copy of
+//! its log and snapshot in a subdirectory, and alerts the operator.
 //!
-//! What happens next depends on whether the contradicted entries can already be in the databases:
+//! Raft forgets the commit index at a restart. So that the check also works afterwards, a running node
+//! records its commit index on disk about once a second, and reads it back at startup ([`Recollection`]).
 //!
-//! * If only the previous process knew that the entries were committed, this process has not applied them.
-//!   The log is truncated as usual.
-//! * If this process has committed the entries, the server has *diverged*. It ignores that leader until the
-//!   server restarts, or until a snapshot beyond its commit index replaces all its data.
+//! After the report, the follower continues in one of two ways:
 //!
-//! For example, S3 has committed entries up to 100 in term 4, and is then cut off. S1 and S2 are restored to
-//! index 90, elect S1 in term 5, and write new entries from 91 on. When S3 returns, a message of S1 shows
-//! that entry 95 has term 5, whereas the committed entry 95 of S3 has term 4. S3 reports the contradiction,
-//! and has diverged.
+//! * If the contradicted entries were committed before the restart and not again since, the follower has not
+//!   applied them to its databases in this run. So it truncates its log as usual, and follows the leader.
+//! * Otherwise the entries may already be in the databases, and applied entries cannot be undone. The
+//!   follower has *diverged*, and ignores the leader's entries. That state ends when the databases are
+//!   rebuilt: by a restart, or from a snapshot of the leader that ends after the follower's commit index.
 //!
-//! # Snapshots
+//! For example, S3 has committed and applied the entries up to 100 in term 4, and is then cut off. S1 and S2
+//! are restored from backups that end at index 90. They elect S1 in term 5, and write new entries from 91 on.
+//! When S3 returns, a message of S1 shows that entry 95 has term 5, whereas the committed entry 95 of S3 has
+//! term 4. S3 reports the contradiction, and has diverged.
 //!
-//! A snapshot does not show which entries it contains, so it could hide such a loss. A leader therefore
-//! remembers the index at which each term started, and sends these positions as ordinary heartbeats before a
-//! snapshot. In the example, S1 would send "entry 91 has term 5". If a term started within the receiver's
-//! committed entries, and the receiver has another term there, the loss is proven. No new message type is
-//! needed.
+//! # If the leader sends a snapshot
 //!
-//! # Losses that go unnoticed
+//! A snapshot shows only the index and the term of its last entry, so it could hide the loss. Suppose that S1
+//! has meanwhile replaced its log by a snapshot that ends with entry 200 of term 5. To S3, that snapshot
+//! looks like a normal continuation of its own entry 100 of term 4.
 //!
-//! * A server that has crashed does not know the commits of its last second.
-//! * A leader remembers the starts of only the last 32 terms, and knows nothing of the terms inside a
-//!   snapshot that it has received from another server.
-//! * Leaders that run release 0.1.0 or C dqlite (Canonical's original C implementation) send no term starts
-//!   before a snapshot.
-//! * A voter with a restored disk can vote twice in one term. The entries of the two leaders of that term
-//!   then look equal, and only the checksums of the databases reveal the difference.
+//! A leader therefore remembers the first index of each recent term. Before a snapshot, it sends one empty
+//! AppendEntries for each of these terms, with that index and term as the "previous entry". So S3 learns that
+//! entry 91 of S1 has term 5, and the usual comparison finds the contradiction.
 
 use super::Raft;
 use super::input::Peer;
@@ -70,6 +65,19 @@ pub struct Recollection {
 }
 
 /// A server's state for detecting a leader that lacks committed entries.
+///
+/// The detection is not complete. A loss goes unnoticed in these cases:
+///
+/// * The follower has crashed, and the lost entries were committed in its last second, after it last recorded
+///   its commit index.
+/// * The leader sends a snapshot, and does not know the start of the term that would reveal the loss. A
+///   leader remembers the starts of only the last 32 terms, and knows nothing of the terms inside a snapshot
+///   that it has received from another server.
+/// * The leader sends a snapshot, and runs release 0.1.0 or C dqlite (Canonical's original C implementation).
+///   Such leaders send no term starts.
+/// * A voter with a restored disk has voted twice in one term, so that the term had two leaders. Their
+///   entries then have equal indexes and terms, and only the checksums of the databases reveal the
+///   difference.
 #[derive(Debug, Clone, Default)]
 pub struct LostCommits {
     /// Highest index that an earlier process knew to be committed.

@@ -20,12 +20,15 @@
 //!
 //! The node holds back client requests during the transfer. At the first message from the new leader, the
 //! node refuses those requests with `NOT_LEADER`, and gives the new address to clients that ask who leads. A
-//! client therefore needs one more attempt, and its user sees no error. Open transactions end together with
-//! the leadership. If the target is not elected within an election timeout, the old leader continues, and
-//! clients notice only a delay.
+//! client therefore needs one more attempt, and its user sees no error. Only a client with an open
+//! transaction sees an error, because that transaction cannot move to the new leader. If the target is not
+//! elected within an election timeout, the old leader continues, and clients notice only a delay.
 //!
-//! Both configuration changes and transfers first wait for any [read leases](super::read_leases) to end.
-//! These are promises to clients that no other server will commit anything for a short time.
+//! # Waiting for read leases
+//!
+//! A [read lease](super::read_leases) is the leader's promise to a client that a database will not change for
+//! a short time. A transfer or a configuration change could let another leader commit a write during that
+//! time. So both start only after all read leases have ended.
 
 use super::configuration::{Configuration, Server};
 use super::input::{MembershipChange, Peer};

@@ -12,9 +12,10 @@
 //!
 //! * [`AppendEntries::stamp`] is a sequence number that the follower repeats in its reply, so that the leader
 //!   knows which message was acknowledged. The stamp is the last word of the message header, after the entry
-//!   headers. Only its low 48 bits are the number; the high bits carry flags (see [`Stamp::marked`]). A C
-//!   dqlite leader sends uninitialised memory in this word, gets the arbitrary number back, and ignores it. A
-//!   cowsql leader sends 0 and must get 0 back; see [`Features`].
+//!   headers. Only its low 48 bits are the number; the high bits carry flags (see [`Stamp::marked`]). Leaders
+//!   of the other implementations are not disturbed when a follower repeats this word. A C dqlite leader
+//!   sends uninitialised memory in it, and ignores the repeated value. A cowsql leader always sends 0, and so
+//!   gets back the 0 that it expects.
 //! * [`Features`] is a word in AppendEntriesResult, where C dqlite sends 0. It carries the repeated stamp and
 //!   the capabilities of the follower.
 //! * RequestVote and its reply have additional flag bits, which C dqlite sends as 0.

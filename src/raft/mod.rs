@@ -18,7 +18,7 @@
 //!   floating-point numbers and does not iterate over hash maps.
 //! * **Time is an input.** `now` counts milliseconds and never decreases. A node takes the time from
 //!   `CLOCK_BOOTTIME`, which keeps running while the machine is suspended. Otherwise a leader could wake up
-//!   and rely on a lease that expired long ago.
+//!   and answer reads as if no time had passed, although another leader was elected long ago.
 //! * **Durability is explicit.** Every disk request has a sequence number, and the caller reports up to which
 //!   number the requests are durable. [`output`] describes which actions wait for that report.
 //! * **Every input is allowed in every state.** If an input is invalid, `step` returns a [`StepError`] and

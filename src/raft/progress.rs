@@ -27,9 +27,10 @@
 //! # Failed snapshots
 //!
 //! A follower that runs C dqlite, Canonical's original C implementation, silently ignores a snapshot that
-//! arrives while it is writing a snapshot of its own. Messages stay in order, so if the follower rejects a
-//! message that was sent after the snapshot, it is not installing that snapshot. [`AnswerCounter`] works out
-//! which message a reply of such a follower belongs to.
+//! arrives while it is writing a snapshot of its own. The leader detects this from later replies, because
+//! messages stay in order: if the follower still rejects an AppendEntries that was sent after the snapshot,
+//! it has ignored the snapshot. The replies of C dqlite do not name their requests, so [`AnswerCounter`]
+//! matches them by counting.
 //!
 //! After a failure, the next snapshot is delayed by the time that the failed snapshot took. So a follower
 //! that is busy for a long time spends at most half of that time receiving snapshots. There is also a minimum

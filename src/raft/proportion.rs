@@ -7,23 +7,23 @@
 //!
 //! # When a snapshot is due
 //!
-//! **A snapshot is due when it frees twice as many bytes as it writes.** The bytes that it frees are called
-//! *garbage*. Garbage is the log since the last snapshot, minus the growth of the databases in that time,
-//! plus the part of the last snapshot that holds data which has been deleted since. So at any size of the
-//! data, snapshots add at most half to the bytes that the log writes, and a start reads only a small multiple
-//! of the data.
+//! **A snapshot is due when it would free twice as many bytes as it writes.** So at any size of the data,
+//! snapshots add at most 50% to the bytes that are written for the log. And the snapshot and log that a start
+//! must read are only a few times as large as the data.
+//!
+//! The bytes that a snapshot frees are called *garbage*, and have two sources:
+//!
+//! * The log since the last snapshot becomes unnecessary. But the part of that log that made the databases
+//!   grow merely moves into the new snapshot, so the growth is subtracted.
+//! * If the databases have shrunk, a corresponding part of the last snapshot's file holds deleted data.
 //!
 //! For example, the databases and their last snapshot file both take 100 MiB, and clients only update
 //! existing rows. The next snapshot is due after 200 MiB of log. If the databases have instead grown by 20
-//! MiB, the snapshot costs 120 MiB, and is due after 260 MiB of log.
-//!
-//! Until `Options::snapshot_threshold` entries have been applied since the last snapshot, a snapshot must
-//! free four times what it writes. C dqlite, Canonical's original C implementation, takes no snapshot before
-//! that threshold, and the two implementations should write similar amounts.
+//! MiB, the snapshot writes 120 MiB and so must free 240 MiB. It is then due after 240 + 20 = 260 MiB of log.
 //!
 //! **Quickly growing data also gets a snapshot whenever its size has doubled.** A bulk load produces little
-//! garbage, but a snapshot is compressed and loads faster than the log. All these snapshots together write
-//! less than twice the size of the last one.
+//! garbage, but a snapshot is compressed and loads faster than the log. Each of these snapshots is at least
+//! twice as large as the one before, so together they write less than twice the size of the last one.
 //!
 //! # How much log is kept
 //!
@@ -32,9 +32,9 @@
 //! as the databases**, or [`TRAILING_BYTES_MIN`] if that is more. For a follower that is further behind, a
 //! snapshot is cheaper than the log.
 //!
-//! Active readers of the log get more: the entries that they have not read yet are kept up to
-//! [`READER_FACTOR`] times that limit. Active readers are followers that are replying, and clients, such as a
-//! continuous backup, that keep asking for new transactions.
+//! More of the log is kept while an *active reader* still needs it: a follower that is replying, or a client,
+//! such as a continuous backup, that keeps asking for new transactions. The entries that such a reader has
+//! not received yet may take up to [`READER_FACTOR`] times the limit above.
 
 use super::types::{Index, Time};
 use crate::config::{LOG_FOLLOWED_MS, PAGE_SIZE, SEGMENT_SIZE};
@@ -46,6 +46,9 @@ const GARBAGE_FACTOR: u64 = 2;
 const GARBAGE_BYTES_MIN: u64 = SEGMENT_SIZE as u64;
 /// Replaces [`GARBAGE_FACTOR`] until `Options::snapshot_threshold` entries have been applied since the last
 /// snapshot.
+///
+/// C dqlite, Canonical's original C implementation, takes no snapshot before that threshold. The higher
+/// factor keeps the amounts that the two implementations write similar.
 const EARLY_GARBAGE_FACTOR: u64 = 4;
 /// Replaces [`GARBAGE_BYTES_MIN`] until `Options::snapshot_threshold` entries have been applied since the
 /// last snapshot.

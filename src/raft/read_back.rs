@@ -9,23 +9,21 @@
 //! # Eviction
 //!
 //! An entry is evicted only when it is durable on this server, because otherwise no copy would be left.
-//! Normally the entry must also be applied. There are two exceptions, in which unapplied entries would fill
-//! the memory:
+//! Normally the entry must also be applied. There are two exceptions, in which unapplied entries would
+//! otherwise fill the memory. Such entries are read back from disk when their turn comes to be applied.
 //!
-//! * A server starts with only the newest entries in memory, and reads the older entries from disk in order
-//!   to apply them. Until it has worked through those, newly arriving entries are evicted unapplied.
-//! * A follower's databases may accept no entries for a while, and the leader does not wait for that.
-//!
-//! The log can still exceed its limit by one buffer, because each payload is a slice of the buffer in which
-//! it arrived, and keeps that whole buffer alive.
+//! * After a start with a long log, a server needs time to apply the old entries from its disk. New entries
+//!   from the leader must wait behind those.
+//! * A follower may be unable to apply entries for a while, because its databases are busy. The leader keeps
+//!   sending entries meanwhile.
 //!
 //! # Reading back
 //!
 //! The leadership and the follower's position may change while the disk is reading. So the entries are sent
 //! only if this server is the leader when they arrive, they still match the log, and they are still the
-//! entries that the follower needs next. They do not return to the log in memory. After a failed read the
-//! leader waits, longer each time, and finally sends the snapshot instead, if the snapshot contains those
-//! entries.
+//! entries that the follower needs next. The entries are dropped again after sending. If a read fails, the
+//! leader retries with a backoff. After repeated failures it sends its snapshot instead, provided that the
+//! snapshot contains those entries.
 
 use super::error::StepError;
 use super::output::Outputs;
@@ -41,6 +39,9 @@ const UNNEEDED_LOG_PART: usize = 64;
 impl Raft {
     /// Evicts entries to keep the log within its memory limit, as far as possible. On a leader, entries that
     /// every follower already has may use only a small part of the limit, unless a client is reading the log.
+    ///
+    /// The log can still exceed its limit by one buffer, because each payload is a slice of the buffer in
+    /// which it arrived, and keeps that whole buffer alive.
     pub(super) fn evict(&mut self) {
         let persisted = self.persistence.persisted_index();
         let through = if self.is_catching_up() { persisted } else { persisted.min(self.applied_index) };

@@ -8,9 +8,9 @@
 //!
 //! The leader's own writes are handled elsewhere: `db::read_leases` delays their commits with
 //! [`Input::HoldCommits`](super::Input::HoldCommits). This module excludes the two other sources of commits:
-//! a later leader, and this server after a restart. Neither knows of the read leases, and both would commit
-//! even an entry that was being delayed. The module knows nothing of databases or clients. It tracks only the
-//! time at which the last read lease ends.
+//! a later leader, and this server after a restart. Neither knows of the read leases. Either could commit a
+//! new write, or a write that is already in the log and whose commit was being delayed. The module knows
+//! nothing of databases or clients. It tracks only the time at which the last read lease ends.
 //!
 //! # The solution
 //!
@@ -25,12 +25,13 @@
 //! * **A leadership transfer waits**, because a transfer lets the voters elect another leader at once.
 //! * **A configuration change waits**, because the new configuration may have a quorum without any of the
 //!   voters that made the promises.
-//! * **A leader that has stepped down neither votes nor campaigns.** The leader itself is a member of the
-//!   quorum behind its lease. With three voters, its vote would elect the server that has promised nothing.
-//! * **A server that has restarted** does not know which read leases it had granted. If it may have granted
-//!   any ([`Start::has_lease_mark`](super::Start::has_lease_mark)), it assumes the longest possible read
-//!   lease, whatever its current timeouts are. Until that time has passed, even a server without peers does
-//!   not lead, because it would commit a delayed entry.
+//! * **A leader that has stepped down neither votes nor campaigns.** The leader counted itself in the quorum
+//!   behind its lease. With three voters, only one follower may have promised anything, and the vote of the
+//!   former leader would be enough to elect the other follower.
+//! * **A server that has restarted** does not know which read leases it had granted. A marker file on its
+//!   disk shows whether it may have granted any ([`Start::has_lease_mark`](super::Start::has_lease_mark)). If
+//!   so, the server neither votes nor leads until the longest possible read lease would have ended. Even a
+//!   server without peers waits, because as leader it would at once commit any write that was being delayed.
 //!
 //! No new read lease is granted while a transfer or a configuration change is waiting, so each waits for at
 //! most the length of one lease. The leader keeps accepting writes during that wait.

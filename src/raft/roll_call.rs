@@ -16,10 +16,11 @@
 //!
 //! 1. Once in each election timeout, the server starts a round. It asks every other voter for the voter's
 //!    term, the term and index of its last entry, its configuration, and whether the voter has amnesia.
-//! 2. The round succeeds if **all** voters reply and agree on the configuration, at least two voters have
-//!    amnesia, and the voters without amnesia are no quorum.
-//! 3. The server enters the highest term that it has heard of. It gives up its vote in that term, by
-//!    recording a vote for itself without campaigning.
+//! 2. The round succeeds if **all** voters reply and report the same configuration (list of voters), at least
+//!    two voters have amnesia, and the voters without amnesia are no quorum.
+//! 3. The server enters the highest term that it has heard of. It may already have voted in that term and
+//!    forgotten the vote. So it records a vote for itself, without campaigning, which prevents any further
+//!    vote in that term.
 //! 4. The end of the most complete log (compared by term, then by index) becomes the *required position*.
 //!    From now on the server votes for candidates whose logs reach that position, and campaigns if its own
 //!    log does.
@@ -39,8 +40,8 @@
 //!
 //! # Why this is safe
 //!
-//! 1. While a quorum of voters is free of amnesia, no round succeeds. So a single server that was restored
-//!    from a backup never gets to vote through a roll call.
+//! 1. No round succeeds while a quorum of voters is free of amnesia, or while only one voter has amnesia. So
+//!    a single server that was restored from a backup never gets to vote through a roll call.
 //! 2. Each reply repeats a nonce that identifies the round, so all replies were sent after the polling
 //!    server's start, and thus after its loss.
 //! 3. A candidate stores its term before it requests votes. So if a candidate holds a vote that the polling
@@ -48,27 +49,15 @@
 //!    therefore never votes in that term again, and rejects the leaders of older terms.
 //! 4. A log that reaches the required position is at least as up-to-date as the log of every voter. So that
 //!    log has every committed entry that any voter still has.
-//! 5. A leader may still be running and may still count a forgotten acknowledgement. That leader is one of
-//!    the polled voters, so step 4 covers its log too.
+//! 5. A leader that is still running may yet commit an entry by counting an acknowledgement that the polling
+//!    server sent before its loss. That leader is one of the polled voters and has the entry in its log, so
+//!    step 4 covers such an entry too.
 //!
 //! So the only entries that can be lost are entries that **no** voter has any more. The node warns the
-//! operator of that possibility, unless it has heard from a leader during its amnesia.
+//! operator of that possibility (see [`Raft::was_put_back`]).
 //!
-//! # Servers that do not reply
-//!
-//! A round cannot succeed while one of the voters is in any of these situations:
-//!
-//! * The voter has an empty directory. Its disk may merely not be mounted, and may still hold the newest
-//!   entries.
-//! * The voter follows a leader that is not a voter in the voter's own configuration. That configuration is
-//!   outdated, so the polling server may have lost later configurations and would miss the real voters. An
-//!   outdated configuration goes unnoticed only if each of its voters has lost the later configurations or
-//!   never had them, and also hears nothing from the real leader.
-//! * The voter runs C dqlite (Canonical's original C implementation), or a release without roll calls. The
-//!   request looks like a pre-vote with term 0, which these servers refuse without any effect.
-//!
-//! The configuration itself may be lost together with the log. `receive_roll_call` describes how a server
-//! then learns which voters to poll.
+//! The price of this safety is that a single voter that does not reply blocks the roll call, and the cluster
+//! stays without a leader.
 
 use super::input::Peer;
 use super::message::{Message, Nonce, RequestVote, RollCall};
@@ -286,6 +275,19 @@ impl Raft {
     /// borrows a configuration that drops a voter only if the configuration is committed, or if the dropped
     /// voter has replied. For the same reason, a round fails if the configuration of any reply has an
     /// additional voter. The voter is missed only if no surviving configuration lists it.
+    ///
+    /// # Servers that do not reply
+    ///
+    /// A round cannot succeed while one of the voters is in any of these situations:
+    ///
+    /// * The voter has an empty directory. Its disk may merely not be mounted, and may still hold the newest
+    ///   entries.
+    /// * The voter follows a leader that is not a voter in the voter's own configuration. That configuration
+    ///   is outdated, so the polling server may have lost later configurations and would miss the real
+    ///   voters. An outdated configuration goes unnoticed only if each of its voters has lost the later
+    ///   configurations or never had them, and also hears nothing from the real leader.
+    /// * The voter runs C dqlite (Canonical's original C implementation), or a release without roll calls.
+    ///   The request looks like a pre-vote with term 0, which these servers refuse without any effect.
     pub(super) fn receive_roll_call(&mut self, from: &Peer, message: RequestVote, out: &mut Outputs) {
         // While a snapshot is being installed, the log does not show which entries this server has.
         let Some(nonce) = message.asks_log_end.filter(|_| self.installation.is_none()) else { return };

@@ -1,11 +1,11 @@
 //! Lets followers that run C dqlite, Canonical's original C implementation, take part in confirming
 //! linearizable reads.
 //!
-//! Before a leader without a [lease](super::lease) answers a read, it must check that it is still the leader.
-//! It does so with a *round*: heartbeats that are sent after the read arrived, and that a quorum answers.
-//! Each round has a sequence number, the *stamp*, which a follower of this library repeats in its reply. A C
-//! dqlite follower repeats no stamp, so the leader could mistake the reply to an older heartbeat for a
-//! confirmation, and return stale data.
+//! Before a leader answers a read, it must check that it is still the leader (see [`lease`](super::lease)).
+//! In a cluster with a C dqlite voter, the leader always checks this with a *round*: heartbeats that are sent
+//! after the read arrived, and that a quorum answers. Each round has a sequence number, the *stamp*, which a
+//! follower of this library repeats in its reply. A C dqlite follower repeats no stamp, so the leader could
+//! mistake the reply to an older heartbeat for a confirmation, and return stale data.
 //!
 //! A C dqlite follower does repeat one value: when it rejects an AppendEntries, the reply contains the
 //! rejected index. So instead of the round's heartbeat, such a follower gets a *round marker*: an empty
@@ -22,8 +22,9 @@
 //! rejects the outdated message in the usual way, with its own term 7. Without the 5 in the index, S1 would
 //! take that reply for a confirmation of round 9 of term 7.
 //!
-//! [`answer_counter`](super::answer_counter) uses the same trick for another purpose, with a different range
-//! of indexes.
+//! [`answer_counter`](super::answer_counter) also provokes rejections, in order to match ordinary replies
+//! with their requests. It uses a different range of indexes, so the two kinds of rejection cannot be
+//! confused.
 
 use super::types::{Index, Stamp, Term, Time};
 

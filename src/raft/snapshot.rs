@@ -13,14 +13,16 @@
 //!
 //! An application that embeds the library can instead set two parameters, both counted in entries:
 //! `snapshot_threshold`, the minimum distance between snapshots, and `snapshot_trailing`, the number of
-//! entries to keep. Reaching the threshold is then not enough. The next snapshot also waits until the log
-//! since the last snapshot is as large as that snapshot's file, and at least as large as one segment file of
-//! the log, so that a large database is not rewritten for a few small changes. Two limits end the wait in any
-//! case: 256 MiB of log (`Options::snapshot_log_bytes`), and four times `snapshot_trailing` entries.
+//! entries to keep. The threshold alone would rewrite a large database for a few small changes. So once the
+//! threshold is reached, a snapshot is taken only when one of these conditions holds too:
+//!
+//! * The log since the last snapshot is as large as that snapshot's file. For this comparison, the file
+//!   counts as at least one log file (8 MiB) and at most 256 MiB (`Options::snapshot_log_bytes`).
+//! * The log since the last snapshot has four times `snapshot_trailing` entries.
 //!
 //! For example, with a threshold of 1024 entries, 8192 trailing entries, a last snapshot of 100 MiB and
-//! entries of 10 KiB, the next snapshot is taken after about 10,000 entries. With 1024 trailing entries, the
-//! second limit ends the wait after 4096 entries.
+//! entries of 10 KiB, the first condition holds after about 10,000 entries. With 1024 trailing entries, the
+//! second condition holds earlier, after 4096 entries.
 //!
 //! # Keeping the log for a follower that receives a snapshot
 //!

@@ -10,12 +10,13 @@
 //!    therefore end at the *settled index*: the highest applied index at which no staged transaction was
 //!    unfinished.
 //! 2. **A staged commit is sent only to servers that understand it.** C dqlite (Canonical's original C
-//!    implementation) and releases of this library before 0.1.2 could never apply entries beyond a staged
-//!    commit. So the leader sends that entry only to a server that has announced support on its current
-//!    connection. A server that replies without that announcement gets a snapshot that already contains the
-//!    transaction.
-//! 3. **A server can ask leaders to avoid staging**, so that its data directory can still be downgraded to C
-//!    dqlite. Such a server still applies the staged transactions that it receives.
+//!    implementation) and releases of this library before 0.1.2 do not know this kind of entry, and would be
+//!    stuck at it for ever. So the leader sends that entry only to a server that has announced support on its
+//!    current connection. A server that replies without that announcement gets a snapshot that already
+//!    contains the transaction.
+//! 3. **A server can ask leaders to avoid staging**, because its operator wants to be able to switch back to
+//!    C dqlite, which could not apply a log with a staged commit. Such a server still applies the staged
+//!    transactions that it receives.
 //!
 //! # Example
 //!

@@ -6,10 +6,14 @@
 //! entry has a later term than the stored term. A server that ran on inconsistent files could break Raft's
 //! guarantees, so such a start fails with an error and changes nothing.
 //!
-//! The module then restores the configuration (the membership list), and treats only the snapshot, or else
-//! the very first entry, as committed. The previous process may have promised a leader not to vote for a
-//! short time, so the server refuses votes for the longest such time. If the disk shows signs of lost data,
-//! the server does not vote until that is safe again; see [`amnesia`](super::amnesia).
+//! The module then restores the configuration (the membership list). At first only the snapshot counts as
+//! committed. Without a snapshot, only entry 1 does, which is the initial configuration and is the same on
+//! all servers.
+//!
+//! Followers promise their leader not to vote for a short time, so that the leader can answer reads on its
+//! own. A restarted server has forgotten its promises, so it refuses votes for the longest time that it could
+//! have promised. If the disk shows signs of lost data, the server does not vote until that is safe again;
+//! see [`amnesia`](super::amnesia).
 //!
 //! Finally the server starts as a follower. The exception is a server that has always been the only member of
 //! its cluster, which becomes leader at once.

@@ -9,29 +9,25 @@
 //!
 //! # The solution
 //!
-//! The leader sends heartbeats much more often, and promises to do so only while it can keep that pace.
-//! Followers then apply a short timeout, which grows again if it proves too short.
+//! The leader sends heartbeats much more often, so that followers can use a short timeout. That timeout
+//! starts at [`Options::quick_timeout_ms`](super::Options::quick_timeout_ms), 300 ms by default, and grows if
+//! it proves too short.
 //!
-//! * **Negotiation.** A server with [`Options::quick_timeout_ms`](super::Options::quick_timeout_ms) (300 ms
-//!   in a node) announces the option in its replies. A leader with the option sends each such voter *fast
-//!   heartbeats*: four in each `quick_timeout_ms`, even while entries are flowing. The leader is in *quick
-//!   mode* if a quorum of the voters has the option and no voter has replied without it. In quick mode the
-//!   leader sets a [flag](super::types::Stamp::quick) in its messages.
-//! * **Followers.** After a message with that flag, a follower sets a *silence deadline*. If the deadline
-//!   passes without another message, the follower acts as if the connection from the leader had closed: it
-//!   campaigns soon, and grants votes to other candidates. A follower replies to heartbeats without waiting
-//!   for its disk, so a slow disk does not look like silence.
-//! * **The leader.** If no quorum replies for a third of the timeout, the leader stops sending. After the
-//!   whole timeout, the leader steps down. Without this rule, a leader that can send but not receive would
-//!   commit nothing, and yet its heartbeats would keep the followers from electing another leader.
-//! * **The timeout adapts.** Each server remembers the longest recent silence that ended within an election
-//!   timeout; a longer silence was a real outage. The timeout is twice the remembered silence, but at least
-//!   `quick_timeout_ms` and at most the election timeout. A silence that needlessly cost a leader its
-//!   leadership is a *false alarm*. A false alarm counts three times instead of twice, and is forgotten much
-//!   more slowly. With the default settings, two false alarms raise the timeout from 0.3 s to at least 2.7 s.
-//! * **Large writes suspend quick mode.** Large entries keep the Raft threads busy, and a full disk queue
-//!   keeps those threads from reading messages. So a leader leaves quick mode while it has a large backlog of
-//!   entries.
+//! * **The leader** sends four *fast heartbeats* in each `quick_timeout_ms`. While it does so, it is in
+//!   *quick mode*, and sets a [flag](super::types::Stamp::quick) in its messages that tells the followers to
+//!   expect the next message soon. During very large writes the leader may be too busy for that pace, so it
+//!   leaves quick mode and clears the flag.
+//! * **A follower** starts the short timeout after each message with that flag. The end of the timeout is its
+//!   *silence deadline*. If the deadline passes without another message, the follower acts as if the
+//!   connection from the leader had closed: it campaigns soon, and grants votes to other candidates.
+//! * **A leader that gets no replies** from a quorum for a third of the short timeout stops sending, so that
+//!   the silence deadlines of its followers expire. After the whole timeout, the leader steps down. Without
+//!   this rule, a leader that can send but not receive would commit nothing, and yet its heartbeats would
+//!   keep the followers from electing another leader.
+//! * **The timeout adapts** to slow networks and machines. If a server sees a silence end with a late
+//!   message, it raises its timeout for a while to twice the length of that silence. If the silence has
+//!   already deposed a leader that was in fact alive, it was a *false alarm*. The factor is then three, and
+//!   the raised timeout lasts much longer.
 //!
 //! # Example
 //!
@@ -45,9 +41,10 @@
 //!
 //! # Why this is safe
 //!
-//! An expired silence deadline is only a hint that changes when elections start. A follower still keeps its
-//! promise not to vote while the leader may hold a lease for reads. So the proofs in [`lease`](super::lease)
-//! and [`read_leases`](super::read_leases) depend on nothing in this module.
+//! An expired silence deadline is only a hint that changes when elections start. A leader answers reads on
+//! its own only while its followers have promised not to vote (its *lease*), and a follower keeps that
+//! promise even after its silence deadline. So the proofs in [`lease`](super::lease) and
+//! [`read_leases`](super::read_leases) depend on nothing in this module.
 
 use super::leader::Leader;
 use super::message::{Message, RequestVote};
@@ -140,6 +137,10 @@ pub struct Pulse {
 impl Raft {
     /// Returns the current timeout of quick failover in milliseconds: the length of silence after which this
     /// server suspects a failure.
+    ///
+    /// The timeout is twice the longest remembered silence, or three times the longest remembered false alarm
+    /// if that is more. It is at least `quick_timeout_ms` and at most the election timeout. With the default
+    /// settings, two false alarms raise the timeout from 0.3 s to at least 2.7 s.
     fn suspicion_timeout_ms(&self) -> u64 {
         let Suspicion { delays, false_alarms, .. } = &self.suspicion;
         let adapted_ms =
@@ -266,6 +267,11 @@ impl Raft {
 
     /// Sends fast heartbeats if they are due, and decides whether the leader is in quick mode. Steps down
     /// instead if the leader is in quick mode and no quorum has replied for the whole timeout.
+    ///
+    /// A server that has the option `quick_timeout_ms` announces the option in its replies, and each such
+    /// voter gets fast heartbeats, even while entries are flowing. The leader is in quick mode if a quorum of
+    /// the voters has the option and no voter has replied without it. A follower replies to heartbeats
+    /// without waiting for its disk, so a slow disk does not look like silence.
     pub(super) fn pulse_tick(&mut self, out: &mut Outputs) {
         self.note_own_pause();
         let StateData::Leader(leader) = &self.state else { return };
@@ -314,6 +320,9 @@ impl Raft {
     /// Reports the size of the entries that are not yet both committed and durable. A backlog of
     /// [`QUICK_BACKLOG_BYTES_MAX`] or more suspends quick mode, and keeps it suspended for a further election
     /// timeout, during which the entries are applied.
+    ///
+    /// Quick mode would cause false alarms under such a load: large entries keep the Raft threads busy, and a
+    /// full disk queue keeps those threads from reading messages.
     pub(super) fn note_backlog(&mut self, size_bytes: u64) {
         let StateData::Leader(leader) = &mut self.state else { return };
         if size_bytes >= QUICK_BACKLOG_BYTES_MAX {

@@ -17,12 +17,14 @@
 //! # Headers
 //!
 //! In the layouts below, each field is preceded by its byte offset in the header, and is a u64 unless noted.
-//! "Old servers" are early releases of C dqlite. Four of our extensions appear in the flags:
+//! "Old servers" are early releases of C dqlite. These extensions of ours appear in the flags:
 //!
-//! * A *stamp* is a sequence number in AppendEntries that the reply repeats. With the follower's promise not
-//!   to vote for some milliseconds, the stamp gives the leader a *lease* for reads.
+//! * A *stamp* is a sequence number in AppendEntries that the reply repeats. The reply also promises not to
+//!   vote for some milliseconds. While the promises of a quorum last, the leader has a *lease*, and answers
+//!   reads without contacting other servers.
 //! * *Amnesia* is the state of a server that may have lost data and must not vote. Such a server asks the
-//!   leader where its log ends, or polls all voters in a *roll call*.
+//!   leader where its log ends, in order to learn when it has caught up. If too many voters have amnesia, it
+//!   polls all voters for the most complete log, in a *roll call*.
 //! * *Staging* replicates one large transaction as several entries.
 //! * *Quick failover* replaces a silent leader before the election timeout.
 //!
