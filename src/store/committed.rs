@@ -4,16 +4,19 @@
 //! looks like a log that was always shorter. These files give a restarting node that knowledge. They are only
 //! hints: each file may be out of date, damaged or missing, and a record with a wrong checksum is ignored.
 //!
-//! * `committed` names a recent entry that is both committed and durable. After a start without a leader,
-//!   this position tells how much of the log readers may see. It also reveals lost entries: if the file names
-//!   entry 120 and the log ends at entry 100, the end of the log is missing.
-//! * `term-starts` names the first entry of each recent term, which a snapshot would otherwise hide. A leader
-//!   sends these positions to a follower before it sends a snapshot. With `committed` and `term-starts`, a
-//!   follower can notice that its leader [lacks committed entries](crate::raft::lost_commits), for example
-//!   because a voter was restored from a backup. Neither file is ever synced.
-//! * `recovery-started` names the configuration entry that `dqlite recover` forced onto the log, once the
-//!   server has started with that entry. From then on the server may have voted, so a missing vote file means
-//!   a lost vote.
+//! * `committed` names a recent entry that is both committed and durable. If a node restarts and finds no
+//!   leader, it can apply its log up to that entry and show the result to readers that accept old data. The
+//!   position also reveals lost entries: if the file names entry 120 and the log ends at entry 100, the end
+//!   of the log is missing.
+//! * `term-starts` names the first entry of each recent term, even if a snapshot has replaced that entry. A
+//!   leader sends these positions to a follower before it sends a snapshot. The follower compares them with
+//!   its own committed entries, and so notices if the leader [lacks committed
+//!   entries](crate::raft::lost_commits), as can happen after a restore from a backup. Like `committed`, this
+//!   file is never synced.
+//! * `recovery-started` concerns `dqlite recover`, which forces a new configuration onto the log after the
+//!   loss of a quorum. Such a log may be copied to other servers without the files that hold the vote, so
+//!   missing vote files are normal at the first start. That start records the forced entry in
+//!   `recovery-started`. From then on the server may have voted, so missing vote files mean a lost vote.
 //! * `past-unknown` exists while the server has *amnesia*: it may have forgotten votes or acknowledged
 //!   entries, and so must not vote. If the log has lost committed entries, this file names the last such
 //!   entry that is known.
@@ -30,9 +33,6 @@
 //! recovery-started   one record, with the flag 0
 //! past-unknown       one record with the flag 0, or empty
 //! ```
-//!
-//! Releases up to 0.1.2 ignore a `committed` file whose flag is 1. That is harmless, because a sole voter
-//! needs the file only to notice that its log has lost its end.
 
 use super::Store;
 use super::crc::crc;
@@ -60,6 +60,9 @@ pub struct Committed {
     /// Term of the entry.
     pub term: Term,
     /// Whether this server was the only voter when the position was recorded.
+    ///
+    /// Releases up to 0.1.2 ignore a `committed` file whose flag is 1. That is harmless, because a sole voter
+    /// needs the file only to notice that its log has lost its end.
     pub is_sole_voter: bool,
 }
 

@@ -6,10 +6,11 @@
 //! with that log, two unrelated logs could be merged. But deleting the log is wrong too: the id 2 may be a
 //! mistake, and the log may be the only copy of the data.
 //!
-//! So the server starts as a new server with an empty log in memory, and leaves the files where they are.
-//! Only when a cluster has added the server and connects to it are the files moved into a subdirectory
-//! `removed-N` (see `node/newcomer.rs`). Until then, the node writes nothing to the log, and does not run its
-//! background check for damaged files.
+//! So the server starts as a new server with an empty log in memory, and leaves the files where they are. If
+//! the id was a mistake, the operator can restart with the right id and finds the log unchanged. If a cluster
+//! adds server 2 as a member and connects to it, the id was evidently intended. Only then are the old files
+//! moved into a subdirectory `removed-N`, to make room for the new log (see `node/newcomer.rs`). Until then,
+//! the node writes nothing to the log, and does not run its background check for damaged files.
 
 use super::committed::{COMMITTED, TERM_STARTS};
 use super::directory::{Lock, LockedDirectory, create_removed_folder};

@@ -17,12 +17,12 @@
 //!
 //! # Why the last segment is removed first
 //!
-//! Suppose that the snapshot ends with entry 100 of term 5. The old log has two segments with the entries 1
-//! to 100 and 101 to 120. Its entry 100 has the conflicting term 4, and the later entries are uncommitted
-//! entries of term 6. If a crash interrupts step 2, the remaining log either still contains entry 100 with
-//! the wrong term, or ends before entry 100. Both cases tell the restart that the log is obsolete. In the
-//! opposite order, the crash could leave only the entries 101 to 120, which would look like a valid
-//! continuation of the snapshot.
+//! Suppose that the snapshot ends with entry 100 of term 5. The follower's old log has two segments, with the
+//! entries 1 to 100 and 101 to 120. That log conflicts with the snapshot: its entry 100 has term 4, and the
+//! later entries, of term 6, were never committed. If a crash interrupts step 2, the remaining log either
+//! still contains entry 100 with the wrong term, or ends before entry 100. Both cases tell the restart that
+//! the log is obsolete. In the opposite order, the crash could leave only the entries 101 to 120, which would
+//! look like a valid continuation of the snapshot.
 //!
 //! # Failures
 //!

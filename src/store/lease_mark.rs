@@ -7,9 +7,9 @@
 //! the client would read stale data.
 //!
 //! So the file is made durable before the first lease is granted, and a clean stop removes the file after the
-//! last lease has ended. A start that finds the file therefore follows a crash, and neither writes nor votes
-//! until every lease must have expired. C dqlite (Canonical's original C implementation) and early builds of
-//! 0.1.0 ignore the file.
+//! last lease has ended. So if a starting server finds the file, it has crashed, and it neither writes nor
+//! votes until every lease must have expired. C dqlite (Canonical's original C implementation) and early
+//! builds of 0.1.0 ignore the file.
 
 use super::directory::LockedDirectory;
 use super::error::Error;

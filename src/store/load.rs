@@ -14,16 +14,17 @@
 //!
 //! # Steps
 //!
-//! 0. Make the term, the vote and the names of all files durable (see the last section).
+//! 0. Sync the term, the vote and the names of all files, which a killed process may have left only in the
+//!    page cache.
 //! 1. Read the newest snapshot that has both its content file and its `.meta` file (with the cluster
 //!    configuration). If that snapshot is corrupt, fail instead of falling back to an older snapshot.
-//! 2. Read the closed segments ([`load_closed`](super::load_closed)), which must be contiguous and reach the
-//!    snapshot. A gap among entries that the snapshot covers is tolerated. The segments before such a gap are
-//!    moved away, because C dqlite (Canonical's original C implementation) refuses some of these logs.
-//! 3. Read the open segments in the order of N, and drop a torn write at the end of the last one. If an open
-//!    segment records its own first index, that index must continue the log. Our writer records the index in
-//!    an extended attribute, and also in [each batch](super::segment) in case a copy loses the attribute.
-//! 4. Drop the whole log if a snapshot from the leader was about to replace the log (see `supersession`).
+//! 2. Read the closed segments ([`load_closed`](super::load_closed)), and check that no entry after the
+//!    snapshot is missing.
+//! 3. Read the open segments in the order of N, and drop a torn write at the end of the last one. Segments
+//!    that this library has written also [record their first index](super::segment). If that index does not
+//!    continue the log, a file is missing.
+//! 4. Drop the whole log if it is obsolete, because a crash interrupted its replacement by a snapshot from
+//!    the leader (see `supersession`).
 //! 5. Compare the result with the other files, to find losses that the log does not reveal by itself
 //!    ([`load_losses`](super::load_losses)).
 //! 6. Only if all of this has succeeded, change the files: close the open segments, remove empty segments,
@@ -36,47 +37,20 @@
 //! 101-200 and 201-300, and `open-1` with two batches that hold the entries 301 to 305 and 306 to 310.
 //!
 //! * **The second batch of `open-1` has a wrong checksum.** A power failure during the last write looks like
-//!   this. The loader drops the entries 306 to 310, and closes the segment as 301-305. (If the file
-//!   `committed`, which records a recent commit index, names one of the dropped entries, step 5 treats this
-//!   as a loss, as in the third case.)
+//!   this. The loader drops the entries 306 to 310, and closes the segment as 301-305.
 //! * **The first batch of `open-1` has a wrong checksum, and the second batch is valid.** Our writer starts a
 //!   batch only when the previous batch is durable. So the entries 301 to 305 were durable and may have been
 //!   acknowledged. The load fails.
-//! * **The last closed segment, 201-300, has a wrong checksum.** With [`AutoRecovery::On`], the loader
-//!   renames that segment and `open-1` to `corrupt-*`, and S1 starts with a log that ends at 200. Before the
-//!   renaming, S1 is durably marked as having *amnesia*: it may have forgotten acknowledged entries, and so
-//!   does not vote until a leader has brought it up to date.
-//! * **The segment 101-200 is damaged or missing.** The load fails, because only the end of the log may be
-//!   dropped here.
+//! * **The last closed segment, 201-300, has a wrong checksum.** If the application allows automatic recovery
+//!   ([`AutoRecovery::On`]), the loader renames that segment and `open-1` to `corrupt-*`, and S1 starts with
+//!   a log that ends at 200. Before the renaming, S1 is durably marked as having *amnesia*: it may have
+//!   forgotten acknowledged entries, and so does not vote until a leader has brought it up to date.
+//! * **The segment 101-200 is damaged or missing.** The load fails, because the loader only ever drops the
+//!   last files of a log.
 //!
-//! After a failed load, the node may still repair the directory and load it again, but only while the other
-//! servers have a leader that can resend the entries (see `src/node/healing.rs`).
-//!
-//! # Differences from C dqlite
-//!
-//! In several cases C dqlite loses entries silently, where this loader refuses to start:
-//!
-//! | found | C dqlite | this loader |
-//! |---|---|---|
-//! | a valid batch after a damaged batch in an open segment | drops the valid batch | refuses |
-//! | an open segment cut off in a batch, or before the first | crashes or refuses | drops the torn write |
-//! | an open segment with an entry of an unknown type | crashes | refuses |
-//! | two closed segments with one first index (crash in truncation) | loses writes later | uses the shorter |
-//! | a log that a snapshot has replaced (interrupted installation) | may mix the two | drops the log |
-//! | a missing closed segment before an open segment | gives the entries wrong indexes | refuses |
-//! | a log with a higher term than the stored term | starts, may vote twice | starts with amnesia |
-//!
-//! The first rule has a drawback. C dqlite may write several batches at once, so a power failure during such
-//! a write can look like damage. The start is then refused, and the error message explains what to do. Our
-//! own writer never leaves this state.
-//!
-//! # Why a start rewrites data that it has just read
-//!
-//! A successful sync does not prove that the content that was read is durable. After a failed sync, the
-//! kernel may mark cached pages as clean although they never reached the disk. The restarted process reads
-//! those pages from the cache, and its own sync does not write them. So the loader rewrites in place all data
-//! that the previous process's last sync may have covered: the open segments, and the term and vote, which C
-//! dqlite writes in place. Every other file got its name only after a successful sync.
+//! After a failed load, the node may still discard a larger part of its log and load the directory again. It
+//! does so only while the other servers have a leader that can resend the entries (see
+//! `src/node/healing.rs`).
 
 use super::committed;
 use super::directory::{LockedDirectory, create_removed_folder, has_amnesia_mark, set_amnesia_mark};
@@ -345,6 +319,36 @@ impl Attempt {
 }
 
 /// Loads the directory and carries out the planned repairs, as described in the module's header.
+///
+/// A torn write at the end of the log counts as a loss if the file `committed`, which records a recent commit
+/// index, names one of the dropped entries. The server then gets amnesia, as with a damaged last segment.
+///
+/// # Differences from C dqlite
+///
+/// C dqlite, Canonical's original C implementation, treats several kinds of damage differently, and in some
+/// of these cases loses entries silently:
+///
+/// | found | C dqlite | this loader |
+/// |---|---|---|
+/// | a valid batch after a damaged batch in an open segment | drops the valid batch | refuses |
+/// | an open segment cut off in a batch, or before the first | crashes or refuses | drops the torn write |
+/// | an open segment with an entry of an unknown type | crashes | refuses |
+/// | two closed segments with one first index (crash in truncation) | loses writes later | uses the shorter |
+/// | a log that a snapshot has replaced (interrupted installation) | may mix the two | drops the log |
+/// | a missing closed segment before an open segment | gives the entries wrong indexes | refuses |
+/// | a log with a higher term than the stored term | starts, may vote twice | starts with amnesia |
+///
+/// The first rule has a drawback. C dqlite may write several batches at once, so a power failure during such
+/// a write can look like damage. The start is then refused, and the error message explains what to do. Our
+/// own writer never leaves this state.
+///
+/// # Why a start rewrites data that it has just read
+///
+/// A successful sync does not prove that the content that was read is durable. After a failed sync, the
+/// kernel may mark cached pages as clean although they never reached the disk. The restarted process reads
+/// those pages from the cache, and its own sync does not write them. So the loader rewrites in place all data
+/// that the previous process's last sync may have covered: the open segments, and the term and vote, which C
+/// dqlite writes in place. Every other file got its name only after a successful sync.
 pub(super) fn load<T>(
     dir: &mut LockedDirectory,
     recovery: AutoRecovery,
@@ -726,6 +730,9 @@ impl Source<'_> {
     ///
     /// Fails if the segment is known to start at another index. A file before the segment was then deleted,
     /// and loading the segment would give its entries wrong indexes.
+    ///
+    /// Our writer records the first index in an extended attribute of the file, and also in [each
+    /// batch](super::segment) in case a copy of the file loses the attribute.
     fn check_place(&self, name: OpenName, segment: &Segment, next: Index) -> Result<bool, Damage> {
         let noted = self.fs.first_index(&self.file(name));
         let place = segment.begins_at(next, noted);
@@ -850,6 +857,9 @@ fn drop_overlaps(
 ///
 /// If the closed segments end before the snapshot and no open segment has entries (`has_open`), `closed` is
 /// emptied instead. `supersession` then drops that log.
+///
+/// A gap among entries that the snapshot covers loses nothing, and is tolerated. The segments before such a
+/// gap are moved away because C dqlite refuses some of these logs.
 fn select_closed(
     closed: &mut Vec<ClosedName>,
     snapshot: SnapshotName,

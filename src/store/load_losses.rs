@@ -6,11 +6,10 @@
 //! committed entries. So after a start has read the snapshot and the log, this module compares them with the
 //! other files in the directory. There are three kinds of loss:
 //!
-//! * **A snapshot is lost** if its content file is empty or lacks the accompanying `.meta` file. Such a
-//!   snapshot was complete once, because a content file gets its name only then. If the log does not reach
-//!   that snapshot's index, the start is refused, because the databases would revert to an earlier state. (A
-//!   crash during the removal of an old snapshot also leaves a content file without its `.meta` file, but a
-//!   newer snapshot exists in that case.)
+//! * **A snapshot is lost** if its content file is empty or lacks the accompanying `.meta` file. A crash
+//!   while the snapshot was written cannot explain this, because a content file gets its final name only when
+//!   both files are complete. If the log does not reach that snapshot's index, the start is refused, because
+//!   the databases would revert to an earlier state.
 //! * **The end of the log is lost** if the file `committed`, in which a running node records a recent commit
 //!   index, names an entry after the end of the log. With the setting `AutoRecovery::On`, the server starts
 //!   without the missing entries; otherwise the start is refused. The file may be up to a second out of date,
@@ -19,22 +18,10 @@
 //!   files that hold them (`metadata1` and `metadata2`) contradict each other, or if one of the two is
 //!   missing or cut short.
 //!
-//! A server that starts despite a loss gets [`amnesia`](crate::raft::amnesia), unless it is the only voter:
-//! it does not vote until a leader has brought it up to date. For example, `committed` on the voter S1 names
-//! entry 250, but the last log file, with the entries 201 to 300, is gone. S1 starts with the entries up to
-//! 200, and votes again only after it has caught up.
-//!
-//! # Directories that legitimately have no term file
-//!
-//! Two kinds of directory lack `metadata1` and `metadata2` without having lost a vote:
-//!
-//! * The log has only one entry, a configuration of term 1. An interrupted bootstrap leaves this state, and
-//!   so does the recovery of an empty directory.
-//! * The log ends with a configuration that an operator forced onto it after a loss of the quorum, and the
-//!   server has never started with that configuration. The recovery procedure of go-dqlite (the Go bindings)
-//!   copies such a log to the other surviving servers without the term files. No vote that was cast before
-//!   the recovery can count in the recovered cluster. The first start creates the file `recovery-started`, so
-//!   that missing term files count as a loss from then on.
+//! A server that starts despite a loss gets [`amnesia`](crate::raft::amnesia): it does not vote until a
+//! leader has brought it up to date. (A cluster's only voter is exempt, because no other leader could ever do
+//! that.) For example, `committed` on the voter S1 names entry 250, but the last log file, with the entries
+//! 201 to 300, is gone. S1 starts with the entries up to 200, and votes again only after it has caught up.
 
 use super::committed::{COMMITTED, Committed, has_started_after};
 use super::error::Error;
@@ -78,6 +65,9 @@ pub(super) struct Past<'a> {
 impl Past<'_> {
     /// Records the losses in `attempt.losses`, and plans the repairs for them. Fails if a loss forbids the
     /// start.
+    ///
+    /// A crash during the removal of an old snapshot also leaves a content file without its `.meta` file.
+    /// That does not forbid the start, because a newer snapshot exists in that case.
     pub(super) fn find_losses(&self, attempt: &mut Attempt) -> Result<(), Error> {
         let next = attempt.log.next_index();
         if let Some(name) = self.listing.broken_snapshots.iter().find(|name| name.index >= next) {
@@ -147,6 +137,18 @@ impl Past<'_> {
     }
 
     /// Checks whether the term and the vote on disk are the latest that the server has written.
+    ///
+    /// # Directories that legitimately have no term file
+    ///
+    /// Two kinds of directory lack `metadata1` and `metadata2` without having lost a vote:
+    ///
+    /// * The log has only one entry, a configuration of term 1. An interrupted bootstrap leaves this state,
+    ///   and so does the recovery of an empty directory.
+    /// * The log ends with a configuration that an operator forced onto it after a loss of the quorum, and
+    ///   the server has never started with that configuration. The recovery procedure of go-dqlite (the Go
+    ///   bindings) copies such a log to the other surviving servers without the term files. No vote that was
+    ///   cast before the recovery can count in the recovered cluster. The first start creates the file
+    ///   `recovery-started`, so that missing term files count as a loss from then on.
     fn find_lost_vote(&self, attempt: &mut Attempt) {
         let Metadata { term, voted_for, .. } = self.metadata;
         let highest = attempt.highest_term();

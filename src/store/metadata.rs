@@ -22,15 +22,6 @@
 //!
 //! The metadata is read when a node is created, and again under the directory's lock when the node starts.
 //! While the node runs, only the thread that writes the log writes the metadata.
-//!
-//! # Damaged files
-//!
-//! C dqlite writes the files in place, so a crash during the very first write of a file can leave that file
-//! too short. Such a file is ignored. If the other file's version shows that the short file had been written
-//! completely before, the short file may have been the current one, and the vote counts as lost.
-//!
-//! If damage has left the current version in the wrong file, such as version 8 in `metadata1`, the next write
-//! skips a version, so that it still goes to the other file.
 
 use super::error::{Error, is_no_space, is_shortage};
 use super::fs::{Fs, overwrite_file, write_file};
@@ -187,6 +178,12 @@ impl Metadata {
         }
     }
 
+    /// Reads both files, and returns the one with the higher version.
+    ///
+    /// C dqlite writes the files in place, so a crash during the very first write of a file can leave that
+    /// file too short. Such a file is ignored. But the other file's version may show that the short file had
+    /// been written completely before. The short file is then damaged and may have held the current vote, so
+    /// the vote counts as lost.
     fn read_both(fs: &dyn Fs, dir: &Path) -> Result<Metadata, Error> {
         let read = |name: &'static str| match fs.read(&dir.join(name)) {
             Ok(content) => Ok((content.len(), Metadata::decode(name, content)?)),
@@ -224,6 +221,9 @@ impl Metadata {
     }
 
     /// Durably writes `term` and `voted_for` as the next version, and updates `self` on success.
+    ///
+    /// If damage has left the current version in the wrong file, such as version 8 in `metadata1`, the write
+    /// skips a version, so that it still goes to the other file.
     pub(super) fn write(
         &mut self,
         fs: &dyn Fs,

@@ -52,13 +52,15 @@
 //! * *Syncs.* `fdatasync` makes the bytes of a file and its growth durable. `fsync` also makes a truncation
 //!   durable. `fsync` of a directory makes the creation, renaming and removal of its files durable. Nothing
 //!   else is durable.
-//! * *Order.* Any subset of the changes that are not durable may survive a power failure, sector by sector,
-//!   size by size and name by name. Only changes to the same file name keep their order.
+//! * *Order.* Any subset of the changes that are not durable may survive a power failure. Each sector of a
+//!   write counts as a separate change, and so does each change of a file's size or name. Only changes that
+//!   involve the same file name keep their order.
 //! * *Atomicity.* Renaming is atomic, but writing is not. A sector may be torn at any byte, with old bytes or
 //!   zeros in place of the new bytes. Bytes that are overwritten with the same value do not change.
-//! * *Zeros.* Bytes of a file that were never written read as zeros. The first sync of blocks that were
-//!   reserved but never written is trusted only after a further operation has succeeded; `segment_pool`
-//!   explains why.
+//! * *Zeros.* Bytes of a file that were never written read as zeros.
+//! * *Reserved blocks.* After a journal error, ext4 may falsely report success for the first sync of blocks
+//!   that were reserved with `fallocate`. So such a sync is trusted only after a further operation on the
+//!   file has succeeded (see `segment_pool`).
 //! * *Failed syncs.* After a failed sync, the content of the disk is unknown, and a later successful sync
 //!   proves nothing. So the node halts, and its next start rewrites the data that the failed sync may have
 //!   covered (see `load`).

@@ -8,10 +8,11 @@
 //! client commits in a tight loop.
 //!
 //! [`Pace`] recognises such a load from the sizes of the writes and the pauses between them, which works for
-//! a disk of any speed. Each write earns 2.5 ms of credit, and the pause before the write is subtracted.
-//! Zeros are recommended while the credit is at least 500 ms and the average write is smaller than 32 KiB.
-//! For example, with pauses of 0.5 ms, each write adds 2 ms, so zeros start after 250 writes. With pauses of
-//! 5 ms, they never start.
+//! a disk of any speed. It keeps a score in milliseconds, the *credit*, which rises while the pauses are
+//! shorter than 2.5 ms and falls while they are longer: each write adds 2.5 ms minus the pause before that
+//! write. Zeros are recommended while the credit is at least 500 ms and the average write is smaller than 32
+//! KiB. For example, with pauses of 0.5 ms, each write adds 2 ms, so zeros start after 250 writes. With
+//! pauses of 5 ms, they never start.
 //!
 //! The thread that writes the log owns the `Pace`, and [`segment_pool`](super::segment_pool) writes the
 //! zeros.

@@ -24,7 +24,8 @@
 //! only one message's worth of entries at a time, and its next request probably continues in the same
 //! segment, so the segment is cached. Followers at different positions each get their own cached segment. A
 //! follower receives copies of the entries, so that a slow network transfer does not keep a whole segment in
-//! memory. Entries that are read in order to be applied are neither cached nor copied.
+//! memory. When a node reads entries in order to apply them to its own databases, it needs neither the cache
+//! nor the copies.
 
 use super::committed::{Unwritten, write_term_starts};
 use super::error::Error;

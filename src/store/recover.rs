@@ -6,32 +6,32 @@
 //! complete log (see [`Directory::last_entry`]) and runs `dqlite recover` or the equivalent function of the C
 //! API. This module does the work, on the caller's thread.
 //!
-//! The new configuration is appended as the last entry of the log, in a log file of its own. Like any newest
-//! configuration, it takes effect at once, and it is committed when a majority of its own voters has stored
-//! it. The cluster also gets a new cluster id (the random number that identifies a cluster), so the servers
-//! that were left out cannot take part with their old directories.
+//! The new configuration (the list of servers and their roles) is appended directly to the log on disk. In
+//! Raft, a server always uses the last configuration in its log, even before that entry is committed. So at
+//! its next start the survivor needs only a majority of the *new* voters, both to be elected and to commit
+//! the entry.
+//!
+//! The recovery also replaces the cluster id, a random number that servers compare when they connect. A
+//! server that was left out still has the old id, so it is refused if it returns with its old directory.
 //!
 //! # The term of the forced entry
 //!
 //! The entry's term is [`FORCED_TERM_STEP`] (one million) above the highest term in the log, and the server's
 //! current term is raised to that term before the entry is written. For example, if the log of S1 ends with
-//! entry 500 of term 7, the configuration becomes entry 501 of term 1,000,007. C dqlite (Canonical's original
-//! C implementation) uses the term 1 instead. The large step has three reasons:
+//! entry 500 of term 7, the configuration becomes entry 501 of term 1,000,007. There are three reasons for
+//! this choice:
 //!
-//! * Raft assumes that two entries with the same index and term are equal. The terms 7 and 8 are not safe: a
-//!   server S2 that is believed lost may have written its own entry 501 in one of those terms. If S2
-//!   returned, it would keep that entry instead of the configuration.
-//! * A log with the forced entry wins every election against a log without it.
-//! * If the same configuration is forced onto several directories, the most complete log remains the most
-//!   complete, so the other servers follow that log. This is why the step is a constant.
-//!
-//! # Special cases
-//!
-//! An empty directory gets the term 1 and no cluster id, like the first server of a new cluster.
-//!
-//! The recovery instructions of go-dqlite (the Go bindings) copy only the snapshots and the closed log files
-//! to the other survivors, and not the files with the term and the vote. `load_losses` explains why those
-//! servers may vote all the same.
+//! * **No other entry has that term.** Raft assumes that two entries with the same index and term are equal.
+//!   A server S2 that is believed lost may have written its own entry 501 in term 7 or 8. If the forced entry
+//!   had that term too, and the two logs were ever compared, S2 would keep its own entry and never get the
+//!   configuration. Ordinary elections do not raise the term by a million.
+//! * **Only a server with the forced entry can get the vote of S1.** A voter refuses a candidate whose last
+//!   entry has a lower term than its own last entry. So S1 does not help to elect a leader that would undo
+//!   the recovery.
+//! * **The order of the surviving logs is preserved.** An operator may force the same configuration onto a
+//!   second survivor, whose log ends with entry 480 of term 6. That server gets entry 481 of term 1,000,006.
+//!   Because the step is a constant, the log of S1 is still the more up-to-date one, and S1 wins the election
+//!   between the two.
 
 use super::directory::{CLAIM_MARK, COPY_MARK, Directory, LockedDirectory, set_amnesia_mark, write_closed};
 use super::error::{Error, describe};
@@ -54,6 +54,17 @@ pub struct Recovered {
 impl LockedDirectory {
     /// Forces `configuration` onto the end of the log. The directory is loaded first, with all the repairs of
     /// a normal start.
+    ///
+    /// The entry is written to a closed segment of its own. Its term is `FORCED_TERM_STEP` above the highest
+    /// term in the log, whereas C dqlite (Canonical's original C implementation) uses the term 1. An empty
+    /// directory is the exception: it gets the term 1 and no cluster id, like the first server of a new
+    /// cluster.
+    ///
+    /// The recovery instructions of go-dqlite (the Go bindings) then copy the snapshots and the closed
+    /// segments to the other survivors, but not the files with the term and the vote. A server that lacks
+    /// those files normally must not vote, because it may have forgotten a vote. `load_losses` makes an
+    /// exception for the first start with such a copy, because no vote from before the recovery can count in
+    /// the recovered cluster.
     pub fn recover(
         &mut self,
         configuration: &Configuration,

@@ -12,12 +12,13 @@
 //! being appended to. `repair_log` implements steps 2 and 3.
 //!
 //! 1. The newest snapshot that is intact is kept, and newer snapshots are moved away.
-//! 2. Of the closed segments, the contiguous run is kept that starts at index 1 or that reaches the snapshot,
-//!    by itself or together with the open segments. The run ends in the first damaged segment, which keeps
-//!    the entries before the damage. Later segments are moved away. Damage to entries that the snapshot also
-//!    contains does not end a run.
-//! 3. The open segments are kept if the run did not end in damage, again up to the first damage, or up to a
-//!    segment that shows that a file before it is missing. A log that ends before the snapshot is useless.
+//! 2. The log is kept from the snapshot on, or from index 1 if there is no snapshot, up to the first damaged
+//!    or missing entry after the snapshot. The segment with the damage is shortened to the entries before the
+//!    damage, and all later segments are moved away. Damage to entries that the snapshot also contains loses
+//!    nothing, and so does not end the log.
+//! 3. If the closed segments are intact to their end, the open segments are kept too, again up to the first
+//!    damaged or missing entry. If the resulting log ends before the snapshot, it adds nothing to the
+//!    snapshot and is dropped.
 //! 4. If the stored term and vote are damaged, missing or older than the log, they are replaced. The new term
 //!    is [`FORCED_TERM_STEP`](crate::config::FORCED_TERM_STEP) higher than any term found. The server cannot
 //!    have voted in such a term, so forgotten votes do not matter.
@@ -28,13 +29,15 @@
 //!
 //! # Repair and healing
 //!
-//! A server that has lost acknowledged entries may help to elect a leader that lacks those entries. So only
-//! an operator may ask for a plain repair, with `dqlite repair` ([`RepairPlan`]).
+//! A server that has lost acknowledged entries may help to elect a leader that lacks those entries. So the
+//! steps above alone are taken only if an operator accepts that risk and runs `dqlite repair`
+//! ([`RepairPlan`]).
 //!
 //! A starting node instead *heals* its directory ([`HealingPlan`]), and only while the other servers have a
-//! leader; `src/node/healing.rs` has the rules. Healing takes the same steps, but does not raise the term. If
-//! the server loses entries or its vote, it gets [`amnesia`](crate::raft::amnesia): it does not vote until
-//! the leader has brought it up to date.
+//! leader; `src/node/healing.rs` has the rules. That leader has all committed entries and can resend them.
+//! Healing takes the same steps, but does not raise the term in step 4. Instead, a server that loses entries
+//! or its vote gets [`amnesia`](crate::raft::amnesia): it does not vote until the leader has brought it up to
+//! date.
 
 use super::committed::{COMMITTED, Committed, note_lost_commit};
 use super::directory::{

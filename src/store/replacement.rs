@@ -3,13 +3,14 @@
 //!
 //! There are two reasons for this. The [scrub](super::scrub), which rereads the files in the background, may
 //! have found a damaged or missing file, with which the next start would fail. Or the log may contain entries
-//! that C dqlite (Canonical's original C implementation) cannot apply, which would block a downgrade. In both
-//! cases the databases in memory are still intact.
+//! that C dqlite (Canonical's original C implementation) cannot apply, and must be rid of them before the
+//! operator can switch back to C dqlite. In both cases the databases in memory are still intact.
 //!
 //! The background thread that writes snapshots asks the node for a snapshot that contains all entries that
 //! must go ([`Event::SnapshotNeeded`]), and repeats the request with a backoff. Only when such a snapshot is
-//! durable are all other snapshots and the log files with those entries removed. Then the new snapshot is
-//! written a second time, if there is room, so that the directory again has a snapshot to fall back on.
+//! durable are all other snapshots and the log files with those entries removed. A directory normally has two
+//! snapshots, in case one gets damaged. So if there is room, a second copy of the new snapshot is written
+//! afterwards.
 //!
 //! For example, the scrub finds that the log file with the entries 101 to 200 is damaged. The node takes a
 //! snapshot at its current index 350. The older snapshots and the log up to entry 200 are then removed.

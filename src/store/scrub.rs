@@ -8,17 +8,19 @@
 //!
 //! One *pass* over the files has two phases:
 //!
-//! 1. The thread that writes the log closes its current log file, rewrites the term and the vote if their
-//!    files are damaged, and replies with a [`Survey`] of the log. A gap in the listed files shows that a
-//!    file is missing.
+//! 1. The thread that writes the log closes its current log file, so that all entries are in files that do
+//!    not change any more. That thread also rewrites the term and the vote if their files are damaged. It
+//!    then replies with a list of the log files (a [`Survey`]). A gap in the listed files shows that a file
+//!    is missing.
 //! 2. Every snapshot and every closed log file is dropped from the page cache, so that the disk itself is
 //!    tested, and is then read and checked against its checksums.
 //!
 //! A damaged or missing file is then [replaced](super::replacement) by a new snapshot.
 //!
-//! The scrub should find damage within a configured period. It rests for a quarter of the period, and spreads
-//! the next pass over another quarter. With the default of one day, that is six hours each. If any other code
-//! fails to read a log file or a snapshot, a *hurried* pass runs at once and without pauses.
+//! The scrub should find damage within a configured period, one day by default. With that default, it
+//! alternates between six hours of rest and a pass that is spread over six hours, so each file is read about
+//! twice in a period. If any other code fails to read a log file or a snapshot, a *hurried* pass runs at once
+//! and without pauses.
 
 use super::Event;
 use super::error::is_shortage;

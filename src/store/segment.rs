@@ -29,11 +29,13 @@
 //! wrong indexes.
 //!
 //! We therefore use the three unused bytes, which the checksum covers and C dqlite ignores. In the first
-//! entry header of each batch that is appended to the log, they hold the batch's *place*:
-//! `(index * 0x9e3779 + CRC data) mod 2^24`, where `index` is the index of that entry. In all other headers
-//! we write zeros. Other writers may leave garbage in these bytes, and the multiplication and the CRC make it
-//! practically impossible for garbage to look like a place. Unlike a file attribute, the places survive when
-//! the file is copied.
+//! entry header of each batch that is appended to the log, they hold the batch's *place*, a 24-bit
+//! fingerprint of the index of that entry: `(index * 0x9e3779 + CRC data) mod 2^24`. In all other headers we
+//! write zeros. Because the places are part of the content, they survive when the file is copied.
+//!
+//! Other writers may leave garbage in these bytes, so a place that does not match proves nothing by itself.
+//! But if a segment starts at another index than assumed, all its places are off by the same amount. The
+//! multiplication and the CRC make it practically impossible for garbage to show that pattern.
 //!
 //! For example, an open segment has two batches that start at the indexes 201 and 205, but the previous file
 //! is gone and the log before it ends at 100. At startup, the node computes the places for 101 and 105. Both

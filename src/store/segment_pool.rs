@@ -8,9 +8,10 @@
 //! it: it truncates the file to its content and renames the file after its first and last index. Segments are
 //! handed out and closed in the order of N, which is the order of the log.
 //!
-//! The format number at the start of a spare segment is made durable in advance too. If it were written with
-//! the first entries, a crash could leave a part of those entries without the format number, and such a
-//! segment would be indistinguishable from a damaged segment.
+//! Every segment starts with a number that identifies the file format. In a spare segment, that number is
+//! made durable in advance too. If it were written with the first entries, a crash could leave a part of
+//! those entries without the format number, and such a segment would be indistinguishable from a damaged
+//! segment.
 //!
 //! # Filling segments with zeros
 //!
@@ -20,8 +21,9 @@
 //! the bytes that reach the disk.
 //!
 //! So zeros are used only while small writes follow each other closely, which [`Pace`] detects. Under such a
-//! load, spare segments are filled with zeros in advance. Where that has not happened, the disk thread writes
-//! zeros ahead of its appends. Under any other load, entries are written into blocks that are only reserved.
+//! load, spare segments are filled with zeros in advance. If the current segment was prepared without zeros,
+//! the disk thread itself writes zeros ahead of its appends, for many appends at a time. Under any other
+//! load, entries are written into blocks that are only reserved.
 //!
 //! # The first sync of reserved blocks is not trusted
 //!
@@ -30,18 +32,11 @@
 //! afterwards. We saw this on Linux 6.18 with `trigger_fs_error` in every fourth attempt, but never with
 //! zeroed blocks. Acknowledged entries would be lost.
 //!
-//! So a further operation must succeed before anything is acknowledged. If the first write was zeros, the
-//! append itself is that operation. If the first write was entries, we call `fallocate` for a block that the
-//! file already has. ext4 opens its journal for this call, so the call fails after an abort, and it does not
-//! wait for the disk.
-//!
-//! # Nearly full disks
-//!
-//! C dqlite (Canonical's original C implementation) keeps writing as long as a single segment fits, so the
-//! space for our spare segments must not stop a node where C dqlite would run. A node that starts with less
-//! than 40 MiB free therefore uses segments of 512 KiB instead of 8 MiB, until there is room for the usual
-//! segments and for snapshots. A node that has once had that room keeps its large spare segments, in which
-//! every transaction in progress can finish when the disk fills up.
+//! After such an abort, the next operation on the file does fail. So nothing is acknowledged until one more
+//! operation has succeeded after the first write. If the first write was zeros, the later append of the
+//! entries serves as that check. If the entries were written directly, we call `fallocate` for a block that
+//! the file already has. This call changes nothing and does not wait for the disk, but it uses the journal
+//! and so fails after an abort.
 
 use super::blocks::{BLOCK_SIZE, Blocks};
 use super::directory::LOCK_NAME;
@@ -536,6 +531,14 @@ impl Worker {
 
     /// Returns the size of the next spare segment in bytes, which is small as long as the disk is nearly
     /// full.
+    ///
+    /// # Nearly full disks
+    ///
+    /// C dqlite (Canonical's original C implementation) keeps writing as long as a single segment fits, so
+    /// the space for our spare segments must not stop a node where C dqlite would run. A node that starts
+    /// with less than 40 MiB free therefore uses segments of 512 KiB instead of 8 MiB, until there is room
+    /// for the usual segments and for snapshots. A node that has once had that room keeps its large spare
+    /// segments, in which every transaction in progress can finish when the disk fills up.
     fn next_size(&self) -> usize {
         let usual = self.context.segment_size;
         if self.has_had_room { usual } else { usual.min(SMALL_SEGMENT_BYTES) }

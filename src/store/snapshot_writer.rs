@@ -17,20 +17,20 @@
 //! with the configuration, rename the content, remove old snapshots, and remove old segments. Each step is
 //! durable before the next, so nothing is removed before the snapshot that replaces it is complete.
 //!
-//! An old snapshot is shrunk in small steps before it is closed. Otherwise the file system would free and
-//! discard all its blocks at once, and writes to the log would wait meanwhile.
+//! A removed snapshot's file is kept open and truncated in small steps. Otherwise the file system would free
+//! all its blocks at once, and writes to the log would stall meanwhile.
 //!
 //! # What is kept
 //!
-//! Normally two snapshots are kept, and the log reaches back at least to the older snapshot, or to its own
-//! start while there is only one snapshot. So a repair loses nothing if the newest snapshot is damaged. For
-//! example, with snapshots at the indexes 1000 and 2000, a new snapshot at 3000 removes the snapshot at 1000
-//! and the segments that end at or before 2000. More of the log is kept if the caller asks for it, or if a
-//! lagging follower still needs it.
+//! Normally two snapshots are kept, together with all of the log after the older snapshot. If the newest
+//! snapshot is damaged, a repair can then rebuild the same state from the older snapshot and the log. For the
+//! same reason, the whole log is kept while there is only one snapshot. For example, with snapshots at the
+//! indexes 1000 and 2000, a new snapshot at 3000 removes the snapshot at 1000 and the segments that end at or
+//! before 2000. More of the log is kept if the caller asks for it, or if a lagging follower still needs it.
 //!
 //! On a full disk, only the newest snapshot and the log after it are kept. Otherwise the old files could keep
 //! the disk full forever: no entry could be written, so no further snapshot would become due, so nothing
-//! would be removed. On a disk that is only nearly full, the log that a follower needs is kept as well.
+//! would be removed.
 
 use super::directory::Lock;
 use super::error::{Error, Shortages, is_shortage};
@@ -338,6 +338,9 @@ impl SnapshotWriter {
 
     /// Returns whether the disk may lack room for another snapshot of `snapshot_size` bytes plus the log that
     /// is written until then.
+    ///
+    /// On such a disk, only the newest snapshot is kept, as on a full disk. But the log that a follower needs
+    /// still stays.
     pub(super) fn is_nearly_full(&self, snapshot_size: u64) -> bool {
         let needed = snapshot_size.saturating_add(2 * SNAPSHOT_SPACE_LEFT);
         self.is_full.load(Ordering::Relaxed)

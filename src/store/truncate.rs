@@ -10,28 +10,20 @@
 //! # Shortening a segment
 //!
 //! The name of a closed segment gives its first and last index, so its content and its name cannot be changed
-//! in one atomic step. The segment is therefore first renamed to an *open* segment, whose name implies no
-//! indexes. A shorter file then replaces the open segment, and is renamed to its final name. For example, to
+//! in one atomic step. The segment is therefore first renamed to an *open* segment, whose name `open-N` gives
+//! no indexes. A restart accepts an open segment of any length, and assumes that it continues the previous
+//! segment. A shorter file then replaces the open segment, and is renamed to its final name. For example, to
 //! remove the entries from 7 on:
 //!
 //! ```text
 //! 0000000000000004-0000000000000009      before
-//! open-7                                 first with the entries 4 to 9, then with 4 to 6
+//! open-2                                 first with the entries 4 to 9, then with 4 to 6
 //! 0000000000000004-0000000000000006      after
 //! ```
 //!
 //! The shorter content is written under a temporary name into a *spare* segment, an empty file whose disk
 //! space was reserved earlier. So a truncation needs no further space on a full disk. If no spare segment is
 //! available, the segment stays as it is, and the caller tries again later.
-//!
-//! # If a restart could not tell the first index
-//!
-//! A restart derives the first index of an open segment from the closed segment before it, or else from the
-//! snapshot. Neither works for the oldest segment if that segment starts before the end of the snapshot. In
-//! that case, the shorter segment gets its final name while the longer segment still exists, and the longer
-//! segment is removed afterwards. If a crash leaves both, [`super::load`] knows that the shorter segment is
-//! the valid one. C dqlite (Canonical's original C implementation) may pick either segment, and the other
-//! segment may then cause an error later.
 
 use super::error::{Error, describe, synced};
 use super::fs::{File, Fs, temporary_path};
@@ -95,6 +87,15 @@ fn write(file: &dyn File, content: &[u8]) -> io::Result<()> {
 
 /// Returns whether a restart could derive the first index of the segment at `position` if that segment were
 /// renamed to `open-N`.
+///
+/// A restart derives the first index of an open segment from the closed segment before it, or else from the
+/// snapshot. Neither works for the oldest segment if that segment starts before the end of the snapshot. Such
+/// a segment is shortened without the detour through `open-N`: the shorter segment gets its final name while
+/// the longer segment still exists, and the longer segment is removed afterwards.
+///
+/// If a crash leaves both, [`super::load`] knows that the shorter segment is the valid one. C dqlite
+/// (Canonical's original C implementation) may pick either segment, and the other segment may then cause an
+/// error later.
 fn known_by_its_place(listing: &Listing, position: usize) -> bool {
     let first = listing.closed[position].first;
     match (position.checked_sub(1), listing.snapshots.last()) {

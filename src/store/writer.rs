@@ -13,8 +13,8 @@
 //!
 //! This lets a restart tell a harmless torn write from real damage. Only the last batch can be torn by a
 //! crash. So if batch 5 is invalid and batch 6 is valid, batch 5 was once durable and has been damaged since.
-//! If both had been written at once, a power failure could leave the same picture with entries that were
-//! never acknowledged.
+//! If the two batches could be in flight together, a power failure could also tear batch 5 and keep batch 6.
+//! A restart could then not tell whether acknowledged entries were lost.
 //!
 //! An entry that is larger than a segment gets a batch and a segment of its own, and is copied and written
 //! piece by piece. A crash between two pieces leaves a torn batch, just as a crash within one write does.

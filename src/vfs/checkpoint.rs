@@ -27,13 +27,13 @@
 //!    them replaces page 3, the old page 3 is saved for R too. Page 7 is not saved a second time.
 //! 4. R ends, and the three saved pages are freed.
 //!
-//! If the saved pages exceed their memory limit, the oldest readers *lose their view*: the database releases
-//! their locks (see `locks`), and refuses all their further page accesses until their transactions end (see
-//! `handle`). The pages that such a reader already has in SQLite's cache all belong to its old view, so the
-//! reader gets an error and never a mixture of two states.
+//! If the saved pages exceed their memory limit, the pages of the oldest readers are dropped. These readers
+//! *lose their view*: every further page that they request is refused with an error, until their transactions
+//! end (see `locks` and `handle`). The pages that such a reader already has in SQLite's cache all belong to
+//! its old view, so the reader gets an error and never a mixture of two states.
 //!
-//! Only readers of the committed data can be passed. A write transaction, or a read that may see speculative
-//! frames, always puts off the checkpoint.
+//! A checkpoint passes only transactions that read committed data. It always waits for a write transaction,
+//! and for a read transaction that may see speculative frames.
 //!
 //! # SQLite's WAL-reset bug
 //!

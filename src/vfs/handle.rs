@@ -3,8 +3,8 @@
 //! The connections of one database must see different states. A reader may see only what Raft has committed
 //! (the *committed view*). A writer must also see the transactions that have been executed and are still
 //! being replicated (the *speculative view*). SQLite's shared WAL-index cannot express this, because it has a
-//! single "last commit" for all connections. SQLite would also copy every page that it finds in the
-//! write-ahead log (WAL).
+//! single "last commit" for all connections. There is a second problem: SQLite can use a page of the main
+//! file in place, but copies every page that it finds in the write-ahead log (WAL).
 //!
 //! So SQLite only believes that it shares a WAL and a WAL-index. In fact each connection has a [`MainHandle`]
 //! with a private WAL-index, which lists only the frames that this connection has written itself. When SQLite
@@ -18,23 +18,24 @@
 //!
 //! # Writes
 //!
-//! The frames that a connection writes go to the end of the database's real WAL, under different frame
-//! numbers:
+//! SQLite numbers the frames that a connection writes as if that connection had a WAL of its own. The handle
+//! appends these frames to the database's real WAL, and translates the numbers:
 //!
 //! ```text
 //! WAL of the connection    1 ... checkpointed | frames written under the current read lock
 //! WAL of the database   1 ... revision's last | the same frames
 //! ```
 //!
-//! For example, the connection's earlier transactions have written 5 frames, which its WAL-index marks as
-//! checkpointed. Its current revision ends at frame 12 of the database's WAL. When SQLite writes its frame 6,
-//! the handle stores frame 13.
+//! For example, the connection's earlier transactions have written 5 frames, which its private WAL-index
+//! marks as checkpointed so that SQLite looks for those pages in the main file. Its current revision ends at
+//! frame 12 of the database's WAL. When SQLite writes its frame 6, the handle stores frame 13.
 //!
 //! # Invalidating SQLite's page cache
 //!
 //! SQLite keeps its page cache as long as the header of its WAL-index is unchanged, and commits by other
-//! connections never touch a private WAL-index. The handle therefore uses SQLite's locking protocol: SQLite
-//! reads the header, takes the read lock, and starts over if the header has changed in between.
+//! connections never touch a private WAL-index. So SQLite would keep using outdated pages. To prevent that,
+//! the handle uses a check in SQLite's locking protocol: SQLite reads the header, takes the read lock, and
+//! starts over if the header has changed in between.
 //!
 //! For example, a connection has cached pages of revision 7, and revision 8 is now current. At SQLite's first
 //! request for the read lock, the handle only changes the header. SQLite notices the change, starts over and

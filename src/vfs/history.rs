@@ -20,8 +20,9 @@
 //! # Memory
 //!
 //! All histories of a node share one limit of at most 64 MiB. At the limit, the largest history loses its
-//! oldest transaction, so each database keeps its equal share however much is written to other databases.
-//! Versions that slow readers are still using outlive their place in the history: see `kept_versions`.
+//! oldest transaction, so a busy database cannot push out the short history of a quiet database. If a client
+//! is still reading a version that drops out of the history, `kept_versions` takes over the pages of that
+//! version.
 //!
 //! Followers also record the history of a database that has page clients on the leader, so that open
 //! transactions can continue to read after a change of leader.

@@ -8,9 +8,10 @@
 //! drops out of the history, its pages are kept if a client may still be reading them.
 //!
 //! The difficulty is that the node does not know which transactions are open, because a client can start and
-//! end a transaction without sending a message. Only when a transaction has lasted for a moment does the
-//! client *claim* its version, with the request KEEP. Until then, any version that was reported to a client
-//! may be in use. So such a version is kept for [`ANNOUNCEMENT_WAIT`] (3 s) even without a claim.
+//! end a transaction without sending a message. Only if a transaction stays open does the client send the
+//! request KEEP, which *claims* the version: it asks the node to keep that version's pages. The node must
+//! allow time for that request to arrive. So any version that was recently reported to a client is kept for
+//! [`ANNOUNCEMENT_WAIT`] (3 s) even without a claim.
 //!
 //! For example, a client learns the version at index 40 at time 0 and starts to read. At 0.2 s, heavy writes
 //! push that version out of the history, and it is kept without a claim. If the client's KEEP arrives by 3 s,

@@ -5,21 +5,24 @@
 //! whether transactions are open. So each transaction registers a lock here. These locks are plain
 //! bookkeeping under the database's own `RwLock`, and no method blocks.
 //!
-//! There are two kinds of lock. A *firm* lock belongs to a transaction that writes, or that may see data that
-//! Raft has not committed yet. A firm lock always prevents checkpoints and restores. A *reader* lock belongs
-//! to a transaction that reads one committed *revision* (the state after a particular transaction), and these
-//! locks are counted per revision.
+//! There are two kinds of lock:
 //!
-//! Reader locks normally delay a checkpoint too. But an overdue checkpoint may *pass* the readers: it saves
-//! the pages that it replaces in [`OldStates`], where the readers find them from then on. If those pages take
-//! too much memory, or if a follower must install a snapshot, reader locks are revoked, and the affected
-//! transactions fail at their next page access.
+//! * A transaction that writes, or that may see data that Raft has not committed yet, takes a [`Lock::Firm`].
+//!   Such a lock cannot be taken away, and prevents all checkpoints and restores.
+//! * A transaction that reads only committed data takes a [`Lock::Reader`] on one *revision*, the state of
+//!   the database after a particular transaction.
 //!
-//! The holders of the locks are not notified of either event. Instead, each event increases a generation
-//! counter, and a lock remembers the generation in which it was acquired. For example, a lock is acquired in
-//! generation 3. While the counter is 3, its holder reads from the write-ahead log. Once the counter is 4,
-//! the holder reads from `OldStates` if its revision is still registered from generation 3 or earlier, and
-//! otherwise has lost its lock.
+//! Reader locks normally delay a checkpoint too, but one forgotten reader must not let the write-ahead log
+//! (WAL) grow for ever. So when the WAL is very long, a checkpoint *passes* the readers: it runs anyway, and
+//! saves the pages that it overwrites in [`OldStates`], where those readers find them from then on. If the
+//! saved pages take too much memory, or if a follower must restore a snapshot, reader locks are revoked, and
+//! the affected transactions fail at their next page access.
+//!
+//! A reader is not notified when it is passed or its lock is revoked. Instead, both events increase a
+//! counter, the *generation*, which the reader checks at each page access. For example, a reader takes its
+//! lock in generation 3, and reads from the WAL while the generation is 3. When it finds generation 4, it
+//! checks whether its lock is still registered. If so, the reader has been passed and uses `OldStates`. If
+//! not, its lock was revoked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

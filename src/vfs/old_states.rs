@@ -7,23 +7,29 @@
 //! the *base*, a complete newer state of the database.
 //!
 //! ```text
-//! oldest state      next state       base
+//! oldest state      middle state     base
 //! pages 2, 7   ->   pages 2, 9   ->  all pages
 //! ```
 //!
 //! To read a page, a reader searches its own state, then each newer state, and then the base. In the drawing,
-//! a reader of the oldest state finds the pages 2 and 7 in its own state, page 9 in the next state, and page
-//! 4 in the base. If the base replaces page 9 again, nothing is saved, because the newest state already has
-//! that page. So a state costs at most one copy of each page. When the last reader of the next state ends,
-//! the oldest state inherits page 9, and the other copy of page 2 is freed.
+//! a reader of the oldest state finds the pages 2 and 7 in its own state, page 9 in the middle state, and
+//! page 4 in the base. When a write replaces a page of the base, the old content is saved in the newest old
+//! state, unless that state already has the page. So a state costs at most one copy of each page, however
+//! often the page is written.
 //!
-//! The structure has two users. For SQL sessions on this node (see `locks`), the base is the database's main
-//! file. For clients that run their own SQLite (see `kept_versions`), the base is the oldest state in the
-//! history of recent transactions.
+//! When the last reader of the middle state ends, that state is merged into the oldest state. The oldest
+//! state takes over page 9, which its readers still need. It has its own page 2, so the middle state's page 2
+//! is freed.
+//!
+//! The structure has two users. For read transactions that run on this node (see `locks`), the base is the
+//! database's main file. Clients that run their own SQLite and fetch pages can already read recent states
+//! from a history of the last transactions (see `kept_versions`). For those clients, the base is the oldest
+//! state in that history.
 //!
 //! The old states of all databases of a node share a memory limit ([`OldPages`]). Above that limit, the
-//! oldest state of a database is evicted and its readers fail, but only if that database's old states are
-//! more than twice as large as the database.
+//! oldest state of a database is evicted and its readers fail. But each database may always keep old states
+//! of up to twice its own size, so that a single slow reader, which needs at most one copy of each page, does
+//! not fail.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -7,9 +7,11 @@
 //! never come, for example after a change of leader. So each server collects the pages of the committed
 //! pieces here, outside the database, and either takes them all at the final entry or discards them.
 //!
-//! For example, the pieces with the offsets 0, 256 and 512 carry 256 pages each, and the final entry takes
-//! all 768 pages. A piece whose offset does not match the number of collected pages discards the collection,
-//! so pages of two transactions are never mixed.
+//! Each piece carries an *offset*: the number of pages that the earlier pieces of its transaction contained.
+//! For example, three pieces of 256 pages have the offsets 0, 256 and 512, and the final entry takes all 768
+//! pages. If the offset of a piece differs from the number of pages collected so far, the piece does not
+//! continue the collected pages. Those pages are then discarded, so pages of two transactions are never
+//! mixed.
 //!
 //! The thread that runs Raft adds and takes the pages. If the node keeps its databases in a temporary file
 //! (*disk mode*), another thread moves the collected pages to that file meanwhile, so that a transaction can

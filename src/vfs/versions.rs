@@ -7,9 +7,10 @@
 //! is reading. Only data that Raft has committed is ever shown. To answer for earlier versions, each commit
 //! first saves the pages that it replaces in the database's history (see `history`).
 //!
-//! A database that is new or deleted needs special care. Its page 1 can differ between servers, for example
-//! in the SQLite version number, and a client that switches servers would then see different digests. So page
-//! clients are shown the same fixed page on every server for such a database, whatever SQL sessions see.
+//! A database that is new or deleted needs special care. Such a database has no content, but each server
+//! generates a page 1 (SQLite's header page) for it. That page can differ between servers, for example in the
+//! SQLite version number, and a client that switches servers would then see different digests for the same
+//! state. So for such a database, every server shows page clients the same fixed page 1 instead of its own.
 
 use std::collections::VecDeque;
 use std::sync::LazyLock;

@@ -7,30 +7,36 @@
 //!
 //! # What survives a power failure
 //!
-//! The simulation guarantees only what the storage code is allowed to rely on:
+//! The simulation is as hostile as a real disk may be, so that the storage code cannot rely on luck:
 //!
-//! * `sync_data` makes the bytes of a file and its growth durable. `sync` also makes a truncation durable,
-//!   and `sync_dir` makes the names in a directory durable. Nothing else becomes durable, whatever the order
-//!   of the operations.
-//! * **Any subset** of the pending changes may survive. Each sector of a write, each change of a size, and
-//!   each creation, renaming and removal counts as a separate change. Bytes that were never written are 0.
-//! * A sector may be torn at any byte. The rest of the sector then has the old bytes or zeros. Bytes that are
-//!   overwritten with the same value do not change. (This is realistic, because a kernel writes whole blocks
-//!   even if a program wrote only a part of a block.)
-//! * Renaming is atomic. A rename into another directory is durable when either directory is synced. Changes
-//!   to the same name survive in order: a later change survives only together with all earlier changes.
+//! * **Only a sync makes a change durable.** `sync_data` (`fdatasync`) covers the bytes of a file and any
+//!   increase of its size. `sync` (`fsync`) also covers a decrease of the size. `sync_dir` covers the
+//!   creation, renaming and removal of the files in a directory.
+//! * **Any subset of the pending changes may survive**, regardless of the order in which they were made. Each
+//!   512-byte sector of a write is a separate change, and so is each change of a file's size and each
+//!   creation, renaming and removal. There is one exception: changes that involve the same file name keep
+//!   their order. For example, the renaming of a new file survives only if its creation does.
+//! * **The write of a sector may be torn** at any byte. Only the part before or after that byte then has the
+//!   new content, and the other part has the old content or zeros. But a byte that the write would not have
+//!   changed always keeps its value. The log relies on this, because each append rewrites the unchanged end
+//!   of the previous append in the same block.
+//! * **Renaming is atomic.** A rename into another directory is durable when either directory is synced.
+//! * Bytes that were never written read as 0.
 //!
 //! For example, a test writes a file and renames it without a sync in between. One of the simulated outcomes
 //! has the new name with empty content.
 //!
 //! # Failing operations and killed processes
 //!
-//! A [`Fault`] makes operations fail, with or without an effect. After a failed sync, a real kernel may mark
-//! the changed bytes and sizes as clean. The simulation can do so too: the changes can still be read, but
-//! later syncs do not make them durable unless the program writes them again.
+//! A test can also make an operation return an error ([`Fault`]), and chooses whether the operation still
+//! takes effect fully, partly or not at all.
 //!
-//! Killing a process loses nothing. The next process continues with the same `Model` and all its pending
-//! changes, and the power may still fail later.
+//! A failed sync has a further danger. Linux may mark the unwritten pages as clean, so that reads still
+//! return the new data, but no later sync writes that data to the disk. The simulation can reproduce this:
+//! the data is then lost in a power failure, unless the program has written and synced it again.
+//!
+//! To simulate a killed process, a test starts the storage code again on the same `Model`. As with a real
+//! page cache, all pending changes are still visible, and a later power failure can still lose them.
 
 use crate::store::directory::REMOVED_PREFIX;
 use crate::store::fs::{Existing, File, Fs};
@@ -73,6 +79,10 @@ impl Random {
 pub(in crate::store) type Files = BTreeMap<String, Arc<Vec<u8>>>;
 
 /// A pending change to the content or the size of a file.
+///
+/// Changes are tracked by sector, and a crash never alters bytes that are overwritten with the same value.
+/// Every program has to rely on that, because a kernel writes whole blocks even if the program wrote only a
+/// part of a block.
 #[derive(Debug, Clone)]
 enum Change {
     /// New bytes that lie within a single sector.
