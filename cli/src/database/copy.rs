@@ -1,4 +1,10 @@
-//! `dqlite database copy`: a backup of one database into a temporary file, and its restore into another.
+//! Implements `dqlite database copy`, which gives one database of a cluster the content of another.
+//!
+//! The servers have no request that copies a database, so the command combines a backup with a restore. It
+//! downloads a consistent state of the source database into a temporary file, as `dqlite backup` does. Then
+//! it checks that file and uploads it into the target database, as `dqlite restore` does. Clients can use the
+//! source database throughout, and clients of the target database see either its old content or the complete
+//! copy.
 
 use anyhow::{Result, bail};
 use serde::Serialize;
@@ -39,13 +45,14 @@ pub struct Arguments {
     pub(super) json: bool,
 }
 
-/// Result of the command.
+/// The output of `database copy --json`.
 #[derive(Serialize)]
 struct Copied<'a> {
     result: &'static str,
     source: &'a str,
     database: &'a str,
-    /// Index of the state of the source, unless a C server has sent it.
+    /// Raft log index of the copied state of the source database. `None` if the leader runs C dqlite, which
+    /// does not report the index.
     index: Option<u64>,
     #[serde(flatten)]
     delivered: Delivered,

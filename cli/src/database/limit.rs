@@ -1,4 +1,15 @@
-//! `dqlite database limit`: writes a row of the table in which the leader finds the size limits.
+//! Implements `dqlite database limit`, which sets or removes the maximum size of a database.
+//!
+//! All databases of a cluster share its memory and disks, so an administrator may want to keep one
+//! application from filling them. The leader enforces such limits, and reads them from the table
+//! `size_limits` in a special replicated database, [`LIMITS_DATABASE`]. Each row has a size, and a database
+//! name or a pattern such as `shop-*`. This command inserts or deletes one row with ordinary SQL.
+//!
+//! That SQL also succeeds on a leader that does not enforce limits: a server that runs C dqlite (Canonical's
+//! original implementation) or an old release of this implementation. The administrator would then rely on a
+//! limit that has no effect. So the command asks every server first. It refuses to set the limit if the
+//! current leader would ignore it, and warns about each other server that would ignore it after becoming
+//! leader.
 
 use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::result_codes::{AUTH, READONLY};
@@ -14,7 +25,8 @@ use crate::output::{print_json, print_warning, printable};
 
 const SCHEMA: &str =
     "CREATE TABLE IF NOT EXISTS size_limits (database TEXT PRIMARY KEY, size INTEGER NOT NULL)";
-/// Smallest limit in bytes: that of a database with one table. A smaller number has lost its unit.
+/// Smallest accepted limit in bytes, which is the size of a database with one empty table. A user who gives a
+/// smaller number has probably forgotten the unit.
 const SIZE_MIN: u64 = 8192;
 
 /// Limits the size of a database
@@ -37,10 +49,11 @@ pub struct Arguments {
     pub(super) json: bool,
 }
 
-/// Size in bytes, if there is a limit.
+/// The parsed argument SIZE: a number of bytes, or `None` to remove the limit.
 #[derive(Clone, Copy)]
 struct SizeLimit(Option<u64>);
 
+/// The output of `database limit --json`.
 #[derive(Serialize)]
 struct Limited<'a> {
     result: &'static str,
@@ -84,7 +97,7 @@ impl Arguments {
         let listed = runtime.block_on(databases(&client)).ok();
         let found = listed.iter().flatten().find(|found| found.name == self.database);
         let size = found.map(|found| found.size);
-        // A pattern may still apply.
+        // After the limit for this name is removed, the limit of a matching pattern may still apply.
         let size_limit = size_limit.or(found.and_then(|found| found.size_limit));
         if self.json {
             print_json(&Limited { result: "done", database: &self.database, size, size_limit });
@@ -110,9 +123,11 @@ impl Arguments {
         Ok(())
     }
 
-    /// Fails if the leader would ignore the limit, and warns of other such servers.
+    /// Fails if the leader would ignore the limit, and warns about each other server that would ignore it as
+    /// leader. A server that cannot be reached is skipped.
     async fn check_servers(&self, client: &Client, is_pattern: bool) -> Result<()> {
-        // Each of these columns came with the release that enforces such a limit.
+        // Detect support by a column of a status table. Each column was added in the release that began to
+        // enforce this kind of limit. C dqlite has no status tables, and replies with an SQL error.
         let (table, column, old) = match is_pattern {
             false => (
                 "dqlite_status",
@@ -139,6 +154,7 @@ impl Arguments {
         Ok(())
     }
 
+    /// Writes or deletes the row of `size_limits`, and creates that table if it is missing.
     async fn store(&self, client: &Client) -> Result<(), Error> {
         let db = client.database(LIMITS_DATABASE);
         let name = self.database.as_str();

@@ -1,4 +1,12 @@
-//! `dqlite database list`, and the question whether a database exists.
+//! Implements `dqlite database list`, and lets other commands find out which databases a cluster has.
+//!
+//! Each server reports its databases and their sizes in a virtual table, `dqlite_databases`. That table shows
+//! the server's local state at once, without a linearizable read. A newly elected leader may not have applied
+//! its whole Raft log yet, so its table could lack a database whose creation is committed.
+//!
+//! This module therefore first sends the leader an ordinary SQL query, which a new leader answers only after
+//! it has applied its log. Then the module checks that the leader is still the same server, and reads that
+//! server's table. If the leader has changed, the module starts again.
 
 use std::time::Duration;
 
@@ -13,11 +21,12 @@ use crate::output::progress::megabytes;
 use crate::output::table::aligned;
 use crate::output::{print_json, printable};
 
-/// Name of the database that is read before the list. A read creates nothing.
+/// Name of the database that is queried to make the leader apply its log. The database need not exist, and a
+/// read does not create it.
 const BARRIER_NAME: &str = "dqlite database list";
-/// Number of times that the list is asked for again if the leader is lost meanwhile.
+/// Number of retries if the leader changes, or the connection to it fails, while the list is being read.
 const FAILOVER_RETRIES: usize = 3;
-/// Longest wait for a leader that applies its log, and the time between two looks at it.
+/// Maximum time to wait for a new leader to apply its log. [`APPLY_CHECK_PERIOD`] is the polling interval.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const APPLY_CHECK_PERIOD: Duration = Duration::from_millis(20);
 
@@ -34,17 +43,18 @@ pub struct Arguments {
     pub(super) json: bool,
 }
 
-/// Database in the list.
+/// One database in the leader's list.
 #[derive(Serialize)]
 pub struct Listed {
     pub name: String,
-    /// Size in bytes.
+    /// Current size in bytes, including free pages.
     pub(super) size: u64,
-    /// Size to which it may grow, in bytes.
+    /// Maximum size in bytes, if the database has a size limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) size_limit: Option<u64>,
 }
 
+/// The output of `database list --json`.
 #[derive(Serialize)]
 struct List {
     databases: Vec<Listed>,
@@ -77,7 +87,10 @@ impl Arguments {
     }
 }
 
-/// Returns the databases of the leader in the order of their names.
+/// Returns the leader's databases, sorted by name. The internal databases that hold the locks of
+/// `dqlite run --lock` are left out.
+///
+/// Fails with [`Error::Sql`] if the leader has no table `dqlite_databases`, as with C dqlite.
 pub async fn databases(client: &Client) -> Result<Vec<Listed>, Error> {
     let mut rows = confirmed_table(client).await;
     for _ in 0..FAILOVER_RETRIES {
@@ -98,14 +111,16 @@ pub async fn databases(client: &Client) -> Result<Vec<Listed>, Error> {
     Ok(databases)
 }
 
-/// Reads the table of databases from a leader that has applied its log.
+/// Reads the table `dqlite_databases` from the leader, after making sure that the leader has applied its log.
 async fn confirmed_table(client: &Client) -> Result<Vec<Row>, Error> {
     let leader = client.leader().await?.address;
-    // A new leader shows its status at once, but answers a query only when it has applied its log.
+    // A new leader serves its status tables at once, but answers an ordinary query only when it has applied
+    // its log. So this query acts as a barrier.
     match client.database(BARRIER_NAME).query("SELECT 1 FROM sqlite_master", params![]).await {
         Ok(_) => {}
         Err(error @ Error::NotCommitted(Cause::NoLeader(_) | Cause::Timeout)) => return Err(error),
-        // A client without the right to that query still gets the list.
+        // The client may lack the right to run that query. Such a client still gets the list, after polling
+        // the leader's status instead.
         Err(_) => tokio::time::timeout(APPLY_TIMEOUT, wait_until_applied(client))
             .await
             .unwrap_or(Err(Error::NotCommitted(Cause::Timeout)))?,
@@ -116,12 +131,14 @@ async fn confirmed_table(client: &Client) -> Result<Vec<Row>, Error> {
     client.status_of(&leader, "dqlite_databases").await
 }
 
-/// Waits until the leader has applied the log that it has now. Every client may read these columns.
+/// Polls the leader until it has applied all entries that were in its log when it first reported itself as
+/// leader. Every client may read the columns of `dqlite_status` that this needs.
 async fn wait_until_applied(client: &Client) -> Result<(), Error> {
     let mut goal = u64::MAX;
     loop {
         for status in client.status_of(&client.leader().await?.address, "dqlite_status").await? {
-            // The table may be older than the election.
+            // The status may have been computed before the server won its election. Only a leader's
+            // `last_index` is sure to cover all committed entries.
             if status.get::<String>("state")? == "leader" {
                 goal = goal.min(status.get("last_index")?);
             }
@@ -133,7 +150,11 @@ async fn wait_until_applied(client: &Client) -> Result<(), Error> {
     }
 }
 
-/// Fails unless a database exists. Returns words for its tables and views, if it has any.
+/// Fails unless the database exists. Returns a description of its content, such as "3 tables and 1 view", or
+/// `None` if the database has neither tables nor views.
+///
+/// A query cannot tell an empty database from a missing one, so in that case the leader's list decides. If
+/// the leader cannot list databases, an empty database is an error too.
 pub async fn demand_existing(
     cluster: &ClusterArguments,
     client: &Client,
@@ -155,13 +176,14 @@ pub async fn demand_existing(
     Err(anyhow!("there is no database {}. To list all: {command}", shown(name)))
 }
 
-/// Returns a name for a terminal. It has quotes if its beginning and end could be mistaken.
+/// Formats a database name for the terminal. The name is quoted and escaped if it is empty, or contains
+/// whitespace, a double quote, a backslash or an unprintable character.
 pub fn shown(name: &str) -> String {
     let is_plain = !name.is_empty() && !name.contains(|c: char| c.is_whitespace() || c == '"' || c == '\\');
     if is_plain && printable(name) == name { name.into() } else { format!("{name:?}") }
 }
 
-/// Returns a size for people.
+/// Formats a size in kB or MB.
 pub fn size_text(bytes: u64) -> String {
     if bytes < 1_000_000 { format!("{} kB", bytes / 1000) } else { format!("{} MB", megabytes(bytes)) }
 }

@@ -1,4 +1,15 @@
-//! `dqlite database`: lists, copies, limits, empties and deletes the databases of a running cluster.
+//! Implements `dqlite database`, whose subcommands manage whole databases of a running cluster.
+//!
+//! One cluster holds many SQLite databases, each with a name. A client's first write creates a database, so
+//! there is no subcommand for that. This file only dispatches to the submodules:
+//!
+//! * [`list`] prints the names and sizes of the databases.
+//! * [`copy`] gives one database the content of another.
+//! * [`limit`] sets the maximum size of a database.
+//! * [`removal`] empties a database (`reset`) or deletes it (`drop`).
+//!
+//! The command line `dqlite NAME` opens an SQL shell on the database NAME, and a database may be called
+//! "database". The submodule [`naming`] decides whether a command line means that shell or this command.
 
 mod copy;
 mod limit;
@@ -29,7 +40,7 @@ enum Verb {
     Drop(removal::DropArguments),
 }
 
-/// Executes the command.
+/// Runs the subcommand, and prints its error if it fails.
 pub fn run(arguments: &Arguments) -> Outcome {
     let (done, json) = match &arguments.verb {
         Verb::List(list) => (list.run(), list.json),

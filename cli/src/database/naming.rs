@@ -1,5 +1,19 @@
-//! Words that can be a command or the name of a database. A command line that the SQL shell takes keeps its
-//! meaning when the program gets a new command.
+//! Decides whether a word on the command line is a subcommand or the name of a database.
+//!
+//! The `dqlite` command is also an SQL shell: `dqlite shop -s ADDRESS "SELECT 1"` runs a query in the
+//! database `shop`. Any word can be the name of a database, including "database". So the subcommand
+//! `dqlite database` must not break scripts that open a database with that name.
+//!
+//! The next word after "database", ignoring options, decides. If that word is one of the *verbs* `list`,
+//! `copy`, `limit`, `reset` and `drop`, the subcommand is meant:
+//!
+//! ```text
+//! dqlite database -s ADDRESS list          lists the databases
+//! dqlite database -s ADDRESS "SELECT 1"    runs a query in the database "database"
+//! ```
+//!
+//! No verb is a valid SQL statement, so the rule changes the meaning of no working script. This module also
+//! prints hints for users who have mistyped a verb or a subcommand.
 
 use std::ffi::OsString;
 
@@ -10,16 +24,17 @@ use super::list::{databases, shown};
 use crate::cluster::arguments::{ClusterArguments, runtime};
 use crate::output::program_name;
 
-/// Name of the command.
+/// Name of the subcommand, which is also a valid name for a database.
 pub const COMMAND: &str = "database";
 
-/// Whether a word can follow [`COMMAND`]. None of them is an SQL statement.
+/// Returns whether `word` is a verb of `dqlite database`, such as `list`. No verb is a valid SQL statement.
 pub fn is_verb(word: &str) -> bool {
     Verb::has_subcommand(word)
 }
 
-/// Returns the position of the first argument from `start` on that is neither an option of the `shell` nor
-/// the value of one. Nothing after `--` counts.
+/// Returns the position of the first argument from `start` on that is neither an option nor the value of an
+/// option. `shell` defines which options take a value. Returns `None` if there is no such argument before
+/// `--` or the end.
 pub fn first_word(shell: &Command, arguments: &[OsString], start: usize) -> Option<usize> {
     let has_value = |word: &str| {
         shell.get_arguments().any(|option| {
@@ -38,7 +53,8 @@ pub fn first_word(shell: &Command, arguments: &[OsString], start: usize) -> Opti
     }
 }
 
-/// Moves a verb that follows [`COMMAND`] and some options in front of those. Returns whether there is a verb.
+/// Rewrites `dqlite database OPTIONS VERB` as `dqlite database VERB OPTIONS`, because clap expects the
+/// options after the verb. Returns whether the command line has a verb.
 pub fn put_verb_first(shell: &Command, arguments: &mut [OsString]) -> bool {
     let Some(position) = first_word(shell, arguments, 2) else { return false };
     let has_verb = is_verb(&arguments[position].to_string_lossy());
@@ -48,12 +64,15 @@ pub fn put_verb_first(shell: &Command, arguments: &mut [OsString]) -> bool {
     has_verb
 }
 
-/// Returns the error for a command line that has an unknown verb after [`COMMAND`]. The hints of clap go by
-/// spelling alone, and would answer `create` with `reset`, which empties a database.
+/// Returns the error message for a command line with an unknown verb after [`COMMAND`], or `None` for any
+/// other command line.
+///
+/// This message replaces that of clap, which suggests verbs by spelling alone. For `create`, clap would
+/// suggest `reset`, which empties a database.
 pub fn unknown_verb(shell: &Command, arguments: &[OsString]) -> Option<String> {
     arguments.get(1).filter(|word| *word == COMMAND)?;
     let word = arguments[first_word(shell, arguments, 2)?].to_string_lossy();
-    // With a space it is SQL for the shell.
+    // A word that contains whitespace is SQL for the shell, and not a mistyped verb.
     if is_verb(&word) || word.contains(char::is_whitespace) {
         return None;
     }
@@ -75,7 +94,8 @@ pub fn unknown_verb(shell: &Command, arguments: &[OsString]) -> Option<String> {
     Some(format!("there is no command {COMMAND} {}. {advice}", shown(&word)))
 }
 
-/// Names the command that was probably `meant`, if the cluster says that it has no database of this name.
+/// Prints a hint that the user probably `meant` a subcommand, when the SQL shell was started on the database
+/// `name`. Prints nothing if that database exists, or if the cluster does not list its databases in time.
 pub fn hint_unless_existing(cluster: &ClusterArguments, name: &str, meant: &str) {
     let listed = cluster.client().and_then(|client| {
         runtime()?.block_on(databases(&cluster.hasty(&client))).map_err(anyhow::Error::from)

@@ -1,4 +1,16 @@
-//! `dqlite database reset` and `drop`: each removes all content of a database with one commit.
+//! Implements `dqlite database reset`, which empties a database, and `dqlite database drop`, which deletes
+//! it.
+//!
+//! Both commands ask the user for confirmation, and then remove all content with a single commit:
+//!
+//! * `reset` creates an empty SQLite file and restores it over the database, with the code of
+//!   `dqlite restore`. The database continues to exist.
+//! * `drop` executes `PRAGMA delete_database`, an extension of dqlite that removes the database from all
+//!   servers.
+//!
+//! A cluster may include servers that run C dqlite, Canonical's original implementation. Before release
+//! 1.18.5, such a server fails at its next snapshot after a database was deleted. So unless `--force` is
+//! given, `drop` refuses to run while any server may be running C dqlite. `reset` is safe with every release.
 
 use std::path::Path;
 
@@ -58,7 +70,7 @@ pub struct DropArguments {
     force: bool,
 }
 
-/// Result of both commands.
+/// The output of `database reset --json` and `database drop --json`.
 #[derive(Serialize)]
 struct Removed<'a> {
     result: &'static str,
@@ -66,13 +78,15 @@ struct Removed<'a> {
 }
 
 impl RemovalArguments {
-    /// Returns words for the tables and views of the database. Fails if it does not exist.
+    /// Describes the tables and views of the database, or returns `None` if it has none. Fails if the
+    /// database does not exist.
     async fn content(&self, client: &Client) -> Result<Option<String>> {
         let content = demand_existing(&self.cluster, client, &self.database).await;
         content.map_err(|problem| needing(Right::ReadWrite, problem))
     }
 
-    /// Fails unless the operator agrees that the database meets this fate.
+    /// Asks the user for confirmation, and fails without it. `fate` is "emptied" or "deleted", and `content`
+    /// describes what will be lost.
     fn ask(&self, fate: &str, content: Option<String>) -> Result<()> {
         let content = content.unwrap_or("no tables".into());
         let question = format!("{} has {content}, and will be {fate}.", shown(&self.database));
@@ -89,15 +103,17 @@ impl RemovalArguments {
 }
 
 impl ResetArguments {
-    /// Restores an empty file. Unlike dropping each table, that needs no module of the database's program,
-    /// and frees the memory of the servers.
+    /// Empties the database by restoring an empty file over it.
+    ///
+    /// Dropping each table would be worse in two ways. SQLite cannot drop a virtual table without its module,
+    /// which only the application may have. And the pages would stay in the servers' memory as free pages.
     pub(super) fn run(&self) -> Result<()> {
         let RemovalArguments { cluster, database, .. } = &self.common;
         let client = cluster.client()?;
         let runtime = runtime()?;
         let content = runtime.block_on(self.common.content(&client))?;
         self.common.ask("emptied", content)?;
-        // Connections that are open could not read another encoding.
+        // Keep the text encoding, because open SQLite connections cannot follow a change of the encoding.
         let db = client.database(database);
         let encoding: String =
             runtime.block_on(db.query_one("PRAGMA encoding", params![])).or_else(|error| match error {
@@ -120,7 +136,8 @@ impl ResetArguments {
     }
 }
 
-/// Writes a database of one page. SQLite stores the encoding with the first table.
+/// Writes an empty SQLite file of one page with the given text encoding. SQLite records the encoding only
+/// when the first table is created, so a table is created and dropped again.
 fn write_empty(path: &Path, encoding: &str) -> rusqlite::Result<()> {
     let encoding = quoting::text(encoding);
     rusqlite::Connection::open(path)?.execute_batch(&format!(
@@ -141,7 +158,8 @@ impl DropArguments {
         self.common.ask("deleted", content)?;
         let db = client.database(database);
         runtime.block_on(delete(&db))?;
-        // To an old leader in C the pragma is unknown, and SQLite passes over those.
+        // An old release of C dqlite does not know the pragma, and SQLite silently ignores unknown pragmas.
+        // Such a leader is possible only with `--force`.
         if self.force && runtime.block_on(content_of(&db))?.is_some() {
             bail!(
                 "{} still has tables: either the leader cannot delete databases, or a program has created it \
@@ -155,7 +173,8 @@ impl DropArguments {
     }
 }
 
-/// Deletes a database without a question, unless a server may run C dqlite.
+/// Deletes a database and its lock database without asking the user. Fails, and deletes nothing, if a server
+/// may be running C dqlite. `dqlite mount` calls this when an application removes the file of a database.
 pub async fn drop_database(client: &Client, name: &str) -> Result<()> {
     check_servers(client, name).await?;
     delete(&client.database(name)).await?;
@@ -163,8 +182,12 @@ pub async fn drop_database(client: &Client, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Deletes the lock of a database that was just deleted. One that is in use is only marked, for its last
-/// contender. After a failure it stays, which does no harm.
+/// Deletes the lock database of `name`, after the database `name` itself was deleted.
+///
+/// The lock database holds the lock of `dqlite run --lock`. A process may still hold that lock or wait for
+/// it. So this function marks the lock database as obsolete by setting its `user_version` to 1, and then
+/// calls [`drop_unused_lock`]. Each process calls that function again when it leaves the lock, so the last
+/// process deletes the lock database. Errors are ignored, because a leftover lock database does no harm.
 async fn drop_lock(client: &Client, name: &str) {
     let lock = client.database(&lock_database_of(name));
     if rows_of(&lock, "SELECT count(*) FROM holder").await.is_ok_and(|rows| !rows.is_empty()) {
@@ -173,7 +196,10 @@ async fn drop_lock(client: &Client, name: &str) {
     }
 }
 
-/// Deletes a lock that has this mark, unless its database is back, or somebody holds it or waits for it.
+/// Deletes the lock database of `name` if [`drop_lock`] has marked it as obsolete.
+///
+/// Does nothing if the database `name` has been created again, or if a server may be running C dqlite. Fails,
+/// and deletes nothing, if a live process holds the lock or waits for it.
 pub async fn drop_unused_lock(client: &Client, name: &str) -> Result<(), Error> {
     let lock = client.database(&lock_database_of(name));
     if !lock.query_one::<bool>("PRAGMA user_version", params![]).await?
@@ -182,7 +208,9 @@ pub async fn drop_unused_lock(client: &Client, name: &str) -> Result<(), Error> 
     {
         return Ok(());
     }
-    // It is one request, because a process that froze inside a transaction would block the contenders.
+    // Each DELETE must change 0 rows, so it rolls the batch back if a holder or waiter is alive. The batch is
+    // a single request, because a process that froze inside an open transaction would block all processes
+    // that want the lock.
     let mut batch = Batch::new();
     for table in ["holder", "waiters"] {
         batch.statement_changing(0, &format!("DELETE FROM {table} WHERE NOT {IS_SILENT}"), params![]);
@@ -191,6 +219,7 @@ pub async fn drop_unused_lock(client: &Client, name: &str) -> Result<(), Error> 
     Ok(())
 }
 
+/// Refuses to delete the database `name` if a server may be running C dqlite.
 async fn check_servers(client: &Client, name: &str) -> Result<()> {
     if !may_have_c_server(client).await {
         return Ok(());
