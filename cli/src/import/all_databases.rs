@@ -1,8 +1,18 @@
-//! `dqlite restore --all`: gives a cluster every database that a continuous backup has at one moment.
+//! Implements `dqlite restore --all`, which restores every database of a backup to the same point in time.
 //!
-//! Each database is replaced at once, or filled while it shows no tables. Nothing else records the progress:
-//! a later run finds by their digests which databases are done. Without `--yes`, a first pass finds those
-//! that have other content, so that one question precedes all changes.
+//! The source is a *continuous backup*: a directory or S3 bucket with a base backup of each database of a
+//! cluster, and the transactions that followed. It may hold many databases, so several worker threads restore
+//! them in parallel. For each database, a worker rebuilds the requested state in a temporary file, and
+//! uploads that file into the cluster.
+//!
+//! The restore of each single database is atomic, but the command as a whole is not. After an interruption,
+//! the user runs the same command again. The command needs no record of its progress, because the leader
+//! maintains a checksum of each database's content. If the rebuilt file has the same checksum, the database
+//! is already restored, and the upload is skipped.
+//!
+//! Unless `--yes` is given, the user must confirm before existing data is replaced. The command asks only
+//! once, before it changes anything, so it makes two passes. The first pass finds the databases that have
+//! tables and differ from the backup. The second pass restores the databases.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,20 +37,23 @@ use crate::output::consent::{self, Consent};
 use crate::output::progress::{Progress, counted, megabytes};
 use crate::output::{Outcome, print_json, printable, program_name};
 
-/// Number of databases that are restored at the same time. Small ones mostly wait for answers.
+/// Number of databases that are restored in parallel. The restore of a small database mostly waits for
+/// replies, so parallelism pays off.
 const WORKERS: usize = 8;
-/// Size in bytes of the files of a state above which it needs the [`LARGE_TURN`].
+/// A database counts as large if the backup files for its state have more than this number of bytes. See
+/// [`LARGE_TURN`].
 const LARGE_SIZE: u64 = 8 << 20;
-/// Number of databases that a sentence names.
+/// Maximum number of database names that a message lists.
 const NAMED_MAX: usize = 20;
 
-/// Turn for a large database. Several of them would need space in `TMPDIR` for all.
+/// Held while a large database is restored. Each restore needs a temporary file, so several large restores at
+/// once could fill `TMPDIR`.
 static LARGE_TURN: Mutex<()> = Mutex::new(());
 
-/// Restore of all databases.
+/// The parameters of one run of `dqlite restore --all`.
 pub struct AllDatabases<'a> {
     pub cluster: &'a ClusterArguments,
-    /// Place of the continuous backup.
+    /// Directory or S3 URL of the continuous backup.
     pub location: &'a str,
     pub key: Option<&'static Key>,
     pub target: Target,
@@ -48,16 +61,17 @@ pub struct AllDatabases<'a> {
     pub consent: Consent,
 }
 
-/// State of the work on one database.
+/// How far the restore of one database has come.
 #[derive(Serialize)]
 #[serde(tag = "result", rename_all = "snake_case")]
 enum Fate {
-    /// The database is not examined yet, or the cluster has no tables in it.
+    /// The database has not been examined yet, or the first pass found no tables in the cluster's database.
     Pending,
-    /// The cluster has other content, which is replaced with the operator's consent.
+    /// The cluster's database has tables, and is not an exact copy of the state in the backup. Replacing it
+    /// needs the user's consent.
     Differs,
     Done(Done),
-    /// The database did not exist at that time.
+    /// At the requested time, the database did not exist or had no tables, so it is skipped.
     Absent {
         reason: String,
     },
@@ -66,24 +80,25 @@ enum Fate {
     },
 }
 
-/// Database that has the wanted state.
+/// Details about a database that has the requested state.
 #[derive(Serialize)]
 struct Done {
     index: u64,
-    /// Time at which the state was committed.
+    /// Time at which the restored state was committed.
     time: String,
-    /// Time up to which the backup knows that this was the newest state.
+    /// Time up to which the backup knows the database's history. If this is before the requested time, later
+    /// commits may be missing.
     known: String,
     #[serde(skip)]
     known_ms: u64,
     tables: u64,
-    /// Size of the content in bytes.
+    /// Size of the content in bytes, without free pages.
     size: u64,
-    /// Sentences about what is not carried over or not checked.
+    /// Messages for the user about what was not copied or not checked.
     notes: Vec<String>,
 }
 
-/// Database of the backup.
+/// One database of the backup, and the status of its restore.
 #[derive(Serialize)]
 struct Item {
     database: String,
@@ -93,7 +108,7 @@ struct Item {
     fate: Fate,
 }
 
-/// Result of the command.
+/// The output of `restore --all --json`.
 #[derive(Serialize)]
 struct Report<'a> {
     result: &'static str,
@@ -102,26 +117,28 @@ struct Report<'a> {
     databases: &'a [Item],
 }
 
-/// Pass over the databases.
+/// Purpose of a pass over the databases.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pass {
-    /// Those with tables are compared with the backup. Nothing is changed.
+    /// Compare each database that has tables with the backup, to find out what the user must confirm.
     Compare,
     Restore,
 }
 
-/// State that the threads share.
+/// State that the worker threads share.
 struct Shared {
-    /// Connections of each thread.
+    /// One client of the cluster for each worker thread.
     destinations: Vec<Destination>,
     total: usize,
-    /// Number of databases whose fate is told.
+    /// Number of databases whose result has been printed.
     told: AtomicUsize,
-    /// Failure of cluster or storage, which each further database would meet too.
+    /// Set when the cluster or the backup storage has become unavailable. The workers then stop, because
+    /// every further database would fail in the same way.
     outage: OnceLock<String>,
 }
 
-/// Returns the names of the databases with some fate, for a sentence.
+/// Lists the databases whose status satisfies `has_fate`, as in "2 databases (a, b)". Returns `None` if there
+/// are none.
 fn named(items: &[Item], has_fate: impl Fn(&Fate) -> bool) -> Option<String> {
     let names: Vec<_> =
         items.iter().filter(|item| has_fate(&item.fate)).map(|item| &*item.database).collect();
@@ -131,12 +148,13 @@ fn named(items: &[Item], has_fate: impl Fn(&Fate) -> bool) -> Option<String> {
 }
 
 impl AllDatabases<'_> {
-    /// Restores the databases, and prints the result.
+    /// Restores all databases, and prints the result.
     pub fn run(&self) -> Result<Outcome> {
         let archives = archive::archives(self.location, self.key, false)?;
         let item = |(database, open)| Item { database, open, fate: Fate::Pending };
         let mut items: Vec<Item> = archives.into_iter().map(item).collect();
-        // A database may be larger than its limit, so the limits come last.
+        // Restore the database that holds the size limits last. A database may be larger than its limit, and
+        // the leader would then refuse to restore it.
         items.sort_by_key(|item| item.database == LIMITS_DATABASE);
         let destinations = (0..WORKERS).map(|_| Destination::new(self.cluster, ""));
         let destinations = destinations.collect::<Result<Vec<_>>>()?;
@@ -156,6 +174,7 @@ impl AllDatabases<'_> {
         self.report(&items, shared.outage.get())
     }
 
+    /// Runs one pass over the unfinished `items` on all worker threads, and waits for the threads.
     fn pass(&self, pass: Pass, items: &mut [Item], shared: &Shared) -> Result<()> {
         let is_open = |item: &&mut Item| matches!(item.fate, Fate::Pending | Fate::Differs);
         let queue = &Mutex::new(items.iter_mut().filter(is_open));
@@ -180,11 +199,15 @@ impl AllDatabases<'_> {
         })
     }
 
+    /// Fails if the backup cannot be read any more.
     fn check_storage(&self) -> Result<()> {
         archive::archives(self.location, self.key, false).map(drop)
     }
 
-    /// Does the work of a pass for one database.
+    /// Compares or restores one database, depending on `pass`. Returns the new status of the database.
+    ///
+    /// With `--sql`, or with a leader that does not accept pages, no checksums are compared. A database that
+    /// has tables then always counts as different from the backup.
     fn attend(&self, pass: Pass, item: &Item, destination: &Destination) -> Result<Fate> {
         if pass == Pass::Compare && destination.tables()?.is_none() {
             return Ok(Fate::Pending);
@@ -232,7 +255,7 @@ impl AllDatabases<'_> {
         }
     }
 
-    /// Prints the fate of a database, once it is final.
+    /// Prints one line with the result for a database, if that result is final.
     fn tell(&self, Item { database, fate, .. }: &Item, shared: &Shared) {
         let text = match fate {
             _ if self.consent.json => return,
@@ -246,11 +269,14 @@ impl AllDatabases<'_> {
         };
         let number = shared.told.fetch_add(1, Ordering::Relaxed) + 1;
         let line = printable(&format!("{number}/{} {database} {text}", shared.total));
-        // This removes the line of a large database, which comes back with its next update.
+        // Erase the progress line that the worker of a large database may be showing. That worker's next
+        // update draws the line again.
         drop(Progress::new("", true));
         if matches!(fate, Fate::Failed { .. }) { eprintln!("{line}") } else { println!("{line}") }
     }
 
+    /// Prints the summary. The command fails if a database could not be restored, or if the backup has no
+    /// database at the requested time.
     fn report(&self, items: &[Item], outage: Option<&String>) -> Result<Outcome> {
         let done = items.iter().filter_map(|item| match &item.fate {
             Fate::Done(done) => Some(done),

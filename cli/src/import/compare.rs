@@ -1,8 +1,20 @@
-//! Comparison of a database of a cluster with the file from which it was filled.
+//! Compares a database of a cluster with the SQLite file that was imported into it.
 //!
-//! Through SQL, these arrive unchanged: tables, indexes, views, triggers, values with their types, row ids,
-//! `sqlite_sequence`, `sqlite_stat1`, `user_version` and `application_id`. `load` sets the last two only in
-//! an empty database. `restore` compares before it commits, and `load` before it ends.
+//! `dqlite restore` replaces a database with a file, and `dqlite load` adds a file's rows to a database. When
+//! these commands cannot upload the file's raw pages, they send CREATE and INSERT statements. The statements
+//! can succeed and still store something else than the file has: for example, a trigger may change a row, or
+//! a column may convert the type of a value. So both commands read the result back and compare it with the
+//! file. `restore` does so before it commits. `load` uses many transactions, and compares after its last row.
+//!
+//! The comparison covers:
+//!
+//! * the definitions of tables, indexes, views and triggers;
+//! * all rows, including the type of each value;
+//! * `PRAGMA user_version` and `PRAGMA application_id`.
+//!
+//! A table that the import has created must have exactly the rows of the file, with the same row ids
+//! ([`rows`]). A table that existed before a `load` has other rows too, so it need only contain the rows of
+//! the file ([`presence`]). Rows are compared by their hashes, so no table has to fit into memory.
 
 use std::collections::HashMap;
 
@@ -19,10 +31,10 @@ use crate::failure::Failure;
 use crate::output::progress::counted;
 use crate::quoting::identifier;
 
-/// Number of differences that a message lists.
+/// Maximum number of differences that an error message lists.
 const DIFFERENCES_SHOWN: usize = 5;
 
-/// Returns the first differences as one text.
+/// Joins the first [`DIFFERENCES_SHOWN`] differences into one text, and adds the number of the rest.
 pub fn listed(differences: &[String]) -> String {
     let shown = differences[..differences.len().min(DIFFERENCES_SHOWN)].join("; ");
     match differences.len().saturating_sub(DIFFERENCES_SHOWN) {
@@ -31,7 +43,8 @@ pub fn listed(differences: &[String]) -> String {
     }
 }
 
-/// Returns a sentence for each `wanted` object that is not among the `found` ones, or has another statement.
+/// Compares two schemas. Returns a message for each `wanted` object that is missing from `found`, or that has
+/// a different CREATE statement there.
 pub fn schema<'a>(wanted: impl IntoIterator<Item = &'a Object>, found: &[Object]) -> Vec<String> {
     let found: HashMap<_, _> =
         found.iter().map(|object| ((&object.kind, key(&object.name)), object)).collect();
@@ -45,15 +58,19 @@ pub fn schema<'a>(wanted: impl IntoIterator<Item = &'a Object>, found: &[Object]
     wanted.into_iter().filter_map(difference).collect()
 }
 
-/// Whether a statement was `stored` as it was `given`. SQLite writes the first two words itself, which
-/// matters for a file whose schema was edited by hand.
+/// Returns whether `stored`, a statement from the database's schema, matches the statement that was `given`
+/// to SQLite.
+///
+/// The first two words are ignored, because SQLite normalises them when it stores a statement. They can be
+/// different in a file whose schema was edited by hand.
 fn is_same_statement(given: &str, stored: &str) -> bool {
     let is_end = |character: char| character == ';' || character.is_ascii_whitespace();
     let rest = stored.splitn(3, ' ').last().unwrap_or_default();
     given.trim_end_matches(is_end).ends_with(rest.trim_end_matches(is_end))
 }
 
-/// Returns a sentence for each number in the header that is not that of the file.
+/// Returns a message for each of `user_version` and `application_id` that differs between the database and
+/// the file. `load` copies these two values only into a database that was empty.
 pub async fn header(reader: &mut Transaction, source: &Source) -> Result<Vec<String>, Failure> {
     let mut differences = Vec::new();
     for (name, wanted) in HEADER.into_iter().zip(source.header) {
@@ -63,7 +80,8 @@ pub async fn header(reader: &mut Transaction, source: &Source) -> Result<Vec<Str
     Ok(differences)
 }
 
-/// Returns a sentence unless a table has exactly the rows of the file, with their row ids.
+/// Checks that a table of the database has exactly the rows of the file, with the same row ids. Returns a
+/// message if it does not. `restore` also checks `sqlite_sequence` and `sqlite_stat1` this way.
 pub async fn rows(
     reader: &mut Transaction,
     source: &Source,
@@ -84,8 +102,14 @@ pub async fn rows(
     })
 }
 
-/// Returns for each row of the file whether a table that also has other rows has one with the same values. A
-/// row of the table counts for one row of the file only. Takes 25 bytes of memory for each row of the file.
+/// Finds out which rows of the file an existing table contains. The result has one flag for each row of the
+/// file, in the order of [`Source::rows`].
+///
+/// Rows match if they have the same values. Row ids count only in a virtual table for which they are the key
+/// ([`RowIds::Key`]). Each row of the table matches at most one row of the file. For example, if the file has
+/// the rows x, x, y and the table has x, y, z, the result is `[true, false, true]`.
+///
+/// Needs 25 bytes of memory for each row of the file.
 pub async fn presence(
     reader: &mut Transaction,
     source: &Source,
@@ -101,7 +125,8 @@ pub async fn presence(
     let mut is_present = vec![false; hashes.len()];
     each_row(reader, &table.name, &table.column_names(with_rowid), "", |row| {
         let found = row_hash(row).to_le_bytes();
-        // Equal rows are marked in their order, so that the marked ones come first.
+        // Equal rows of the file are adjacent in `hashes`, and are marked from first to last. So the binary
+        // search can skip the marked rows, and finds the first unmarked row with this hash.
         let next = hashes.partition_point(|(hash, at)| *hash < found || *hash == found && is_present[*at]);
         if let Some((_, position)) = hashes.get(next).filter(|(hash, _)| *hash == found) {
             is_present[*position] = true;
@@ -112,8 +137,12 @@ pub async fn presence(
     Ok(is_present)
 }
 
-/// Returns the hash and the position of each row of the file, as a table with the `existing` columns stores
-/// it: a column of another type converts values.
+/// Returns the hash and the position of each row of the file, with the values that a table with the
+/// `existing` columns would store.
+///
+/// The declared type of a column makes SQLite convert values: an INTEGER column stores the text '1' as the
+/// number 1. If an existing column has another type than in the file, each row therefore passes through an
+/// in-memory table with the existing types before it is hashed.
 fn stored_hashes(
     source: &Source,
     table: &Table,
@@ -158,7 +187,9 @@ fn stored_hashes(
     Ok(hashes)
 }
 
-/// Returns a sentence for each property of the file that SQL cannot carry over, and that the database lacks.
+/// Returns a note for each property of the file that the database lacks because SQL cannot copy it: the text
+/// encoding, the page size, `auto_vacuum`, internal tables such as `sqlite_stat4`, and the row ids of a table
+/// with the maximum number of columns.
 pub async fn properties(reader: &mut Transaction, source: &Source) -> Result<Vec<String>, Failure> {
     let mut notes = Vec::new();
     for (name, what) in [("encoding", "encoding"), ("page_size", "page size"), ("auto_vacuum", "auto_vacuum")]

@@ -1,5 +1,13 @@
-//! Way of a database that the program has fetched itself, from a backup or from a cluster, through a
-//! temporary file into a database of a cluster.
+//! Restores a temporary SQLite file, which the `dqlite` command has just produced, into a database of a
+//! cluster.
+//!
+//! Two commands end with this step. `dqlite database copy` has downloaded another database into the file, and
+//! `dqlite restore --from-backup` has rebuilt the file from a backup. This module checks the file for damage,
+//! asks the user before it replaces existing tables, and uploads the file.
+//!
+//! A command may be interrupted after its final commit, and then be run again. So before it asks, this module
+//! checks whether the database already has exactly the pages of the file. If so, the command succeeds without
+//! a question and without a change.
 
 use anyhow::{Context, Result, anyhow, bail};
 use serde::Serialize;
@@ -13,30 +21,32 @@ use crate::output::consent::{self, Consent};
 use crate::output::printable;
 use crate::output::progress::{counted, megabytes};
 
-/// Job of giving a database the content of a temporary file.
+/// The parameters for restoring a temporary file into a database.
 pub struct Delivery<'a> {
     pub cluster: &'a ClusterArguments,
     pub database: &'a str,
-    /// Words for the content of the file, whose name means nothing to the user.
+    /// Describes the content of the file in messages, because the name of a temporary file would mean nothing
+    /// to the user.
     pub origin: &'a str,
     pub way: &'a Way,
     pub consent: Consent,
-    /// Advice in place of the question, if other tables and views must not be replaced.
+    /// If set, existing tables and views are never replaced. Instead of asking the user, the restore fails
+    /// with this advice.
     pub refusal: Option<&'a str>,
 }
 
-/// Result of a delivery.
+/// Summary of a successful restore, which is part of the command's JSON output.
 #[derive(Serialize)]
 pub struct Delivered {
     tables: u64,
-    /// Size of the content in bytes.
+    /// Size of the content in bytes, without free pages.
     size: u64,
-    /// Sentences about what is not carried over or not checked.
+    /// Messages for the user about what was not copied or not checked.
     notes: Vec<String>,
 }
 
 impl Delivered {
-    /// Prints the result for people, after the beginning of a sentence.
+    /// Prints `beginning`, followed by the number of tables and the size. The notes go to standard error.
     pub fn print(&self, beginning: &str) {
         println!("{}: {}, {} MB", printable(beginning), counted(self.tables, "table"), megabytes(self.size));
         self.notes.iter().for_each(|note| eprintln!("{}", printable(note)));
@@ -44,7 +54,7 @@ impl Delivered {
 }
 
 impl Delivery<'_> {
-    /// Checks the file, and restores it.
+    /// Checks the file, and restores it into the database. A file without tables is refused.
     pub fn run(&self, file: &Partial) -> Result<Delivered> {
         let path = &file.path;
         let Delivery { cluster, database, origin, way, .. } = *self;
@@ -58,7 +68,7 @@ impl Delivery<'_> {
         let destination = Destination::new(cluster, database)?;
         let mut existing = Existing::Kept;
         if let Some(content) = destination.content(&source)? {
-            // The command may be a retry of one whose end nobody has seen.
+            // This run may be the retry of a run that committed but could not report its success.
             if let Some(notes) = destination.recognise(&source, path, way)? {
                 return Ok(delivered(notes));
             }
@@ -71,7 +81,8 @@ impl Delivery<'_> {
         })
     }
 
-    /// Fails unless the file may take the place of this `content`.
+    /// Asks the user whether the file may replace the database's `content`, which describes its tables and
+    /// views. Fails if the user declines, or if `refusal` is set.
     fn allow_replacement(&self, content: &str) -> Result<()> {
         let Delivery { database, origin, .. } = self;
         let found = format!("{database} has {content}");

@@ -1,9 +1,18 @@
-//! Rules of `load` for a table that the database has already: how it takes row ids, conflicts and NULL.
+//! Inspects a table that already exists in a database, before `dqlite load` adds the rows of an SQLite file
+//! to it.
 //!
-//! Rows are recognised by their values, so one that was changed in the database counts as missing. In a
-//! full-text table, the row id is the key. `--conflicts` also overrides ON CONFLICT REPLACE. NULL for a
-//! column that is NOT NULL or the INTEGER PRIMARY KEY is refused before anything changes, even if the column
-//! has a default. CHECK applies only here: new tables take the rows as they are.
+//! A load must not destroy existing rows by accident. It must also be able to recognise the rows that it has
+//! added, so that a repeated load does not add them twice. The load recognises a row by its values, so a row
+//! that was stored with other values counts as missing. The definition of an existing table can get in the
+//! way of both goals, and this module detects three such cases:
+//!
+//! * An existing row may already use a row id of the file. [`row_ids`] decides whether the load sends the
+//!   file's row ids or lets SQLite choose new row ids.
+//! * If the table is declared with ON CONFLICT REPLACE, a plain INSERT deletes conflicting rows.
+//!   [`replaces_on_conflict`] detects that clause, so that the load can override it and follow the user's
+//!   option `--conflicts` instead.
+//! * SQLite may replace a NULL by a default value or a generated id, and a repeated load would not recognise
+//!   the changed row. [`check_nulls`] refuses such a file before anything is loaded.
 
 use anyhow::anyhow;
 use dqlite::{Transaction, params};
@@ -15,20 +24,23 @@ use super::tokens::tokens;
 use crate::failure::Failure;
 use crate::quoting::identifier;
 
-/// Treatment of the row ids that a table has in the file.
+/// How a load treats the row ids that a table has in the file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum RowIds {
-    /// They are not sent: they are a column, or the table has no place for them.
+    /// The row ids are not sent separately. Either they are an ordinary column (INTEGER PRIMARY KEY), or the
+    /// existing table cannot store them.
     Omitted,
-    /// They are kept if they are above all that the table has, so that they displace no row.
+    /// A batch of rows keeps its row ids if they are all greater than the table's row ids, so that no
+    /// existing row is displaced. Otherwise SQLite chooses new row ids.
     KeptIfFree,
-    /// They are kept, but a row is recognised by its values alone.
+    /// The row ids are sent, but are ignored when the load looks for rows that the table already has.
     Kept,
-    /// They are kept, and a row with another one is another row.
+    /// The row ids are sent, and are part of a row's identity: equal values under another row id are a
+    /// different row. This is the usual case for a full-text table.
     Key,
 }
 
-/// Returns the treatment of the row ids for an existing table.
+/// Decides what the load does with the file's row ids, for a table that exists in the database.
 pub async fn row_ids(reader: &mut Transaction, table: &Table) -> Result<RowIds, Failure> {
     let Some(rowid) = table.rowid else { return Ok(RowIds::Omitted) };
     let name = params![table.name];
@@ -45,7 +57,8 @@ pub async fn row_ids(reader: &mut Transaction, table: &Table) -> Result<RowIds, 
     if !table.is_virtual() {
         return Ok(RowIds::Omitted);
     }
-    // A trigger may have added the rows of the file under row ids of its own.
+    // If a trigger inserts into this virtual table, the trigger may already have added the file's rows under
+    // other row ids. Then only the values can identify a row.
     let triggers: Vec<String> =
         query(reader, "SELECT sql FROM sqlite_master WHERE type = 'trigger'", &[]).await?;
     let insertion = ["into".to_owned(), key(&table.name)];
@@ -53,18 +66,22 @@ pub async fn row_ids(reader: &mut Transaction, table: &Table) -> Result<RowIds, 
     Ok(if is_filled { RowIds::Kept } else { RowIds::Key })
 }
 
-/// Whether the existing table has ON CONFLICT REPLACE, with which a plain INSERT can delete its rows.
+/// Returns whether the existing table has a constraint with ON CONFLICT REPLACE, which lets a plain INSERT
+/// delete existing rows.
 pub async fn replaces_on_conflict(reader: &mut Transaction, table: &Table) -> Result<bool, Failure> {
     let sql = "SELECT sql FROM sqlite_master WHERE type = 'table' AND name = ? COLLATE NOCASE";
     let definition = query::<String>(reader, sql, &params![table.name]).await?.pop().unwrap_or_default();
-    // After NOT NULL, the clause replaces a value and no row.
+    // In `NOT NULL ON CONFLICT REPLACE`, the clause replaces only a value, and deletes no row.
     let is_clause = |words: &[String]| words[0] != "null" && words[1..] == ["on", "conflict", "replace"];
     Ok(tokens(&definition).windows(4).any(is_clause))
 }
 
-/// Refuses a file with NULL in a column in which the existing table cannot store it. SQLite may store a
-/// default or a new id instead, and a repeated load would not recognise such a row. With `skips`, the rows
-/// that violate NOT NULL are left out.
+/// Fails if the file has NULL in a column that is NOT NULL or the INTEGER PRIMARY KEY in the existing table,
+/// even if the column has a default.
+///
+/// SQLite may store the default or a new id instead of the NULL, and a repeated load would not recognise such
+/// a row. `skips` is true with `--conflicts skip`, which leaves out the rows that violate NOT NULL. Then only
+/// the INTEGER PRIMARY KEY is checked.
 pub async fn check_nulls(
     reader: &mut Transaction,
     source: &Source,

@@ -1,22 +1,32 @@
-//! Hashes of rows, by which two tables are compared without holding their rows in memory.
+//! Hashes the rows of a table, so that two tables can be compared without holding their rows in memory.
+//!
+//! After the `dqlite` command has imported an SQLite file into a cluster with INSERT statements, it verifies
+//! that each table in the cluster equals the table in the file. It streams the rows of both tables, and
+//! reduces each table to a [`Fingerprint`]: the number of rows and the sum of the row hashes. A sum does not
+//! depend on the order of the rows, so neither table needs to be sorted.
+//!
+//! A fingerprint also has a second hash, which does depend on the order. An interrupted import resumes by
+//! skipping the rows that it has already sent, and uses this hash to make sure that the file still has the
+//! same rows in the same order.
 
 use ring::digest::{Context, SHA256};
 use rusqlite::types::ValueRef;
 
-/// Summary of the rows of a table.
+/// The number of rows of a table, and two hashes of those rows.
 #[derive(Clone, Copy, Default)]
 pub struct Fingerprint {
     pub rows: u64,
-    /// Hash that does not depend on the order of the rows.
+    /// Sum of the row hashes, which does not depend on the order of the rows.
     pub unordered: u128,
-    /// Hash that does.
+    /// Polynomial hash of the row hashes, which depends on the order of the rows.
     pub ordered: u128,
 }
 
 impl Fingerprint {
-    /// Adds the next row.
+    /// Adds the next row of the table.
     pub fn add(&mut self, row: &[ValueRef<'_>]) {
-        // Any large odd number gives each position another factor.
+        // Each row hash is multiplied by a different power of `STEP`, according to its position. Any large
+        // odd number would do.
         const STEP: u128 = 0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645;
         let hash = row_hash(row);
         self.rows += 1;
@@ -25,7 +35,8 @@ impl Fingerprint {
     }
 }
 
-/// Returns a hash of the types and of all bits of some values.
+/// Returns the first 128 bits of a SHA-256 hash over the type and the exact bits of each value. So the
+/// integer 1, the real 1.0 and the text '1' have different hashes.
 pub fn row_hash(row: &[ValueRef<'_>]) -> u128 {
     let mut context = Context::new(&SHA256);
     for value in row {

@@ -1,5 +1,16 @@
-//! Full-text indexes of other tables, after a `load`. Such an index refers to rows by their ids, so that of
-//! the file is wrong for a table with other rows, and that of the database lacks the loaded ones.
+//! Rebuilds the full-text indexes that `dqlite load` has made stale.
+//!
+//! `dqlite load` merges the tables of an SQLite file into a database that may already have data. An FTS4 or
+//! FTS5 table with the option `content=docs` stores only an index, which refers by row id to the rows of its
+//! *content table*, here `docs`. A load can make such an index wrong in two ways:
+//!
+//! * The index comes from the file, but `docs` already existed in the database. The index then lacks the
+//!   database's rows, and the loaded rows may have received other row ids.
+//! * The index already existed in the database, and the load has added rows to `docs`. The index may then
+//!   lack the loaded rows.
+//!
+//! Searches would silently return wrong results. So in its last transaction, the load runs the FTS command
+//! `rebuild` on each index to which one of these cases applies.
 
 use std::collections::HashSet;
 
@@ -9,18 +20,21 @@ use super::schema::{Object, key};
 use super::tokens::tokens;
 use crate::quoting::identifier;
 
-/// Effects of a load on the tables and views, each of which is given as a [`key`].
+/// The effects of a load on the tables and views of the database. All names are in the form of [`key`].
 pub struct Changes<'a> {
-    /// Whether it was created for the file.
+    /// Returns whether the load has created the table or view with this name.
     pub is_new: &'a dyn Fn(&str) -> bool,
-    /// Tables that have got rows.
+    /// Tables to which the load has sent rows.
     pub filled: &'a HashSet<String>,
-    /// Whether the database had any table of the file.
+    /// Whether any table of the file existed in the database before the load.
     pub shares_tables: bool,
 }
 
-/// Builds the indexes among the `objects` of the database again that may differ from their content. Triggers
-/// are not relied on: REPLACE deletes rows without them. Returns a sentence for each index that fails.
+/// Rebuilds each external-content index among the database's `objects` that may no longer match its content
+/// table. Returns a message for each index that SQLite cannot rebuild.
+///
+/// An index is rebuilt even if triggers maintain it, because INSERT OR REPLACE deletes rows without firing
+/// the delete triggers.
 pub async fn rebuild(
     transaction: &mut Transaction,
     objects: &[Object],
@@ -38,13 +52,14 @@ pub async fn rebuild(
     Ok(failures)
 }
 
+/// Returns whether `index` is an external-content index that may differ from its content after the load.
 fn is_stale(index: &Object, objects: &[Object], changes: &Changes<'_>) -> bool {
     let Some(name) = content(&index.sql) else { return false };
     let Some(content) = objects.iter().find(|other| other.kind != "trigger" && key(&other.name) == name)
     else {
         return false;
     };
-    // A view may read any table.
+    // If the content is a view, assume that the view reads every table.
     let is_view = content.kind == "view";
     if (changes.is_new)(&key(&index.name)) {
         !(changes.is_new)(&name) || is_view && changes.shares_tables
@@ -53,12 +68,13 @@ fn is_stale(index: &Object, objects: &[Object], changes: &Changes<'_>) -> bool {
     }
 }
 
-/// Returns the [`key`] of the table that the option `content` of FTS4 or FTS5 names.
+/// Returns the [`key`] of the content table, if `sql` creates an FTS4 or FTS5 table with a non-empty option
+/// `content`.
 fn content(sql: &str) -> Option<String> {
     let tokens = tokens(sql);
     let is_module = |three: &[String]| three[0] == "using" && ["fts4", "fts5"].contains(&&*three[1]);
     let arguments = &tokens[tokens.windows(3).position(is_module)?..];
-    // FTS5 accepts any beginning of the name of an option.
+    // FTS5 accepts any prefix of an option's name.
     let option = arguments.windows(3).find(|three| "content".starts_with(&three[0]) && three[1] == "=")?;
     Some(option[2].clone()).filter(|name| !name.is_empty())
 }

@@ -1,8 +1,32 @@
-//! `dqlite load`: adds the tables and rows of a plain SQLite file to a database of a running cluster, in many
-//! short transactions. An empty database gets the pages of the file instead.
+//! Implements `dqlite load`, which adds the tables and rows of an SQLite file to a database of a running
+//! cluster.
 //!
-//! A load that was interrupted continues by its [`Plan`]. One that has ended leaves nothing but its rows, so
-//! a repeated one is recognised by them: no row of the file is added to a table that has an equal one.
+//! Other clients keep using the database during a load. One large transaction would block their writes for a
+//! long time, so the load uses many short transactions. It is therefore not atomic, and must be safe to run
+//! again after an interruption.
+//!
+//! An empty database is a simpler case: the command uploads the file's raw pages if the leader accepts them
+//! (see [`super::pages`]). The rest of this text describes the load through SQL.
+//!
+//! # Steps
+//!
+//! 1. One transaction creates the missing tables with their indexes. It also creates the table `dqlite_load`,
+//!    which counts the finished rows of each table.
+//! 2. The rows are inserted in batches. Each batch is one transaction, which also advances the count in
+//!    `dqlite_load`. The size of the batches adapts, so that each holds the write lock for about 50 ms.
+//! 3. The command reads the rows back and compares them with the file. It also checks the foreign keys, which
+//!    are not enforced in step 2 because a row may refer to a row that is loaded later.
+//! 4. A last transaction creates the new views and triggers, and drops `dqlite_load`. The triggers come last
+//!    so that they do not fire for the loaded rows.
+//!
+//! # Running a load again
+//!
+//! If a load was interrupted, the next run finds `dqlite_load`, and resumes after the last committed batch.
+//!
+//! A finished load leaves no record, so a second run cannot know of the first. To avoid duplicates, a load
+//! scans the existing tables, and skips each row of the file for which the table has an equal row. A second
+//! run therefore adds nothing. If only some of the file's rows are present, they may be equal by chance, so
+//! the user must choose between skipping them (`--conflicts`) and adding them (`--duplicates`).
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -35,12 +59,15 @@ use crate::halfway::Leftover;
 use crate::output::progress::{Progress, counted};
 use crate::output::{Outcome, failed, print_json};
 
-/// Largest number of attempts for a transaction. Each attempt may have to wait for a new leader.
+/// Maximum number of attempts for one transaction. Each attempt may have to wait for a new leader.
 const ATTEMPTS_MAX: u32 = 5;
-/// Target for the time that a transaction spends on its rows while other writers wait for the write lock.
-/// This excludes the fixed cost of network and disks, estimated as the duration of the shortest transaction.
+/// Target for the time that a transaction spends inserting rows, during which other writers wait for the
+/// write lock.
+///
+/// The target excludes the fixed cost of network round trips and disk syncs, which a smaller batch would not
+/// reduce. That cost is estimated as the duration of the shortest transaction so far.
 const HOLD: Duration = Duration::from_millis(50);
-/// Smallest and largest size of the rows in a transaction, in bytes. A single row may be larger.
+/// Minimum and maximum size of a batch of rows, in bytes. The last row of a batch may exceed the size.
 const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 
 /// Adds the tables and rows of a plain SQLite file to a database, while others use it
@@ -98,21 +125,22 @@ enum Conflicts {
     Replace,
 }
 
-/// Result of a load.
+/// The result of a load, which is also the output of `load --json`.
 #[derive(Serialize, Default)]
 struct Loaded {
     database: String,
     file: String,
     tables: u64,
-    /// Number of rows of these tables in the file.
+    /// Number of rows that the user's tables have in the file.
     rows: u64,
-    /// Number of those that were not added, because of an equal row or a conflict.
+    /// Number of the file's rows that were not added, because the table had an equal row or a constraint
+    /// rejected the row.
     skipped: u64,
-    /// Sentences about what is not carried over.
+    /// Messages for the user about what was not copied or needs checking.
     notes: Vec<String>,
 }
 
-/// Runs the command.
+/// Runs `dqlite load`, and prints its result or its error.
 pub fn run(arguments: Arguments) -> Outcome {
     let Arguments { cluster, database, file, conflicts, duplicates, way, extensions, json } = arguments;
     warn_of_link_as_database(&database);
@@ -142,6 +170,7 @@ pub fn run(arguments: Arguments) -> Outcome {
     Outcome::Good
 }
 
+/// One run of `dqlite load`: the destination, the opened file, and the user's options.
 struct Load {
     db: Database,
     source: Source,
@@ -150,36 +179,39 @@ struct Load {
     shows_progress: bool,
 }
 
-/// Measurements that last from table to table.
+/// Measurements for the progress line and the batch size, which are kept from one table to the next.
 struct Pace {
     progress: Progress,
-    /// Size in bytes of the rows so far.
+    /// Total size in bytes of the rows that were sent so far.
     sent: u64,
-    /// Duration of the shortest transaction.
+    /// Duration of the shortest transaction so far, which estimates the fixed cost of a transaction.
     shortest: Duration,
 }
 
-/// Way of the rows into one table.
+/// How the rows of the file are inserted into one table.
 struct Route<'a> {
     table: &'a Table,
     inserter: Inserter,
     row_ids: RowIds,
-    /// Whether rows are taken that violate a CHECK, as a new table does: it is a copy of that in the file.
+    /// Whether CHECK constraints are turned off. This is so only for a table that the load has created: such
+    /// a table is a copy of the file's table, and must accept all of its rows. An existing table enforces its
+    /// constraints.
     ignores_checks: bool,
-    /// Whether rows have got other row ids than in the file.
+    /// Set when any row has received another row id than it has in the file.
     is_renumbered: Cell<bool>,
 }
 
-/// Result of the comparison of the loaded rows with the file.
+/// Result of comparing the database with the file, after all rows are loaded.
 #[derive(Default)]
 struct Compared {
     differences: Vec<String>,
-    /// Number of rows that are missing because of a conflict.
+    /// Number of the file's rows that are missing because `--conflicts skip` left them out.
     conflicts: u64,
     notes: Vec<String>,
 }
 
 impl Load {
+    /// Uploads the pages of the file if that is possible, and otherwise adds its content through SQL.
     async fn run(&self, client: &Client, path: &Path, way: &Way) -> Result<Loaded, Failure> {
         let source = &self.source;
         let file = path.display().to_string();
@@ -207,7 +239,8 @@ impl Load {
         Progress::new(&format!("{verb} {}", self.db.name()), self.shows_progress)
     }
 
-    /// Completes the result for a database that has the pages of the file.
+    /// Fills in the counts and notes of the result, for a database that has the pages of the file.
+    /// `was_there` says that the database had these pages before this run, so that all rows count as skipped.
     fn summary(&self, mut loaded: Loaded, was_there: bool) -> Loaded {
         for table in self.source.user_tables() {
             loaded.tables += 1;
@@ -221,6 +254,7 @@ impl Load {
         loaded
     }
 
+    /// Checks that the file can be loaded, and then runs the four steps in the module documentation.
     async fn add_through_sql(&self, path: &Path, mut loaded: Loaded) -> Result<Loaded, Failure> {
         let source = &self.source;
         let identity = source.identity()?;
@@ -251,7 +285,8 @@ impl Load {
             }
             drop(pace);
             let _progress = self.progress("comparing");
-            // The checks run before `finish` drops the plan, so a load that is interrupted here can continue.
+            // The checks run before `finish` drops `dqlite_load`, so that a load that is interrupted here can
+            // resume.
             let compared = self.read(async |reader| self.compare(reader, &plan).await).await?;
             let is_copy = self.read(async |reader| self.is_copy(reader, &plan).await).await?;
             let checked = self.check_references(&plan).await;
@@ -289,7 +324,11 @@ impl Load {
         Ok(loaded)
     }
 
-    /// Whether the database is only a copy of the file: it was empty, or the load is run again.
+    /// Returns whether the database is nothing but a copy of the file. That is so if the database was empty,
+    /// or if it has no other tables than the file and the load has added no row.
+    ///
+    /// Foreign key violations in such a database come from the file itself, so they are reported as a note
+    /// and not as an error.
     async fn is_copy(&self, reader: &mut Transaction, plan: &Plan) -> Result<bool, Failure> {
         let known = plan::names(&self.source.objects);
         let is_known =
@@ -299,7 +338,7 @@ impl Load {
                 && plan::names(&reading::objects(reader).await?).iter().all(is_known))
     }
 
-    /// Refuses a file with NULL where an existing table cannot store it.
+    /// Fails if the file has NULL in a column where an existing table cannot store NULL.
     async fn check_nulls(&self, reader: &mut Transaction) -> Result<(), Failure> {
         let names = plan::names(&reading::objects(reader).await?);
         let tables = self.source.tables.iter().filter(|table| table.kind == Kind::Ordinary);
@@ -309,7 +348,7 @@ impl Load {
         Ok(())
     }
 
-    /// Does some work in a transaction that keeps no writer waiting, with [`retry`].
+    /// Runs `work` in a read transaction, which blocks no writer, and retries as [`retry`] does.
     async fn read<T>(
         &self,
         work: impl AsyncFn(&mut Transaction) -> Result<T, Failure>,
@@ -323,8 +362,12 @@ impl Load {
         retry(attempt).await
     }
 
-    /// Refuses a new load if the database has some rows of the file, but not all. Only the user knows whether
-    /// they come from an earlier state of the file, or are equal by chance.
+    /// Refuses to start a load if the database has some rows of the file, but not all of them. A load that
+    /// resumes is not checked.
+    ///
+    /// The equal rows may come from loading an earlier state of the file, and should then be skipped. Or they
+    /// may be equal by chance, and should then be added. Only the user knows which, and must say so with
+    /// `--conflicts` or `--duplicates`.
     async fn check_overlap(&self, reader: &mut Transaction) -> Result<(), Failure> {
         let existing = plan::names(&reading::objects(reader).await?);
         if existing.contains(plan::TABLE) {
@@ -352,7 +395,8 @@ impl Load {
         )))
     }
 
-    /// Creates the missing tables and a plan, or reads the plan of an earlier run.
+    /// Starts or resumes a load, in one transaction. A new load creates the missing tables and `dqlite_load`.
+    /// A resumed load reads its plan from `dqlite_load`.
     async fn prepare(&self, identity: &str, path: &Path) -> Result<Plan, Failure> {
         let mut transaction = begin(&self.db).await?;
         let existing = plan::names(&reading::objects(&mut transaction).await?);
@@ -367,7 +411,7 @@ impl Load {
         Ok(plan)
     }
 
-    /// Decides how a table gets its rows.
+    /// Chooses the INSERT statement and the treatment of row ids and CHECK constraints for one table.
     async fn route<'a>(&self, table: &'a Table, step: TableProgress) -> Result<Route<'a>, Failure> {
         let find = async |reader: &mut Transaction| existing::row_ids(reader, table).await;
         let row_ids = if step.is_new { RowIds::Key } else { self.read(find).await? };
@@ -381,11 +425,12 @@ impl Load {
         Ok(Route { table, inserter, row_ids, ignores_checks, is_renumbered: Cell::new(false) })
     }
 
-    /// Returns the words before INTO for the rows of a table.
+    /// Returns `INSERT` with the conflict clause that implements `--conflicts` for this table.
     async fn verb(&self, table: &Table) -> Result<&'static str, Failure> {
         let replaces = async |reader: &mut Transaction| existing::replaces_on_conflict(reader, table).await;
         Ok(match self.conflicts {
-            // OR ABORT also overrides the clauses in triggers, so it is used only where it saves rows.
+            // OR ABORT keeps a table's ON CONFLICT REPLACE from deleting existing rows. But OR ABORT also
+            // overrides the conflict clauses inside triggers, so it is used only for such tables.
             Conflicts::Stop if self.read(replaces).await? => "INSERT OR ABORT",
             Conflicts::Stop => "INSERT",
             Conflicts::Skip => "INSERT OR IGNORE",
@@ -393,7 +438,8 @@ impl Load {
         })
     }
 
-    /// Adds the remaining rows of a table. Returns the number of those for which it has an equal one.
+    /// Inserts the rows of a table that earlier runs have not finished, one batch in each transaction.
+    /// Returns the number of rows that were skipped because the table has an equal row.
     async fn add_rows(
         &self,
         plan: &Plan,
@@ -432,8 +478,11 @@ impl Load {
         }
     }
 
-    /// Inserts a batch, which has the wanted ones among these `rows` of the file. Returns for how long other
-    /// writers had to wait, or `None` if an earlier attempt has already committed it.
+    /// Inserts one batch, and advances the table's count in `dqlite_load` in the same transaction.
+    ///
+    /// `rows` is the range of positions in the file that the batch covers, including skipped rows.
+    /// `may_be_done` says that an earlier attempt for this batch has an unknown outcome. Returns how long the
+    /// write lock was held, or `None` if the earlier attempt turns out to be committed.
     async fn insert(
         &self,
         plan: &Plan,
@@ -473,14 +522,16 @@ impl Load {
         Ok(Some(begun.elapsed()))
     }
 
-    /// Compares the rows with those of the file, and lists what the existing schema has kept out.
+    /// Compares the loaded rows with the file. Also collects notes about the parts of the file that were not
+    /// copied, such as the indexes and triggers of tables that existed before.
     async fn compare(&self, reader: &mut Transaction, plan: &Plan) -> Result<Compared, Failure> {
         let source = &self.source;
         let mut compared = Compared::default();
         for table in &source.tables {
             match plan.step(table) {
                 None => {}
-                // Its rows are those of its content, which is compared itself.
+                // This full-text index only shows the rows of its content table, which is compared
+                // separately.
                 Some(_) if table.kind == Kind::Virtual(VirtualRows::Indexed) && !plan.was_empty => {}
                 Some(TableProgress { is_new: true, .. }) => {
                     let difference = compare::rows(reader, source, table).await;
@@ -520,7 +571,11 @@ impl Load {
         Ok(compared)
     }
 
-    /// Returns a warning if rows of `parent` were skipped, and the load has rows that may refer to them.
+    /// Returns a warning if the load has sent rows to tables that have a foreign key to `parent`. The caller
+    /// has found that `--conflicts skip` left out rows of `parent`.
+    ///
+    /// A row of `parent` may have been skipped because an unrelated row has the same key. The loaded child
+    /// rows then refer to that unrelated row, and no foreign key check notices.
     async fn adoption_note(
         &self,
         reader: &mut Transaction,
@@ -543,8 +598,8 @@ impl Load {
         }))
     }
 
-    /// Checks the foreign keys of all loaded rows. This is done last, because a row may refer to a row that
-    /// is loaded later.
+    /// Checks the foreign keys of all tables that the load inserts into. This comes after the last batch,
+    /// because a row may refer to a row that is loaded later.
     async fn check_references(&self, plan: &Plan) -> Result<(), Failure> {
         let mut missing = Vec::new();
         for Table { name, .. } in self.source.tables.iter().filter(|table| plan.step(table).is_some()) {
@@ -557,8 +612,13 @@ impl Load {
         Ok(missing_parents(missing)?)
     }
 
-    /// Creates what needs no rows, compares the schema with that of the file, and removes the plan. Returns
-    /// a sentence for each full-text index that cannot be brought up to date.
+    /// Runs the last transaction of the load. Returns a message for each full-text index that cannot be
+    /// rebuilt.
+    ///
+    /// The transaction drops `dqlite_load`, creates the remaining virtual tables, views and triggers, and
+    /// fills SQLite's internal tables. Then it compares the schema with the file, and rebuilds stale
+    /// full-text indexes. `may_be_done` says that an earlier attempt has an unknown outcome. If `dqlite_load`
+    /// is gone, that attempt was committed.
     async fn finish(&self, plan: &Plan, may_be_done: bool) -> Result<Vec<String>, Failure> {
         let source = &self.source;
         let method = plan.method(&self.source);
@@ -614,14 +674,15 @@ impl Route<'_> {
     }
 }
 
-/// Fails if there are tables, each with a parent and the number of its rows that refer to no row of that.
+/// Turns foreign key violations into an error. Each element of `missing` has a child table, its parent table,
+/// and the number of child rows whose parent row is missing.
 fn missing_parents(missing: Vec<(&str, String, i64)>) -> Result<()> {
     let tell = |(name, parent, rows)| format!("{rows} rows of {name} refer to missing rows of {parent}");
     let told = missing.into_iter().map(tell).collect::<Vec<_>>().join(", ");
     if told.is_empty() { Ok(()) } else { Err(anyhow!("{told}. To list them: PRAGMA foreign_key_check")) }
 }
 
-/// Returns the advice for rows that SQLite has refused with this extended code.
+/// Returns advice for the user after SQLite has refused a batch with this extended result code.
 fn remedy(code: i32) -> &'static str {
     match code {
         ffi::SQLITE_CONSTRAINT_CHECK | ffi::SQLITE_CONSTRAINT_NOTNULL => {
@@ -641,8 +702,9 @@ fn count(presence: &[bool], wanted: bool) -> u64 {
     presence.iter().filter(|is_present| **is_present == wanted).count() as u64
 }
 
-/// Retries `work` while it ends with `Unknown` or `NotCommitted`, for at most [`ATTEMPTS_MAX`] attempts. The
-/// argument of `work` says whether an earlier attempt may have been committed.
+/// Runs `work`, and retries it while it fails with `Error::Unknown` or `Error::NotCommitted`, for at most
+/// [`ATTEMPTS_MAX`] attempts in total. The argument of `work` says whether an earlier attempt may have been
+/// committed.
 async fn retry<T>(work: impl AsyncFn(bool) -> Result<T, Failure>) -> Result<T, Failure> {
     let mut may_be_done = false;
     for _ in 1..ATTEMPTS_MAX {
@@ -655,7 +717,11 @@ async fn retry<T>(work: impl AsyncFn(bool) -> Result<T, Failure>) -> Result<T, F
     work(may_be_done).await
 }
 
-/// Returns the size of the next batch in bytes, given the `size` of the last one and the time that it took.
+/// Returns the size of the next batch in bytes, given the `size` of the last batch and the time `taken` for
+/// its rows.
+///
+/// The size is scaled so that the next batch takes [`HOLD`], but at most doubles or shrinks to a quarter. For
+/// example, if 1 MiB took 100 ms, the next batch has 512 KiB.
 fn next_size(size: usize, taken: Duration) -> usize {
     let factor = HOLD.as_secs_f64() / taken.as_secs_f64().max(0.001);
     ((size as f64 * factor.clamp(0.25, 2.0)) as usize).clamp(BATCH_SIZES.0, BATCH_SIZES.1)

@@ -1,7 +1,30 @@
-//! The way of plain SQLite files into a cluster: `dqlite restore` and `dqlite load`.
+//! Copies the content of an ordinary SQLite file into a database of a running cluster.
 //!
-//! Where it is possible, they copy the [`pages`] of the file. Otherwise everything is copied through SQL,
-//! which every release of dqlite understands, and is then read back and compared with the file.
+//! Two commands do this. `dqlite restore` atomically replaces the whole content of a database. `dqlite load`
+//! adds the file's tables and rows to a database that other clients keep using.
+//!
+//! The data can travel in two ways:
+//!
+//! * **As pages.** The command uploads the file's raw pages. The copy is exact, and the servers need not
+//!   understand the schema. But pages can only replace a whole database, and a leader that runs C dqlite
+//!   (Canonical's original implementation) does not accept them.
+//! * **As SQL.** Where pages are not possible, the command sends CREATE and INSERT statements, which every
+//!   release of dqlite understands. SQL can alter data silently, for example by converting the type of a
+//!   value. So the command reads everything back and compares it with the file.
+//!
+//! # Submodules
+//!
+//! * [`restore`] runs `dqlite restore`, and [`operands`] interprets its source and destination arguments.
+//! * [`point_in_time`] and [`all_databases`] restore one or all databases from a backup instead of a file.
+//! * [`delivery`] restores a temporary file that the command has downloaded or rebuilt from a backup.
+//! * [`load`] runs `dqlite load`, and [`plan`] records its progress, so that an interrupted load can resume.
+//! * [`existing`] inspects the tables to which a load adds rows, and [`full_text`] rebuilds their full-text
+//!   indexes.
+//! * [`source`] opens, checks and reads the file. [`schema`] and [`tokens`] analyse its schema.
+//! * [`pages`] uploads the file as pages.
+//! * [`target`] sends the CREATE statements, and [`rows`] sends the INSERT statements.
+//! * [`reading`] reads the database back, [`compare`] compares it with the file, and [`fingerprint`] hashes
+//!   rows for that comparison.
 
 mod all_databases;
 mod compare;

@@ -1,13 +1,20 @@
-//! Source and destination of `dqlite restore`.
+//! Works out the source and the destination of `dqlite restore` from its command line.
 //!
-//! Options name both. Scripts for 0.1.0 and 0.1.1 have two positional arguments instead, which the help does
-//! not show, because their meaning depends on the rest of the line:
+//! The source is an SQLite file, or a backup together with a point in time. The destination is one database
+//! of a cluster, all its databases, or an SQLite file. Users name both with options such as `--from-file` and
+//! `--to-database`, and this module turns the options into a [`Job`].
+//!
+//! Releases 0.1.0 and 0.1.1 took two positional arguments instead, and scripts that use them must keep
+//! working. `--help` does not show this form, because the meaning of each argument depends on the rest of the
+//! line:
 //!
 //! ```text
-//! restore -s ADDRESS DATABASE FILE
-//! restore -s ADDRESS PLACE --at TIME [--replace] DATABASE
-//! restore PLACE --at TIME FILE
+//! restore -s ADDRESS DATABASE FILE                           from a file into a database
+//! restore -s ADDRESS PLACE --at TIME [--replace] DATABASE    from a backup into a database
+//! restore PLACE --at TIME FILE                               from a backup into a file
 //! ```
+//!
+//! `-s` gives the addresses of the cluster's servers, and PLACE is the directory or S3 bucket of the backup.
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +26,7 @@ use crate::backup::state::Moment;
 use crate::files::{refuse_link_as_database, warn_of_link_as_database};
 use crate::output::{printable, program_name};
 
-/// Options that the positional form does not have.
+/// The options that name a source or a destination. They cannot be combined with the positional arguments.
 const EXPLICIT: [&str; 5] = ["from_file", "from_backup", "to_database", "to_file", "all"];
 
 /// Arguments that name source and destination.
@@ -57,7 +64,9 @@ pub struct Operands {
     replace: bool,
 }
 
-/// Meaning of the arguments.
+/// The source and the destination of a `dqlite restore`. `location` is the directory or S3 URL of a
+/// continuous backup, and `target` selects a state in it. `replaces` says whether the command may replace
+/// existing tables, with the user's consent.
 pub enum Job<'a> {
     FileToDatabase { file: &'a Path, database: &'a str },
     BackupToDatabase { location: &'a str, target: Target, database: &'a str, replaces: bool },
@@ -66,15 +75,20 @@ pub enum Job<'a> {
 }
 
 impl Operands {
-    /// Whether the destination is a file. `servers` is the origin of that option. Scripts for 0.1.0 write
-    /// files with the variable of the servers set, or with `-s` and a path.
+    /// Returns whether the destination is a file. `servers` says where the value of `--servers` came from.
+    ///
+    /// In the positional form with `--at` or `--index`, the second argument could be a file or a database.
+    /// Release 0.1.0 always wrote a file, and its scripts may have `DQLITE_SERVERS` set, or pass `-s`
+    /// together with a path. So the argument means a database only with `--replace`, or if `-s` is on the
+    /// command line and the argument is not a path (see [`is_path`]).
     pub fn writes_file(&self, servers: Option<ValueSource>) -> bool {
         let Some(second) = &self.second else { return self.to_file.is_some() };
         let names_database = servers == Some(ValueSource::CommandLine) && !is_path(second);
         self.moment.target().is_some() && !names_database && !self.replace
     }
 
-    /// Returns what is to be done. Warns of a positional argument that may be meant otherwise.
+    /// Interprets the arguments. Prints a warning if the user may have meant a positional argument
+    /// differently.
     pub fn job(&self, servers: Option<ValueSource>) -> Result<Job<'_>> {
         self.moment.tell_how_to_repeat();
         if let Some((first, second)) = self.first.as_ref().zip(self.second.as_ref()) {
@@ -119,7 +133,8 @@ impl Operands {
     }
 }
 
-/// Whether an argument begins with a directory that exists.
+/// Returns whether the argument has a directory part, and that directory exists. This is true for `./shop`,
+/// and false for `shop`.
 fn is_path(argument: &Path) -> bool {
     argument.parent().is_some_and(Path::is_dir)
 }

@@ -1,18 +1,27 @@
-//! Plan and progress of a `load`, which the database keeps in the table `dqlite_load` until the load ends.
+//! Records the progress of `dqlite load` in the destination database, so that an interrupted load can resume.
 //!
-//! Each transaction of the load also records how far it has come. So a load that was interrupted continues
-//! after the last committed row, and a transaction whose outcome is unknown is neither lost nor done twice:
+//! `dqlite load` adds the rows of an SQLite file to a database of a cluster, in many short transactions. The
+//! command may be killed between two transactions. It may also lose the leader during a commit, and then not
+//! know whether the commit succeeded. In both cases, no row may be lost or inserted twice.
+//!
+//! So the load's first transaction creates the table `dqlite_load`, and its last transaction drops that
+//! table. `dqlite_load` has one row for each table that receives rows:
 //!
 //! ```text
-//! file     identity of the file's content, in hexadecimal digits
-//! name     name of a table that gets rows
-//! is_new   whether the load has created it
-//! rows     number of its rows in the file that are done
+//! file     hash of the file's content in hexadecimal, so that only the same file can resume the load
+//! name     name of the table
+//! is_new   whether the load has created the table
+//! rows     number of the table's rows in the file that the load has processed
 //! ```
 //!
-//! One more row has the name `sqlite_master`. Its `is_new` says whether the database was empty, and its
-//! `rows` is 1 if rows are added although equal ones exist. Early 0.1.0 has a checksum of the file as
-//! its identity, and an empty name in this row.
+//! Each transaction that inserts rows also advances `rows`, so the count is committed if and only if the rows
+//! are. For example, a transaction inserts the rows 1001 to 1500, sets `rows` from 1000 to 1500, and gets no
+//! reply to its commit. The retry reads `rows`. If the count is 1500, the commit has succeeded. If the count
+//! is 1000, the retry inserts the rows again.
+//!
+//! One more row, named `sqlite_master`, describes the load as a whole. Its `is_new` says whether the database
+//! was empty. Its `rows` is 1 if the user gave `--duplicates`, which adds rows even if the table has equal
+//! rows.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -30,33 +39,37 @@ use crate::failure::Failure;
 use crate::files::beside;
 use crate::quoting::identifier;
 
-/// Name of the table.
+/// Name of the table that holds the plan and the progress of an unfinished load.
 pub const TABLE: &str = "dqlite_load";
-/// Name in the row about the whole database.
+/// Value of the column `name` in the row that describes the load as a whole.
 const DATABASE: &str = "sqlite_master";
 const OTHER_FILE: &str = "the load of another file has not ended, or this file has changed since its load \
     began. Continue with the file as it was, or load into a new database. To give up, enter DROP TABLE \
     dqlite_load: the rows so far stay, without the triggers, views and virtual tables of their file";
 
-/// Decisions of a load, and its progress when this run began.
+/// The content of `dqlite_load` when this run started: which tables get rows, and how far earlier runs have
+/// come.
 pub struct Plan {
-    /// Identity of the file.
+    /// Hash of the file's content, as stored in the column `file`. See [`Source::identity`].
     pub file: String,
+    /// Whether the database had no tables or views when the load first started.
     pub was_empty: bool,
-    /// Whether rows are added although equal ones exist.
+    /// Whether the load was started with `--duplicates`, so that rows are added even if the table has equal
+    /// rows.
     pub duplicates: bool,
-    /// Tables that get rows, by [`key`].
+    /// The tables that get rows, by their [`key`].
     steps: HashMap<String, TableProgress>,
 }
 
-/// Progress of one table.
+/// One table's row of `dqlite_load`: whether the load has created the table, and how many of the file's rows
+/// are done.
 #[derive(Clone, Copy)]
 pub struct TableProgress {
     pub is_new: bool,
     pub rows: u64,
 }
 
-/// Returns the [`key`]s of all tables and views.
+/// Returns the [`key`]s of the tables and views among `objects`.
 pub fn names(objects: &[Object]) -> HashSet<String> {
     objects
         .iter()
@@ -65,7 +78,11 @@ pub fn names(objects: &[Object]) -> HashSet<String> {
         .collect()
 }
 
-/// Returns the tables of the file whose rows are added to `existing` ones, which must be able to take them.
+/// Returns the tables of the file whose rows are added to a table of the same name in the database.
+/// `existing` has the [`key`]s of the database's tables and views.
+///
+/// Fails if an existing table lacks a column of the file's table, or if the file's table is a virtual table
+/// whose rows cannot be read.
 pub async fn extended<'a>(
     reader: &mut Transaction,
     source: &'a Source,
@@ -75,7 +92,8 @@ pub async fn extended<'a>(
     for table in source.user_tables().filter(|table| existing.contains(&key(&table.name))) {
         let name = &table.name;
         match table.kind {
-            // The triggers of the indexed table add the rows to a full-text index.
+            // These tables have no rows of their own. An external-content full-text index is updated from its
+            // content table, and the other kind computes its rows.
             Kind::Virtual(VirtualRows::Indexed | VirtualRows::Computed) => continue,
             Kind::Virtual(VirtualRows::Opaque) => {
                 let text =
@@ -95,7 +113,11 @@ pub async fn extended<'a>(
 }
 
 impl Plan {
-    /// Reads the plan of an earlier run for the file at `path`, which has this `identity`.
+    /// Reads the plan of an interrupted load. `identity` is the hash of the content of the file at `path`.
+    /// Fails if the plan belongs to a file with other content.
+    ///
+    /// Early builds of 0.1.0 wrote a slightly different plan, which is accepted too. Its column `file` has a
+    /// [`checksum`] of the file, and the row about the whole load has an empty name.
     pub async fn read(transaction: &mut Transaction, identity: &str, path: &Path) -> Result<Plan, Failure> {
         let sql = "SELECT file, name, is_new, rows FROM dqlite_load";
         let rows: Vec<(String, String, bool, u64)> = transaction.query_as(sql, params![]).await?;
@@ -113,7 +135,9 @@ impl Plan {
         Ok(Plan { file, was_empty: database.is_new, duplicates: database.rows == 1, steps })
     }
 
-    /// Creates the missing tables, and stores a plan.
+    /// Starts a new load: creates the file's missing tables with their indexes, and writes the plan into
+    /// `dqlite_load`. Fails if an existing table cannot take the file's rows, or if the name of a new trigger
+    /// is taken.
     pub async fn create(
         transaction: &mut Transaction,
         source: &Source,
@@ -160,12 +184,14 @@ impl Plan {
             )
             .into());
         }
-        // Indexes are created while the tables are empty, so that no single statement has to read all rows.
+        // Create the indexes while the tables are still empty. Later, CREATE INDEX would hold the write lock
+        // while it reads all rows.
         target::create_objects(transaction, new.filter(|object| object.kind == "index"), method).await?;
         Ok(plan)
     }
 
-    /// Creates the tables again that were dropped since an earlier run, and lets their rows begin anew.
+    /// Recreates the tables of the plan that someone has dropped since the interrupted run, and resets their
+    /// progress to 0. Fails if such a table is a virtual table that the load cannot create at this stage.
     pub async fn replace_dropped(
         &mut self,
         transaction: &mut Transaction,
@@ -195,14 +221,14 @@ impl Plan {
         Ok(())
     }
 
-    /// Returns the [`key`]s of the tables to which this run or an earlier one has sent rows.
+    /// Returns the [`key`]s of the tables to which this run or an earlier run has sent rows.
     pub async fn filled(transaction: &mut Transaction) -> Result<HashSet<String>, Error> {
         let sql = "SELECT name FROM dqlite_load WHERE rows > 0 AND name <> ?";
         let names: Vec<String> = transaction.query_as(sql, params![DATABASE]).await?;
         Ok(names.iter().map(|name| key(name)).collect())
     }
 
-    /// Returns the step of a table, if rows are inserted into it.
+    /// Returns the progress of a table, or `None` if the load inserts no rows into the table.
     pub fn step(&self, table: &Table) -> Option<TableProgress> {
         if table.kind == Kind::Virtual(VirtualRows::Computed) {
             return None;
@@ -210,13 +236,17 @@ impl Plan {
         self.steps.get(&key(&table.name)).copied()
     }
 
-    /// Whether a table or view is created for the file. Those that get no rows are created last, so they are
-    /// not among the `existing` ones before.
+    /// Returns whether the load has created, or will create, the table or view `name`. `existing` has the
+    /// [`key`]s of the database's current tables and views.
+    ///
+    /// For a table that gets rows, the plan has the answer. Views and other tables are created only in the
+    /// last transaction, so they are new if they do not exist yet.
     pub fn is_new(&self, name: &str, existing: &HashSet<String>) -> bool {
         self.steps.get(&key(name)).map_or_else(|| !existing.contains(&key(name)), |step| step.is_new)
     }
 
-    /// Returns the way in which new virtual tables are copied.
+    /// Returns how this load copies new virtual tables. The method is not stored: only [`Method::Rows`] puts
+    /// a new virtual table itself into the plan.
     pub fn method(&self, source: &Source) -> Method {
         let is_created = |table: &Table| self.steps.get(&key(&table.name)).is_some_and(|step| step.is_new);
         if source.tables.iter().any(|table| table.is_virtual() && is_created(table)) {
@@ -227,7 +257,8 @@ impl Plan {
     }
 }
 
-/// Checks that the leader does not take an ordinary table for the storage of a virtual one, by its name.
+/// Fails if the leader refuses writes to an ordinary table. That happens if the table is named like a shadow
+/// table of a virtual table, because SQLite recognises shadow tables by their names and protects them.
 async fn check_is_writable(transaction: &mut Transaction, table: &str) -> Result<(), Failure> {
     match transaction.execute(&format!("DELETE FROM {} WHERE 0", identifier(table)), params![]).await {
         Err(Error::Sql(refusal)) => {
@@ -237,14 +268,15 @@ async fn check_is_writable(transaction: &mut Transaction, table: &str) -> Result
     }
 }
 
-/// Returns the checksum by which early 0.1.0 recognises a file, unless a write-ahead log has a part of
-/// the content.
+/// Returns the CRC-64 of the file, by which early builds of 0.1.0 identify it. Returns `None` if the file
+/// cannot be read, or if its WAL is not empty, because the checksum would miss the content of the WAL.
 fn checksum(path: &Path) -> Option<String> {
     let log = beside(&path.canonicalize().ok()?, "-wal");
     if std::fs::metadata(log).is_ok_and(|log| log.len() > 0) {
         return None;
     }
-    // Closing the file would release all locks of this process on it, also those of SQLite.
+    // Never close this descriptor. Closing it would release all POSIX locks of this process on the file,
+    // including those of SQLite's read transaction.
     let mut file = std::mem::ManuallyDrop::new(File::open(path).ok()?);
     let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
     std::io::copy(&mut *file, &mut digest).ok()?;

@@ -1,5 +1,12 @@
-//! `dqlite restore --from-backup --to-database`: gives a database of a running cluster a state of a
-//! continuous backup.
+//! Restores one database of a running cluster to an earlier point in time, from a backup.
+//!
+//! This is `dqlite restore --from-backup PLACE --at TIME --to-database NAME`. PLACE is a directory or S3
+//! bucket with a *continuous backup*, which consists of base backups of the database and the transactions
+//! that followed them.
+//!
+//! The module replays the backup up to the requested time or Raft log index, into a temporary SQLite file.
+//! Then [`Delivery`] checks that file, asks the user before it replaces existing tables, and uploads the
+//! file. Clients of the database see either its old content or the complete restored state.
 
 use anyhow::Result;
 use serde::Serialize;
@@ -14,35 +21,38 @@ use crate::cluster::arguments::ClusterArguments;
 use crate::output::consent::Consent;
 use crate::output::print_json;
 
-/// Point-in-time recovery of one database.
+/// The parameters of a point-in-time restore of one database.
 pub struct Recovery<'a> {
     pub cluster: &'a ClusterArguments,
     pub archive: Archive,
     pub target: Target,
     pub database: &'a str,
     pub way: &'a Way,
-    /// Whether the database may have other tables and views. In the positional form `--yes` is not enough:
-    /// scripts for 0.1.0 have it in the same command line, to replace a file.
+    /// Whether existing tables and views may be replaced, with the user's consent.
+    ///
+    /// With positional arguments, this needs `--replace`, and `--yes` is not enough. In 0.1.0 the same
+    /// command line wrote a file, so old scripts may pass `--yes` only to overwrite that file.
     pub replaces: bool,
     pub consent: Consent,
 }
 
-/// Result of the command.
+/// The output of the command with `--json`.
 #[derive(Serialize)]
 struct Recovered<'a> {
     result: &'static str,
     database: &'a str,
     index: u64,
-    /// Time at which the state was committed.
+    /// Time at which the restored state was committed.
     time: String,
-    /// Time up to which the backup knows that this was the newest state.
+    /// Time up to which the backup knows the database's history. If this is before the requested time, later
+    /// commits may be missing.
     known: String,
     #[serde(flatten)]
     delivered: Delivered,
 }
 
 impl Recovery<'_> {
-    /// Restores the state, and prints the result.
+    /// Rebuilds the requested state, restores it into the database, and prints the result.
     pub fn run(self) -> Result<()> {
         let Recovery { cluster, archive, target, database, way, replaces, consent } = self;
         let json = consent.json;
@@ -53,7 +63,8 @@ impl Recovery<'_> {
         let Restored { index, time_ms, known_ms, .. } = restored;
         let time = utc(time_ms);
         let known = utc(known_ms);
-        // This comes before the question, because it may change the answer.
+        // Warn of possibly missing commits before asking for confirmation, because the warning may change the
+        // user's answer.
         if !json && let Some(note) = state::unknown_time_note(target, known_ms) {
             println!("{note}");
         }

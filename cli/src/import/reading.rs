@@ -1,4 +1,15 @@
-//! Schema and exact values of a database of a cluster, with leaders of every release.
+//! Reads the schema and the exact values of a database from a cluster, using only plain SQL queries.
+//!
+//! `dqlite restore` and `dqlite load` use this module to verify what they have imported, and the SQL shell
+//! uses it to dump a database. They need every value bit for bit, but dqlite's client protocol alters some
+//! values. It cuts a text off at the first NUL byte, and it converts the values of columns with certain
+//! declared types.
+//!
+//! So [`each_row`] does not select a column directly. It selects an expression, which has no declared type,
+//! and which turns each text or blob into a blob whose first byte gives the original type. For example, the
+//! text `abc` travels as the blob `tabc`, and the blob `abc` as the blob `babc`. The client removes the first
+//! byte and restores the type. This needs no special support in the server, so it works with every release of
+//! dqlite.
 
 use dqlite::{Error, RowStream, Transaction, Value, params};
 use rusqlite::types::ValueRef;
@@ -8,9 +19,9 @@ use super::schema::{COLUMNS, Column, OBJECTS, Object};
 use crate::failure::Failure;
 use crate::quoting::identifier;
 
-/// Connection with an open transaction, so that all its queries see the same state.
+/// A connection with an open transaction, so that all its queries see the same state of the database.
 pub trait Reader {
-    /// Begins a query.
+    /// Starts a query, and returns the stream of its rows.
     async fn rows(&mut self, sql: &str, params: &[Value]) -> Result<RowStream<'_>, Error>;
 }
 
@@ -20,7 +31,7 @@ impl Reader for Transaction {
     }
 }
 
-/// Returns all rows of a query.
+/// Runs a query, and returns all its rows, each converted to `T`.
 pub async fn query<T: DeserializeOwned>(
     reader: &mut impl Reader,
     sql: &str,
@@ -34,7 +45,7 @@ pub async fn query<T: DeserializeOwned>(
     Ok(all)
 }
 
-/// Returns the result of a query that always has one row.
+/// Runs a query that always has exactly one row, and returns that row.
 pub async fn one<T: DeserializeOwned>(
     reader: &mut impl Reader,
     sql: &str,
@@ -43,19 +54,19 @@ pub async fn one<T: DeserializeOwned>(
     query(reader, sql, params).await?.pop().ok_or_else(|| Error::Decode(format!("{sql} has returned no row")))
 }
 
-/// Returns all objects of the schema.
+/// Returns the tables, indexes, views and triggers of the database, in the order of their creation.
 pub async fn objects(reader: &mut impl Reader) -> Result<Vec<Object>, Error> {
     let rows: Vec<(_, _, _, _, _)> = query(reader, OBJECTS, &[]).await?;
     Ok(rows.into_iter().map(Object::from).collect())
 }
 
-/// Returns all columns of a table.
+/// Returns all columns of a table, including hidden and generated columns.
 pub async fn columns(reader: &mut impl Reader, table: &str) -> Result<Vec<Column>, Error> {
     let rows: Vec<(_, _, _)> = query(reader, COLUMNS, &params![table]).await?;
     Ok(rows.into_iter().map(|(name, declared_type, hidden)| Column { name, declared_type, hidden }).collect())
 }
 
-/// Encoding of the texts of a database.
+/// Text encoding of a database, as `PRAGMA encoding` reports it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Encoding {
     Utf8,
@@ -64,7 +75,7 @@ pub enum Encoding {
 }
 
 impl Encoding {
-    /// Returns the encoding of a database.
+    /// Queries the text encoding of the database.
     pub async fn of(reader: &mut impl Reader) -> Result<Encoding, Error> {
         Ok(match &*one::<String>(reader, "PRAGMA encoding", &[]).await? {
             "UTF-16le" => Encoding::Utf16Le,
@@ -73,9 +84,11 @@ impl Encoding {
         })
     }
 
-    /// Returns SQL that wraps the value of a column for the protocol, which ends a text at a NUL and changes
-    /// the values of some declared types. Texts and blobs travel as blobs that begin with a letter for their
-    /// type. In UTF-16, that would cut a blob of an odd length, so it travels as hexadecimal digits.
+    /// Returns an SQL expression that carries the value of `column` through the client protocol unchanged.
+    ///
+    /// A text becomes a blob that starts with `t`, and a blob becomes a blob that starts with `b`. Numbers
+    /// and NULL stay as they are. In a UTF-16 database, the concatenation would cut off the last byte of a
+    /// blob of odd length, so a blob travels as a text of hexadecimal digits instead.
     fn wrap(self, column: &str) -> String {
         let blob = match self {
             Encoding::Utf8 => format!("CAST('b' || {column} AS BLOB)"),
@@ -87,7 +100,8 @@ impl Encoding {
         )
     }
 
-    /// Converts a wrapped value of this encoding to one of UTF-8.
+    /// Converts a result of [`Encoding::wrap`] in this encoding to the result that a UTF-8 database would
+    /// have given.
     fn to_utf8(self, value: Value) -> Value {
         let unit = match self {
             Encoding::Utf8 => return value,
@@ -104,7 +118,8 @@ impl Encoding {
                 for decoded in char::decode_utf16(text.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]))) {
                     match decoded.map_err(|error| error.unpaired_surrogate().to_be_bytes()) {
                         Ok(character) => bytes.extend(character.encode_utf8(&mut [0; 4]).bytes()),
-                        // Half of a pair gets the three bytes of its number, so that it is not lost.
+                        // Encode an unpaired surrogate in three bytes, as if it were a character, so that it
+                        // is not lost.
                         Err([high, low]) => {
                             bytes.extend([0xed, 0x80 | (high & 15) << 2 | low >> 6, 0x80 | low & 63])
                         }
@@ -117,8 +132,10 @@ impl Encoding {
     }
 }
 
-/// Calls `visit` for each row of a table, with the values of these `columns`, which are SQL. Texts are in
-/// UTF-8, which may be invalid. `clauses` follow the name of the table in the query.
+/// Calls `visit` with the exact values of each row of a table.
+///
+/// `columns` are the column names, quoted for SQL. `clauses` is appended to the query after the name of the
+/// table. Texts are passed in UTF-8 whatever the database's encoding is, and may be invalid UTF-8.
 pub async fn each_row(
     reader: &mut impl Reader,
     table: &str,
@@ -127,7 +144,8 @@ pub async fn each_row(
     mut visit: impl FnMut(&[ValueRef<'_>]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let encoding = Encoding::of(reader).await?;
-    // SQLite takes a quoted name without its table for a text if the column is missing.
+    // Qualify each column with the table's alias. If a column is missing, SQLite would take its unqualified
+    // quoted name for a string literal instead of failing.
     let wrapped: Vec<String> = columns.iter().map(|column| encoding.wrap(&format!("t.{column}"))).collect();
     let sql = format!("SELECT {} FROM main.{} AS t {clauses}", wrapped.join(","), identifier(table));
     let mut rows = reader.rows(&sql, &[]).await?;
@@ -140,6 +158,7 @@ pub async fn each_row(
     Ok(())
 }
 
+/// Reverses [`Encoding::wrap`] for a UTF-8 database: removes the type prefix from a blob.
 fn unwrapped(value: &Value) -> ValueRef<'_> {
     match value {
         Value::Null => ValueRef::Null,

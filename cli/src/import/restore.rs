@@ -1,5 +1,23 @@
-//! `dqlite restore`: replaces the whole content of a database of a running cluster by that of a plain SQLite
-//! file, at once: by its pages, or through SQL in one transaction. Its other forms read a continuous backup.
+//! Implements `dqlite restore`, which replaces the whole content of a database in a running cluster with the
+//! content of an SQLite file.
+//!
+//! Clients keep reading the database meanwhile, and the command may be interrupted at any time. So the
+//! replacement is atomic: clients see the old content until one commit makes all of the new content visible.
+//!
+//! [`Destination::fill`] first tries to upload the file's raw pages (see [`super::pages`]), which gives an
+//! exact copy. That is not always possible. For example, a leader that runs C dqlite, Canonical's original
+//! implementation, accepts only SQL. The fallback is a single SQL transaction, which:
+//!
+//! 1. drops all tables and views of the database;
+//! 2. creates the file's tables and inserts their rows;
+//! 3. creates the file's indexes, views and triggers;
+//! 4. reads everything back, and commits only if the result equals the file.
+//!
+//! One transaction must fit into one Raft message, so the fallback is limited to 480 MB.
+//!
+//! The source can also be a backup instead of a file. [`run`] passes those forms of the command to
+//! [`Recovery`] for one database, to [`AllDatabases`] for a whole cluster, and to [`state`] if the
+//! destination is a local file.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -35,11 +53,12 @@ use crate::output::{Outcome, failed, print_json, printable, program_name};
 use crate::quoting::identifier;
 use crate::sqlite_file::is_refused_schema;
 
-/// Largest content in bytes for SQL. C servers accept transactions of 127,000 pages, which is a little more.
+/// Maximum size in bytes of the content that is restored through SQL. C dqlite accepts transactions of up to
+/// 127,000 pages, which is slightly more.
 const SIZE_MAX: u64 = 480_000_000;
-/// Number of times that the transaction is tried. Each may wait for another leader.
+/// Maximum number of attempts for the SQL transaction. Each attempt may have to wait for a new leader.
 const ATTEMPTS_MAX: u32 = 5;
-/// Size in bytes of the rows that are sent together.
+/// Size in bytes of a batch of rows that is read from the file and then inserted.
 const BATCH_SIZE: usize = 1 << 20;
 
 const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> --from-file <FILE> --to-database <NAME>
@@ -81,19 +100,20 @@ pub struct Arguments {
     json: bool,
 }
 
-/// Result of a restore.
+/// The result of restoring a file, which is also the output with `--json`.
 #[derive(Serialize)]
 struct Restored<'a> {
     database: &'a str,
     file: String,
     tables: u64,
-    /// Size of the content in bytes.
+    /// Size of the content in bytes, without free pages.
     size: u64,
-    /// Sentences about what is not carried over.
+    /// Messages for the user about what was not copied or not checked.
     notes: Vec<String>,
 }
 
-/// Runs the command. `servers` is the origin of that option.
+/// Runs `dqlite restore`, and prints its result or its error. `servers` says whether `--servers` came from
+/// the command line or from the environment, which affects the meaning of positional arguments.
 pub fn run(arguments: Arguments, servers: Option<ValueSource>) -> Outcome {
     let key = match arguments.extensions.load().and_then(|()| arguments.encryption.load()) {
         Ok(key) => key,
@@ -119,7 +139,7 @@ pub fn run(arguments: Arguments, servers: Option<ValueSource>) -> Outcome {
     done.unwrap_or_else(|problem| failed(json, &printable(&render(&problem))))
 }
 
-/// Restores a file, and prints the result.
+/// Restores an SQLite file into a database, and prints the result. With a `key`, the file is decrypted first.
 fn restore_file(arguments: &Arguments, file: &Path, key: Option<&Key>, database: &str) -> Outcome {
     let name = file.to_string_lossy();
     let restored = match key {
@@ -146,7 +166,7 @@ fn restore_file(arguments: &Arguments, file: &Path, key: Option<&Key>, database:
     Outcome::Good
 }
 
-/// Returns a temporary file with the plaintext of an encrypted one.
+/// Decrypts the file at `path` into an unlinked temporary file.
 fn decrypt(path: &Path, key: &Key) -> Result<Partial> {
     let plain = Partial::temporary()?.without_name()?;
     let copy = || {
@@ -163,7 +183,8 @@ fn decrypt(path: &Path, key: &Key) -> Result<Partial> {
     Ok(plain)
 }
 
-/// Restores the file, which the user knows by `name`. Returns `None` if the operator does not agree.
+/// Asks the user before existing tables are replaced, and then restores `source`, which is stored at `file`.
+/// `name` is what messages call the file. Returns `None` if the user declines.
 fn restore<'a>(
     arguments: &Arguments,
     source: &Source,
@@ -188,14 +209,15 @@ fn restore<'a>(
     Ok(Some(Restored { database, file: name.into(), tables, size: source.size, notes }))
 }
 
-/// Fate of the tables and views that a database has.
+/// Whether a restore may replace the tables and views that the database already has. With `Kept`, such a
+/// database is left unchanged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Existing {
     Kept,
     Replaced,
 }
 
-/// Database that gets the content of a file.
+/// A database of a cluster into which a file is restored, together with the client that reaches it.
 pub struct Destination {
     client: Client,
     db: Database,
@@ -203,41 +225,49 @@ pub struct Destination {
 }
 
 impl Destination {
-    /// Returns a database of a cluster. Connects later.
+    /// Prepares a restore into `database`. The first request opens the connection.
     pub fn new(cluster: &ClusterArguments, database: &str) -> Result<Destination> {
-        // The rows are copied as they are, also those that were stored in spite of a constraint.
+        // Turn constraints off, because the rows must be copied as they are, even if they violate a
+        // constraint.
         let setup = "PRAGMA foreign_keys = OFF; PRAGMA ignore_check_constraints = ON";
         let client = cluster.builder()?.setup(setup).build();
         Ok(Destination { db: client.database(database), client, runtime: runtime()? })
     }
 
-    /// Returns another database of the cluster, which shares the connections.
+    /// Returns a destination for another database of the same cluster, which shares this client's
+    /// connections.
     pub fn sibling(&self, database: &str) -> Destination {
         Destination { db: self.client.database(database), client: self.client.clone(), ..*self }
     }
 
-    /// Fails unless the cluster has a leader.
+    /// Fails if no leader of the cluster can be reached.
     pub fn check_cluster(&self) -> Result<()> {
         self.runtime.block_on(self.client.leader()).map(drop).map_err(explained_read)
     }
 
-    /// Returns words for its tables and views, if it has any.
+    /// Describes the tables and views of the database, or returns `None` if it has none. See [`content_of`].
     pub fn tables(&self) -> Result<Option<String>> {
         self.runtime.block_on(content_of(&self.db)).map_err(|problem| needing(Right::ReadWrite, problem))
     }
 
-    /// Does the same, and refuses a file without tables if it has some.
+    /// Like [`Destination::tables`], but fails if the database has tables or views and the schema of `source`
+    /// is empty. Such a restore would only destroy data.
     pub fn content(&self, source: &Source) -> Result<Option<String>> {
         let content = self.tables()?;
         if content.is_some() && source.objects.is_empty() {
-            // A copy that lacks its write-ahead log can look like this.
+            // A file can look empty because it was copied without its WAL.
             let database = self.db.name();
             bail!("{}: the file has no tables, and would only empty {database}", source.name);
         }
         Ok(content)
     }
 
-    /// Returns the notes of [`Destination::fill`] if it has the pages of `source` already. Replaces nothing.
+    /// Checks whether the database already has the pages of `source`. If so, returns the notes that
+    /// [`Destination::fill`] would return. Returns `None` if the database differs, or if its pages cannot be
+    /// compared.
+    ///
+    /// Existing tables are never replaced. But the caller must have seen that the database has tables,
+    /// because this function would upload the file into an empty database.
     pub fn recognise(&self, source: &Source, path: &Path, way: &Way) -> Result<Option<Vec<String>>> {
         let copy = Copy { client: &self.client, db: &self.db, source, path, way, replaces: false };
         Ok(match self.runtime.block_on(copy.run(&mut Progress::new("", false)))? {
@@ -246,8 +276,11 @@ impl Destination {
         })
     }
 
-    /// Gives it the content of `source`, which is the file at `path`. Returns sentences about what is not
-    /// carried over, or `None` if it has other content that is kept.
+    /// Gives the database the content of `source`, which is the file at `path`. Uploads the pages if
+    /// possible, and otherwise uses SQL.
+    ///
+    /// Returns messages for the user about what was not copied or not checked. Returns `None`, and changes
+    /// nothing, if `existing` is [`Existing::Kept`] and the database has other content.
     pub fn fill(
         &self,
         source: &Source,
@@ -276,7 +309,8 @@ impl Destination {
     }
 }
 
-/// Returns words for the tables and views of the database, if it has any.
+/// Describes the content of a database for a message, as in "3 tables and 1 view". Returns `None` if the
+/// database has neither tables nor views. A schema that the leader cannot parse counts as content.
 pub async fn content_of(db: &Database) -> Result<Option<String>> {
     let sql =
         "SELECT type, count(*) FROM sqlite_master WHERE type IN ('table', 'view') GROUP BY 1 ORDER BY 1";
@@ -293,7 +327,8 @@ pub async fn content_of(db: &Database) -> Result<Option<String>> {
     }
 }
 
-/// Returns the refusal of a file that is too large for SQL, which is needed for this `reason`.
+/// Returns the error for a file that is too large for one SQL transaction. `reason` says why its pages could
+/// not be uploaded instead.
 fn too_large(source: &Source, reason: &str) -> anyhow::Error {
     let size = megabytes(source.size);
     let most = megabytes(SIZE_MAX);
@@ -305,7 +340,8 @@ fn too_large(source: &Source, reason: &str) -> anyhow::Error {
     )
 }
 
-/// Replaces the content, and begins again after a change of the leader. Returns what [`replace`] returns.
+/// Calls [`replace`], and retries while the transaction is known not to be committed, as after a change of
+/// leader.
 async fn replace_through_sql(
     db: &Database,
     source: &Source,
@@ -329,7 +365,11 @@ async fn replace_through_sql(
     }
 }
 
-/// Replaces the content in one transaction. Returns sentences about what is not carried over.
+/// Replaces the content of the database in one SQL transaction. Returns messages about what was not copied.
+///
+/// If the reply to the commit is lost, the schema version decides. The transaction changes that version, so
+/// the old value means that the commit has failed, and the new value means that it has succeeded. With any
+/// other value, another client has changed the schema, and the outcome stays unknown.
 async fn replace(db: &Database, source: &Source, progress: &mut Progress) -> Result<Vec<String>, Failure> {
     let mut transaction = begin(db).await?;
     let before = schema_version(&mut transaction).await?;
@@ -354,7 +394,7 @@ async fn replace(db: &Database, source: &Source, progress: &mut Progress) -> Res
     }
 }
 
-/// Does all the work of the transaction but the commit.
+/// Drops the old content, copies the file, and verifies the copy, all within `transaction`. Does not commit.
 async fn fill(
     transaction: &mut Transaction,
     source: &Source,
@@ -391,8 +431,11 @@ async fn fill(
     Ok(notes)
 }
 
-/// Makes a leader in C keep all changed pages in SQLite's cache. Release 1.11 cannot read one again that has
-/// left it before the commit. Leaders of this library can, and would need twice the memory.
+/// Makes a leader that runs C dqlite keep all changed pages of the transaction in SQLite's page cache.
+///
+/// C dqlite 1.11 cannot read a page back that SQLite has spilled from the cache before the commit. This
+/// implementation can, and would need twice the memory with the setting. It is recognised by its table
+/// `dqlite_status`.
 async fn keep_pages_readable(transaction: &mut Transaction) -> Result<(), Error> {
     match transaction.query("SELECT 1 FROM dqlite_status LIMIT 0", params![]).await {
         Err(Error::Sql(_)) => transaction.execute_batch("PRAGMA cache_spill = 1000000").await,
@@ -400,11 +443,13 @@ async fn keep_pages_readable(transaction: &mut Transaction) -> Result<(), Error>
     }
 }
 
-/// Checks that the database has the content of the file, and nothing else.
+/// Checks that the database has the content of the file and nothing else. Fails with [`Failure::Inexact`]
+/// otherwise.
 async fn verify(transaction: &mut Transaction, source: &Source, method: Method) -> Result<(), Failure> {
     let found = reading::objects(transaction).await?;
     let mut differences = compare::schema(method.objects(source), &found);
-    // The leader may build other storage than the file has.
+    // Look for extra objects only if no virtual table was rebuilt from its rows. In a rebuild, the leader's
+    // SQLite may create other shadow tables than the file has.
     if method.note(source).is_none() {
         let names: HashSet<_> =
             source.objects.iter().map(|object| (&object.kind, key(&object.name))).collect();
@@ -427,33 +472,35 @@ async fn verify(transaction: &mut Transaction, source: &Source, method: Method) 
     Err(Failure::Inexact(format!("the copy differs from the file: {}", compare::listed(&differences))))
 }
 
-/// Returns the version of the schema after the end of a transaction whose outcome is unknown.
+/// Returns the committed schema version, after a transaction whose outcome is unknown.
 async fn committed_schema_version(db: &Database) -> Result<i64, Failure> {
-    // This transaction waits for the end of the other one.
+    // Begin a write transaction, because that waits until the transaction in doubt has committed or failed.
     let mut transaction = begin(db).await?;
     let version = schema_version(&mut transaction).await?;
     transaction.rollback().await;
     Ok(version)
 }
 
-/// Returns a number that changes with each change of the schema.
+/// Returns `PRAGMA schema_version`, which SQLite increments at each change of the schema.
 async fn schema_version(transaction: &mut Transaction) -> Result<i64, Error> {
     reading::one(transaction, "PRAGMA schema_version", &[]).await
 }
 
-/// Drops all tables and views.
+/// Drops all tables and views of the database, and with them all indexes and triggers.
 async fn clear(transaction: &mut Transaction, method: Method) -> Result<(), Failure> {
-    // Otherwise SQLite may write all pages of the dropped tables again, as zeros.
+    // With `secure_delete` on, SQLite would overwrite every page of the dropped tables with zeros.
     transaction.query("PRAGMA secure_delete = FAST", params![]).await?;
     if method == Method::Storage {
-        // SQLite cannot drop a virtual table that it cannot open, such as a damaged one.
+        // DROP TABLE fails for a virtual table that SQLite cannot open, such as a damaged table. So delete
+        // the virtual tables from the schema directly. Their shadow tables are dropped as ordinary tables
+        // below.
         edit_schema(
             transaction,
             "DELETE FROM sqlite_master WHERE type = 'table' AND ifnull(rootpage, 0) = 0",
         )
         .await?;
     }
-    // Virtual tables drop their storage themselves.
+    // Drop virtual tables first, because they drop their own shadow tables.
     for kind in ["type = 'table' AND rootpage = 0", "type = 'view'", "type = 'table'"] {
         let sql = format!("SELECT type, name FROM sqlite_master WHERE {kind} AND name <> '{SEQUENCES}'");
         let objects: Vec<(String, String)> = transaction.query_as(&sql, params![]).await?;
@@ -462,11 +509,12 @@ async fn clear(transaction: &mut Transaction, method: Method) -> Result<(), Fail
                 transaction.execute(&format!("DROP {kind} IF EXISTS {}", identifier(&name)), params![]).await;
             dropped.map_err(|error| about(&kind, &name, error))?;
         }
-        // A leader may protect a table that is only named like the storage of a dropped one.
+        // Reload the schema. Otherwise the leader may still protect an ordinary table whose name looks like a
+        // shadow table of a virtual table that was just dropped.
         transaction.execute_batch(RELOAD).await?;
     }
     if method == Method::Storage {
-        // SQLite drops this table only under another name.
+        // SQLite refuses to drop `sqlite_sequence`, so rename the table first.
         let sql = "UPDATE sqlite_master SET name = 's', tbl_name = 's', sql = 'CREATE TABLE s(name,seq)' \
                    WHERE name = 'sqlite_sequence'";
         edit_schema(transaction, sql).await?;

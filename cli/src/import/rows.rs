@@ -1,4 +1,11 @@
-//! Rows on their way into a cluster: many in one statement, so that they do not take a round trip each.
+//! Inserts the rows of an SQLite file into a table of a cluster, with many rows in each statement.
+//!
+//! When `dqlite restore` or `dqlite load` copies a file through SQL, one INSERT for each row would cost one
+//! network round trip for each row. So [`Batch`] collects rows from the file, and [`Inserter`] sends them as
+//! `INSERT ... VALUES (?,?),(?,?),...`, within the leader's limit on the number of parameters.
+//!
+//! The copy must be exact, but dqlite's client protocol cannot carry a text that contains a NUL byte or
+//! invalid UTF-8. Such a text is sent as a blob, and the statement turns the blob back into a text.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -12,26 +19,30 @@ use crate::import::reading::{Encoding, one};
 use crate::import::source::Table;
 use crate::quoting::{exact_text, identifier};
 
-/// Number of parameters that every release of dqlite accepts in a statement.
+/// Number of parameters in a statement that every release of dqlite accepts.
 const PARAMETERS: usize = 255;
-/// Number for servers that accept more. The client keeps statements of this length prepared.
+/// Number of parameters in a statement for a leader that accepts more than [`PARAMETERS`]. Statements of this
+/// length are still short enough for the client's cache of prepared statements.
 const MANY_PARAMETERS: usize = 4096;
 
-/// Rows of a table.
+/// Rows that were read from one table of the file, converted to values of the client protocol.
 #[derive(Default, Clone)]
 pub struct Batch {
+    /// The values of all rows, one row after the other.
     values: Vec<Value>,
-    /// Positions in `values` of texts that are sent as blobs.
+    /// Ascending positions in `values` of the blobs that stand for texts. See [`to_value`].
     texts: Vec<usize>,
     /// Number of rows.
     pub count: usize,
-    /// Approximate size in bytes.
+    /// Approximate size of the values in bytes.
     pub size: usize,
 }
 
 impl Batch {
-    /// Reads rows of this number of columns, until their size in bytes is reached. Returns none at the end.
-    /// `is_wanted` is called once for each row.
+    /// Reads rows of `columns` values until the batch has at least `size` bytes, or `rows` ends. So an empty
+    /// batch means that no rows are left.
+    ///
+    /// `is_wanted` is called once for each row, in order. If it returns false, the row is skipped.
     pub fn read(
         rows: &mut rusqlite::Rows<'_>,
         columns: usize,
@@ -51,8 +62,12 @@ impl Batch {
         Ok(batch)
     }
 
-    /// Returns these rows, which begin with ascending row ids, as `table` can take them beside its own: with
-    /// NULL for the row ids, so that SQLite chooses them, unless all are above those that it has.
+    /// Adapts the row ids of this batch to an existing `table`. The first value of each row must be its row
+    /// id, and the row ids must be ascending.
+    ///
+    /// If all row ids of the batch are greater than those in the table, the batch is returned as it is.
+    /// Otherwise a row id might be taken, so the result is a copy with NULL for every row id, and SQLite
+    /// chooses new row ids.
     pub async fn fitted(
         &self,
         transaction: &mut Transaction,
@@ -70,7 +85,7 @@ impl Batch {
         Ok(batch)
     }
 
-    /// Adds a row of values that [`to_value`] has converted.
+    /// Appends one row, whose values are results of [`to_value`].
     pub fn push(&mut self, values: impl Iterator<Item = Result<Value, Value>>) {
         for value in values {
             let value = value.unwrap_or_else(|bytes| {
@@ -88,8 +103,10 @@ impl Batch {
     }
 }
 
-/// Converts a value. Returns the bytes of a text that the protocol of dqlite cannot express as a text: one
-/// with a NUL, or one that is not valid UTF-8.
+/// Converts a value of the file to a value of the client protocol.
+///
+/// The protocol cannot carry a text that contains a NUL byte or is not valid UTF-8. For such a text, the
+/// result is `Err` with a blob of the text's bytes. See [`text_placeholder`].
 pub fn to_value(value: ValueRef<'_>) -> Result<Value, Value> {
     Ok(match value {
         ValueRef::Null => Value::Null,
@@ -103,15 +120,17 @@ pub fn to_value(value: ValueRef<'_>) -> Result<Value, Value> {
     })
 }
 
-/// Returns the placeholder of a text that is sent as a blob. Only a database in UTF-8 `can_cast` it: newer
-/// releases of SQLite take the bytes for those of the database's encoding. For the others the text stands in
-/// the SQL, and the unused parameter keeps the numbers of those after it.
+/// Returns the SQL that replaces `?` for a text that is bound as a blob.
+///
+/// `can_cast` must be true only for a UTF-8 database, where a cast restores the text. In a UTF-16 database,
+/// newer releases of SQLite would take the bytes of the blob for UTF-16. There the text is written into the
+/// SQL itself. The expression still has an unused `?`, so that the later parameters keep their numbers.
 pub fn text_placeholder(text: &[u8], can_cast: bool) -> String {
     if can_cast { "CAST(? AS TEXT)".into() } else { format!("coalesce({},?)", exact_text(text)) }
 }
 
-/// Returns the number of rows of a table that fit into a statement. `accepts_many` says whether the leader
-/// accepts more than [`PARAMETERS`].
+/// Returns how many rows of `columns` values fit into one statement. `accepts_many` says whether the leader
+/// accepts more than [`PARAMETERS`] parameters. Fails if not even one row fits.
 pub fn rows_per_statement(table: &str, columns: usize, accepts_many: bool) -> Result<usize, Failure> {
     let parameters = if accepts_many { MANY_PARAMETERS } else { PARAMETERS };
     if columns > parameters {
@@ -121,27 +140,28 @@ pub fn rows_per_statement(table: &str, columns: usize, accepts_many: bool) -> Re
     Ok(parameters / columns)
 }
 
-/// Writer of the rows of one table.
+/// Builds and executes the multi-row INSERT statements for one table.
 pub struct Inserter {
-    /// Statement up to the values.
+    /// The part of the statement before the list of rows.
     head: String,
-    /// Statement after the values.
+    /// The part of the statement after the list of rows.
     tail: String,
-    /// Number of values in each row.
+    /// Number of values in each row, including the row id if it is sent.
     pub columns: usize,
     table: String,
 }
 
 impl Inserter {
-    /// Returns a writer. `verb` is `INSERT`, or `INSERT OR` with a way to resolve conflicts.
+    /// Returns an inserter for `table`. `verb` is `INSERT`, optionally with a conflict clause such as
+    /// `OR IGNORE`. With `with_rowid`, each row starts with its row id, if the table has a separate row id.
     pub fn new(verb: &str, table: &Table, with_rowid: bool) -> Inserter {
         let names = table.column_names(with_rowid);
         let head = format!("{verb} INTO {}({}) VALUES", identifier(&table.name), names.join(","));
         Inserter { head, tail: String::new(), columns: names.len(), table: table.name.clone() }
     }
 
-    /// Returns a writer that leaves out the rows whose row id is taken. FTS5 of SQLite 3.40 fails for them in
-    /// spite of OR IGNORE.
+    /// Returns an inserter that skips each row whose row id the table already has. `INSERT OR IGNORE` alone
+    /// is not enough, because FTS5 in SQLite 3.40 still fails for such a row.
     pub fn of_free_row_ids(table: &Table) -> Inserter {
         let names = table.column_names(true);
         let name = identifier(&table.name);
@@ -151,7 +171,7 @@ impl Inserter {
         Inserter { head, tail, columns: names.len(), table: table.name.clone() }
     }
 
-    /// Inserts all rows.
+    /// Inserts all rows of the batch, with as many statements as needed.
     pub async fn insert(&self, transaction: &mut Transaction, batch: &Batch) -> Result<(), Failure> {
         let rows_max = self.rows_max(transaction).await?;
         let can_cast = batch.texts.is_empty() || Encoding::of(transaction).await? == Encoding::Utf8;
@@ -164,22 +184,26 @@ impl Inserter {
         Ok(())
     }
 
-    /// Returns the number of rows that fit into a statement. The next leader may have another release.
+    /// Asks the leader how many parameters it accepts, and returns the number of rows that fit into a
+    /// statement. The result is not cached, because the next leader may run another release.
     async fn rows_max(&self, transaction: &mut Transaction) -> Result<usize, Failure> {
-        // Releases before 1.12 take the beginning of a longer list for an empty one.
+        // C dqlite before 1.12 reads a list of 256 parameters as an empty list, so the last column is NULL
+        // there.
         let values: Vec<Value> = (1..=256).map(Value::Integer).collect();
         let sql = format!("SELECT {}", ["?"; 256].join(","));
         let last: Option<i64> = transaction.query(&sql, &values).await?[0].get(255)?;
         rows_per_statement(&self.table, self.columns, last == Some(256))
     }
 
-    /// Returns the rows of the statement that begins with this one.
+    /// Returns the range of rows for the next statement, which starts at the row `first`. A row with a text
+    /// that is sent as a blob gets a statement of its own.
     fn together(&self, batch: &Batch, first: usize, rows_max: usize) -> Range<usize> {
         let begin = first * self.columns;
         let next = batch.texts.partition_point(|text| *text < begin);
         let text = batch.texts.get(next).copied().unwrap_or(batch.values.len());
         let plain = (text - begin) / self.columns;
-        // Few different numbers of rows mean few statements to prepare.
+        // Round the number of rows down to a power of two, so that only a few different statements must be
+        // prepared.
         first..first + plain.min(rows_max).checked_ilog2().map_or(1, |log| 1 << log)
     }
 

@@ -1,9 +1,21 @@
-//! Objects of a schema, and what SQLite says about them: which tables belong to a virtual table, and which
-//! columns make up a row.
+//! Analyses an SQLite schema, so that the `dqlite` command can copy a database with SQL statements.
 //!
-//! `PRAGMA table_list` cannot tell the storage of a virtual table. It goes by names, and so also reports the
-//! user's own table in `CREATE VIRTUAL TABLE pages USING fts5(body, content = pages_content)`. Instead, each
-//! virtual table is created in an empty database, which shows the tables that come with it.
+//! A copy through SQL must know which objects exist, which columns can be written, and whether a table has a
+//! row id besides its columns. This module has the types and the queries for these facts.
+//!
+//! Virtual tables need more work. A virtual table such as an FTS5 index keeps its data in ordinary tables,
+//! its *shadow tables*. A copy must transfer either the rows of the virtual table or the rows of its shadow
+//! tables, but not both. So it must know which tables are shadow tables.
+//!
+//! `PRAGMA table_list` is not reliable for that, because it judges by names. In this example, the pragma
+//! wrongly reports the user's own table `pages_content` as a shadow table:
+//!
+//! ```text
+//! CREATE VIRTUAL TABLE pages USING fts5(body, content = pages_content)
+//! ```
+//!
+//! So [`virtual_tables`] runs an experiment instead. It creates each virtual table in a temporary in-memory
+//! database, and observes which other tables appear.
 
 use std::collections::{HashMap, HashSet};
 
@@ -11,51 +23,58 @@ use rusqlite::{Connection, OptionalExtension, Params, Row};
 
 use crate::quoting::{identifier, text};
 
-/// Query for the members of [`Object`], in the order of creation. The order of triggers depends on it.
+/// Query for the fields of each [`Object`], in the order of creation. A copy must keep this order, because
+/// the order in which triggers fire depends on it.
 pub const OBJECTS: &str = "SELECT type, name, tbl_name, sql, type = 'table' AND ifnull(rootpage, 0) = 0 \
                            FROM main.sqlite_master WHERE sql IS NOT NULL ORDER BY rowid";
 
-/// Query for the members of [`Column`], for all columns of the table `?1`.
+/// Query for the fields of [`Column`], for each column of the table `?1`.
 pub const COLUMNS: &str = "SELECT name, type, hidden FROM pragma_table_xinfo(?1, 'main')";
 
-/// Query that says whether the ordinary table `?1` has a row id that is none of its columns. A primary key
-/// without an index is the row id, and only a table WITHOUT ROWID is an index itself.
+/// Query for whether the ordinary table `?1` has a row id that is not also one of its columns.
+///
+/// There are three cases. A table without a primary key has a separate row id. A primary key that has no
+/// index is an INTEGER PRIMARY KEY, and so is the row id. If the primary key has an index, the table has a
+/// separate row id unless it is WITHOUT ROWID. Only for a WITHOUT ROWID table does `pragma_index_info` return
+/// rows for the table's own name.
 pub const HAS_SEPARATE_ROWID: &str = "SELECT CASE \
     WHEN EXISTS (SELECT 1 FROM pragma_index_list(?1, 'main') WHERE origin = 'pk') \
     THEN NOT EXISTS (SELECT 1 FROM pragma_index_info(?1, 'main')) \
     ELSE NOT EXISTS (SELECT 1 FROM pragma_table_xinfo(?1, 'main') WHERE pk) END";
 
-/// Query for the tables of which rows are missing that the table `?1` refers to, and how many of its rows do.
+/// Query for the foreign key violations of the table `?1`. Each row has the name of a parent table, and the
+/// number of rows of `?1` that refer to a missing row of that table.
 pub const MISSING_PARENTS: &str = "SELECT parent, count(*) FROM pragma_foreign_key_check(?1) GROUP BY parent";
 
-/// Table of SQLite with the highest ids that AUTOINCREMENT has used.
+/// SQLite's internal table with the highest row id that each AUTOINCREMENT table has used.
 pub const SEQUENCES: &str = "sqlite_sequence";
-/// Statements that make SQLite create [`SEQUENCES`], which it never drops.
+/// Statements that make SQLite create [`SEQUENCES`]. That table stays after the helper table is dropped.
 pub const CREATE_SEQUENCES: &str =
     "CREATE TABLE dqlite_sequence (id INTEGER PRIMARY KEY AUTOINCREMENT);\nDROP TABLE dqlite_sequence;";
 
-/// Table of SQLite with the statistics of ANALYZE.
+/// SQLite's internal table with the statistics that ANALYZE has collected.
 pub const STATISTICS: &str = "sqlite_stat1";
-/// Statement that makes SQLite create [`STATISTICS`], and computes none.
+/// Statement that makes SQLite create [`STATISTICS`] without computing any statistics.
 pub const CREATE_STATISTICS: &str = "ANALYZE sqlite_master;";
 
-/// Statements after which a connection reads the schema again. Unlike `PRAGMA writable_schema = RESET`, they
-/// work with SQLite before 3.37.
+/// Statements that make a connection reload its schema, by rolling back a schema change. Unlike
+/// `PRAGMA writable_schema = RESET`, this also works with SQLite before 3.37.
 pub const RELOAD: &str = "SAVEPOINT s; CREATE VIEW dqlite_reload AS SELECT 1; ROLLBACK TO s; RELEASE s;";
 
-/// Pragmas for the numbers in the header of a database that belong to the program.
+/// The pragmas for the two fields of the database header that belong to the application.
 pub const HEADER: [&str; 2] = ["user_version", "application_id"];
 
-/// Names by which SQL reaches the row id, unless a column has the same name.
+/// The names by which SQL can refer to the row id. A column with the same name hides each of them.
 const ROWID_NAMES: [&str; 3] = ["rowid", "_rowid_", "oid"];
-/// Largest number of columns in a table, and also in a result.
+/// SQLite's limit on the number of columns in a table, and also in the result of a query.
 pub const COLUMNS_MAX: usize = 2000;
 
-/// Table, index, view or trigger.
+/// A table, index, view or trigger, as listed in `sqlite_master`.
 pub struct Object {
     pub kind: String,
     pub name: String,
-    /// Table or view to which it belongs, as its statement spells it. Tables and views have their own name.
+    /// The table or view to which the object belongs, spelled as in the object's statement. For a table or
+    /// view, this is its own name.
     pub table: String,
     pub sql: String,
     pub is_virtual: bool,
@@ -68,14 +87,17 @@ impl From<(String, String, String, String, bool)> for Object {
 }
 
 impl Object {
-    /// Whether SQLite has created this table for itself.
+    /// Returns whether SQLite has created this object for its own use, such as `sqlite_sequence`.
     pub fn is_internal(&self) -> bool {
         key(&self.name).starts_with("sqlite_")
     }
 
-    /// Returns the statements that add this virtual table to a database that has its storage already. The
-    /// second one needs `PRAGMA writable_schema`. The view lets SQLite check that the name is free, and tells
-    /// other connections that the schema has changed.
+    /// Returns two statements that add this virtual table to a database that already has its shadow tables.
+    ///
+    /// CREATE VIRTUAL TABLE would try to create the shadow tables again. So the first statement creates a
+    /// view with the table's name, which makes SQLite check that the name is free, and signals a schema
+    /// change to other connections. The second statement, which needs `PRAGMA writable_schema`, overwrites
+    /// the view's row in `sqlite_master` with the virtual table.
     pub fn adoption(&self) -> [String; 2] {
         let view = format!("CREATE VIEW {} AS SELECT NULL", identifier(&self.name));
         let sql = text(&self.sql);
@@ -84,54 +106,64 @@ impl Object {
     }
 }
 
-/// Returns a name in the form in which SQLite compares it: only the case of ASCII letters does not matter.
+/// Normalises a name for comparisons. Like SQLite, this ignores the case of ASCII letters only.
 pub fn key(name: &str) -> String {
     name.to_ascii_lowercase()
 }
 
-/// Column of a table.
+/// A column of a table, as `PRAGMA table_xinfo` reports it.
 pub struct Column {
     pub name: String,
     pub declared_type: String,
-    /// 0 for an ordinary column, 1 for a hidden one of a virtual table, and more for a generated one.
+    /// 0 for an ordinary column, 1 for a hidden column of a virtual table, and 2 or 3 for a generated column.
     pub hidden: i64,
 }
 
-/// Returns a name for the row id of a table with these columns, if a query can return it beside them.
+/// Returns a name by which a query can select the row id together with all ordinary `columns`. Returns `None`
+/// if columns hide all names of the row id, or if the result would have more than [`COLUMNS_MAX`] columns.
 pub fn rowid_name(columns: &[Column]) -> Option<&'static str> {
     let is_free = |name: &&str| !columns.iter().any(|column| column.name.eq_ignore_ascii_case(name));
     let written = columns.iter().filter(|column| column.hidden == 0).count();
     if written < COLUMNS_MAX { ROWID_NAMES.into_iter().find(is_free) } else { None }
 }
 
-/// Virtual table, as the SQLite of this program knows it.
+/// The properties of a virtual table that [`virtual_tables`] has found with the SQLite of the `dqlite`
+/// command.
 pub struct Virtual {
-    /// Tables in which it keeps its data, each as a [`key`].
+    /// The [`key`]s of the shadow tables in which the virtual table keeps its data.
     pub storage: Vec<String>,
     pub rows: VirtualRows,
 }
 
-/// Result of reading a virtual table.
+/// The kind of rows that a SELECT from a virtual table returns. This decides whether the table can be copied
+/// row by row.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum VirtualRows {
-    /// The rows that were inserted.
+    /// The rows that were inserted into the virtual table.
     Own,
-    /// The rows of another table, of which this one is a full-text index.
+    /// The rows of another table, for which the virtual table is an external-content full-text index.
     Indexed,
-    /// Rows that it computes, because it has no storage.
+    /// Rows that the module computes. The virtual table has no shadow tables.
     Computed,
-    /// Not what was inserted, as with a full-text index without content. Or the module is unknown here.
+    /// Something other than what was inserted, as with a contentless full-text index. Also used if this
+    /// SQLite lacks the module.
     Opaque,
 }
 
-/// Examines the virtual tables among these objects. Returns them by [`key`].
+/// Finds the shadow tables and the kind of rows of each virtual table among `objects`. The map's keys are the
+/// [`key`]s of the virtual tables.
+///
+/// The other tables and views are created in the in-memory database too, because a virtual table may refer to
+/// them. But a table whose name starts with the name of a virtual table and `_` may be a shadow table, so it
+/// is created only after all virtual tables.
 pub fn virtual_tables(objects: &[Object]) -> rusqlite::Result<HashMap<String, Virtual>> {
     let wanted: Vec<&Object> = objects.iter().filter(|object| object.is_virtual).collect();
     if wanted.is_empty() {
         return Ok(HashMap::new());
     }
     let scratch = Connection::open_in_memory()?;
-    // A table that needs the collations or functions of its program is no storage, and is not missed.
+    // Ignore errors. A table that needs the application's collations or functions is not a shadow table, and
+    // the experiment can do without it. A shadow table already exists by the time it is created here.
     let create = |object: &&Object| drop(scratch.execute(&object.sql, []));
     let is_named_after =
         |owner: &Object, other: &Object| key(&other.name).starts_with(&(key(&owner.name) + "_"));
@@ -142,7 +174,8 @@ pub fn virtual_tables(objects: &[Object]) -> rusqlite::Result<HashMap<String, Vi
     unrelated.iter().for_each(create);
     let mut storages = Vec::new();
     for table in &wanted {
-        // FTS4 may take its columns from a table with a similar name.
+        // FTS4 may take its columns from its content table, which may be named like a shadow table. So if the
+        // virtual table cannot be created alone, try again with each such table.
         let contents = similar.iter().filter(|other| is_named_after(table, other)).map(|other| Some(*other));
         let mut attempts =
             [None].into_iter().chain(contents).map(|content| storage(&scratch, table, content));
@@ -160,7 +193,8 @@ pub fn virtual_tables(objects: &[Object]) -> rusqlite::Result<HashMap<String, Vi
     Ok(examined.collect())
 }
 
-/// Creates a virtual table, after the table with its `content`. Returns the tables that come with it.
+/// Creates the table `content`, if given, and then the virtual `table`. Returns the [`key`]s of the tables
+/// that the virtual table has created. On failure, both steps are rolled back.
 fn storage(scratch: &Connection, table: &Object, content: Option<&Object>) -> rusqlite::Result<Vec<String>> {
     let sql = "SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage > 0";
     let names = || all(scratch, sql, [], |row| Ok(key(&row.get::<_, String>(0)?)));
@@ -168,12 +202,12 @@ fn storage(scratch: &Connection, table: &Object, content: Option<&Object>) -> ru
     content.map(|content| scratch.execute(&content.sql, [])).transpose()?;
     let before: HashSet<String> = names()?.into_iter().collect();
     scratch.execute(&table.sql, [])?;
-    // Storage with AUTOINCREMENT brings the table of sequences, which all tables share.
+    // A shadow table with AUTOINCREMENT also makes `sqlite_sequence` appear, which all tables share.
     let added = names()?.into_iter().filter(|name| !before.contains(name) && name != SEQUENCES).collect();
     transaction.commit().map(|()| added)
 }
 
-/// Inserts a row into an empty virtual table, and sees what comes back.
+/// Classifies an empty virtual table by inserting one row and reading the table back.
 fn try_a_row(scratch: &Connection, table: &Object) -> rusqlite::Result<VirtualRows> {
     let column = identifier(&scratch.query_row(COLUMNS, [&table.name], |row| row.get::<_, String>(0))?);
     let name = identifier(&table.name);
@@ -186,7 +220,7 @@ fn try_a_row(scratch: &Connection, table: &Object) -> rusqlite::Result<VirtualRo
     })
 }
 
-/// Returns all rows of a query of a local database.
+/// Runs a query on a local SQLite connection, and returns the result of `read` for each row.
 pub fn all<T>(
     db: &Connection,
     sql: &str,

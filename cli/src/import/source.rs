@@ -1,7 +1,12 @@
-//! Content of a plain SQLite file, as `restore` and `load` copy it: the statements that create it, and rows.
+//! Opens, checks and reads the SQLite file that `dqlite restore` or `dqlite load` imports into a cluster.
 //!
-//! A pipe is refused, and so is a file that stays locked for five seconds or has a journal to roll back.
-//! Through SQL, the schema must be UTF-8.
+//! An application may still be writing to the file, and an import reads the file several times: to check it,
+//! to copy it, and to verify the copy. So [`Source`] opens the file read-only, and keeps one read transaction
+//! open. All reads then see the same committed state.
+//!
+//! Opening also runs an integrity check of the whole file, so that a damaged file is refused before anything
+//! changes in the cluster. After that, [`Source`] provides the file's CREATE statements, its tables with
+//! their columns, and their rows.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -28,63 +33,71 @@ use crate::output::progress::Progress;
 use crate::quoting::identifier;
 use crate::sqlite_file::{CheckedFile, check};
 
-/// Plain SQLite file. All reads see the same committed state, whatever other programs write.
+/// An open SQLite file that has passed the integrity check. All reads see the same committed state, whatever
+/// other processes write.
 pub struct Source {
-    /// Name of the file in messages. For a temporary file it says where the content comes from, because the
-    /// path would mean nothing to the user.
+    /// Name of the file in messages. For a temporary file, this describes where the content comes from,
+    /// because the path would mean nothing to the user.
     pub name: String,
+    /// Read-only connection to the file, with an open transaction.
     pub db: Connection,
-    /// Everything in the schema that has a statement.
+    /// All objects of the schema that have a CREATE statement, in the order of their creation.
     pub objects: Vec<Object>,
-    /// Tables in the order of [`Kind`].
+    /// The tables that can be copied. Ordinary tables and shadow tables come first, then virtual tables, and
+    /// then SQLite's internal tables. A table may depend on the tables before it.
     pub tables: Vec<Table>,
-    /// Values of the pragmas in [`HEADER`].
+    /// Values of the pragmas in [`HEADER`]: `user_version` and `application_id`.
     pub header: [i64; 2],
-    /// Size of the content in bytes.
+    /// Size of the content in bytes, without free pages.
     pub size: u64,
-    /// Size of a page in bytes.
+    /// The file's page size in bytes.
     pub page_size: u32,
-    /// Number of pages, the free ones included.
+    /// Number of pages, including free pages.
     pub page_count: u32,
-    /// Parts of the file that SQLite cannot check or read.
+    /// The parts of the file that this SQLite could not check or cannot read.
     pub verdict: CheckedFile,
 }
 
-/// Table with all that is needed to copy its rows.
+/// A table of the file, with all that is needed to copy its rows.
 pub struct Table {
     pub name: String,
     pub sql: String,
     pub kind: Kind,
-    /// Columns that can be written, which generated ones cannot.
+    /// The columns whose values are copied. Generated columns are left out, because they cannot be written.
     pub columns: Vec<Column>,
-    /// Name of the row id, if it is no column and SQL can reach it.
+    /// The name by which SQL refers to the row id. `None` if the table has no row id besides its columns, or
+    /// if a query cannot select the row id.
     pub rowid: Option<&'static str>,
     fingerprint: OnceCell<Fingerprint>,
 }
 
-/// Kind of a table. Each may need those before it.
+/// The role of a table in the file, which decides how the table is copied.
 #[derive(PartialEq, Eq)]
 pub enum Kind {
     Ordinary,
-    /// Data of the virtual table with this [`key`].
+    /// A shadow table, which holds data of the virtual table with this [`key`].
     Storage(String),
     Virtual(VirtualRows),
-    /// [`SEQUENCES`] or [`STATISTICS`].
+    /// SQLite's own table [`SEQUENCES`] or [`STATISTICS`].
     Internal,
 }
 
 impl Source {
-    /// Opens a file and checks all of it. An error says what is wrong with it.
+    /// Opens the file at `path`, and checks its integrity.
+    ///
+    /// Fails with advice for the user if the file is damaged, empty or encrypted, or is a pipe or a link file
+    /// (a text file that names a database in a cluster). Also fails if the file stays locked for five
+    /// seconds, or has a hot journal, which a read-only connection cannot roll back.
     pub fn open(path: &Path, shows_progress: bool) -> Result<Source> {
         Source::open_as(path, &path.to_string_lossy(), shows_progress)
     }
 
-    /// Does the same for a file that messages call `name`.
+    /// Like [`Source::open`], but messages call the file `name`.
     pub fn open_as(path: &Path, name: &str, shows_progress: bool) -> Result<Source> {
         Source::open_with(path, name, None, shows_progress)
     }
 
-    /// Does the same for a temporary file, which may have no name in its directory.
+    /// Like [`Source::open_as`], for a temporary file, which may already be unlinked.
     pub fn of(file: &Partial, name: &str, shows_progress: bool) -> Result<Source> {
         let reader = file.take_reader().reword(|problem| format!("{name} {problem}"))?;
         Source::open_with(&file.path, name, reader, shows_progress)
@@ -135,10 +148,10 @@ impl Source {
                 _ if object.is_internal() => continue,
                 _ => Kind::Ordinary,
             };
-            // R*Tree has the row id in its first column.
+            // An R*Tree, recognised by its shadow table `_node`, has the row id as its first column.
             let is_tree = virtuals.get(&name).is_some_and(|table| table.storage.contains(&(name + "_node")));
             tables.push(match Table::read(&db, object, kind, is_tree) {
-                // Only its pages will be copied.
+                // The file cannot be copied through SQL anyway, and an upload of its pages needs no columns.
                 Err(_) if verdict.unreadable.is_some() => Table::without_columns(object),
                 table => table?,
             });
@@ -152,7 +165,8 @@ impl Source {
         Ok(Source { name: name.into(), db, objects, tables, header, size, page_size, page_count, verdict })
     }
 
-    /// Fails if the file cannot be copied through SQL, which is needed for this `reason`.
+    /// Fails if the file cannot be copied through SQL, because this SQLite cannot read all of it, or because
+    /// its schema is not UTF-8. `reason` says why the pages were not uploaded instead.
     pub fn check_for_sql(&self, reason: &str) -> Result<()> {
         let Some(missing) = &self.verdict.unreadable else { return Ok(()) };
         let name = &self.name;
@@ -163,19 +177,23 @@ impl Source {
         ))
     }
 
-    /// Returns the tables that the user has created.
+    /// Returns the ordinary and virtual tables, without shadow tables and SQLite's internal tables.
     pub fn user_tables(&self) -> impl Iterator<Item = &Table> {
         self.tables.iter().filter(|table| matches!(table.kind, Kind::Ordinary | Kind::Virtual(_)))
     }
 
-    /// Returns the number of rows of a table, or 0 if only the program of the file can read it.
+    /// Returns the number of rows of a table, or 0 if this SQLite cannot read the table.
     pub fn count_rows(&self, table: &Table) -> u64 {
         let sql = format!("SELECT count(*) FROM {} NOT INDEXED", identifier(&table.name));
         self.db.query_row(&sql, [], |row| row.get(0)).map_or(0, i64::unsigned_abs)
     }
 
-    /// Returns the tables with the results of [`MISSING_PARENTS`], as far as SQLite can tell without the
-    /// program of the file.
+    /// Returns the file's foreign key violations. Each has a child table, a parent table, and the number of
+    /// child rows whose parent row is missing.
+    ///
+    /// Tables that this SQLite cannot check are skipped. The result is empty if the connection knows of any
+    /// collation besides the built-in ones, because only the application may be able to compare such keys
+    /// correctly.
     pub fn missing_parents(&self) -> Vec<(&str, String, i64)> {
         let own = "SELECT 1 FROM pragma_collation_list WHERE name NOT IN ('BINARY', 'NOCASE', 'RTRIM')";
         if self.db.prepare(own).and_then(|mut collations| collations.exists([])) != Ok(false) {
@@ -189,12 +207,13 @@ impl Source {
         missing
     }
 
-    /// Returns a query for the rows of a table after the first `skipped` ones. With `with_rowid`, the first
-    /// column is the row id.
+    /// Prepares a query for the rows of a table, without the first `skipped` rows. With `with_rowid`, the
+    /// first column is the row id, if the table has a separate row id.
     pub fn rows(&self, table: &Table, with_rowid: bool, skipped: u64) -> Result<Statement<'_>, Failure> {
         let columns = table.column_names(with_rowid).join(",");
         let name = identifier(&table.name);
-        // An index could have another order.
+        // NOT INDEXED keeps the order of the rows the same in every query. A covering index could have
+        // another order.
         let sql = format!("SELECT {columns} FROM {name} NOT INDEXED LIMIT -1 OFFSET {skipped}");
         self.db.prepare(&sql).map_err(unreadable)
     }
@@ -216,7 +235,8 @@ impl Source {
         Ok(())
     }
 
-    /// Returns the fingerprint of the rows of a table with their row ids.
+    /// Returns the fingerprint of a table's rows, including their row ids. The table is read only at the
+    /// first call.
     pub fn fingerprint(&self, table: &Table) -> Result<Fingerprint, Failure> {
         if let Some(known) = table.fingerprint.get() {
             return Ok(*known);
@@ -229,8 +249,9 @@ impl Source {
         Ok(*table.fingerprint.get_or_init(|| fingerprint))
     }
 
-    /// Returns a hash of the schema and of all rows in their order. Unlike a checksum of the file, it covers
-    /// the write-ahead log, and stays the same after a checkpoint.
+    /// Returns a hash of the schema and of all rows in their order, by which a resumed `load` recognises its
+    /// file. Unlike a checksum of the file's bytes, this hash covers the content of the WAL, and stays the
+    /// same after a checkpoint.
     pub fn identity(&self) -> Result<String, Failure> {
         let mut hashes = Vec::new();
         for table in self.tables.iter().filter(|table| !table.is_virtual()) {
@@ -249,7 +270,7 @@ impl Table {
             Ok(Column { name: row.get(0)?, declared_type: row.get(1)?, hidden: row.get(2)? })
         });
         let mut columns = match listed {
-            // Its storage can be copied although SQLite cannot open it.
+            // SQLite cannot open this virtual table, but its shadow tables can still be copied.
             Err(_) if object.is_virtual => {
                 kind = Kind::Virtual(VirtualRows::Opaque);
                 Vec::new()
@@ -262,7 +283,7 @@ impl Table {
             _ => db.query_row(HAS_SEPARATE_ROWID, [name], |row| row.get(0))?,
         };
         let rowid = if has_rowid { schema::rowid_name(&columns) } else { None };
-        // The only hidden column with data is the one that FTS4 names in its option `languageid`.
+        // Of the hidden columns, only the column that FTS4 names in its option `languageid` holds data.
         let has_data =
             |column: &Column| ![name.as_str(), "rank", "docid", "__langid"].contains(&&*column.name);
         columns.retain(|column| column.hidden == 0 || column.hidden == 1 && has_data(column));
@@ -281,19 +302,21 @@ impl Table {
         }
     }
 
-    /// Whether this is a virtual table.
+    /// Returns whether the table was created by CREATE VIRTUAL TABLE.
     pub fn is_virtual(&self) -> bool {
         matches!(self.kind, Kind::Virtual(_))
     }
 
-    /// Returns the columns as SQL, with the row id as the first one if it is wanted.
+    /// Returns the names of the copied columns, quoted for SQL. With `with_rowid`, the row id comes first, if
+    /// the table has a separate row id.
     pub fn column_names(&self, with_rowid: bool) -> Vec<String> {
         let rowid = if with_rowid { self.rowid.map(str::to_owned) } else { None };
         rowid.into_iter().chain(self.columns.iter().map(|column| identifier(&column.name))).collect()
     }
 }
 
-/// Opens a file for reading unless it has a `reader`, begins a transaction, and checks the file.
+/// Opens the file read-only, begins a read transaction, and checks the file's integrity. If `reader` is
+/// given, that connection is used instead of a new connection.
 fn connect(path: &Path, reader: Option<Connection>) -> Result<(Connection, CheckedFile)> {
     const NO_STREAM: &str = "SQLite cannot read a pipe, a device or standard input. Save it as a file first";
     match std::fs::metadata(path) {
@@ -301,22 +324,23 @@ fn connect(path: &Path, reader: Option<Connection>) -> Result<(Connection, Check
         Err(error) => return Err(error.into()),
         Ok(found) if found.is_dir() => bail!("this is a directory: name an SQLite file"),
         Ok(found) if !found.is_file() => bail!(NO_STREAM),
-        // SQLite takes an empty file for an empty database, with which `restore` would only delete.
+        // SQLite would take an empty file for an empty database, and restoring that would only destroy data.
         Ok(found) if found.len() == 0 => bail!("the file is empty"),
         Ok(_) => {}
     }
-    // SQLite gives other meanings to relative names such as `:memory:` and `file:a`.
+    // Use an absolute path, because SQLite gives a special meaning to relative names such as `:memory:` and
+    // `file:a`.
     let path = std::path::absolute(path)?;
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let db = reader.map_or_else(|| Connection::open_with_flags(path, flags), Ok)?;
     db.execute_batch("BEGIN").map_err(obstacle)?;
-    // The first read takes the lock, and waits some seconds for it.
+    // BEGIN takes no lock. This first read takes the shared lock, and waits up to five seconds for it.
     db.query_row("PRAGMA schema_version", [], |_| Ok(())).map_err(obstacle)?;
     let verdict = check(&db, false).reword(|problem| format!("the file {problem}"))?;
     Ok((db, verdict))
 }
 
-/// Explains why the first read of a file has failed.
+/// Turns an error from the first read of the file into a message that tells the user what to do.
 fn obstacle(error: rusqlite::Error) -> anyhow::Error {
     let Some(&ffi::Error { code, extended_code }) = error.sqlite_error() else { return error.into() };
     match code {
@@ -339,7 +363,7 @@ fn obstacle(error: rusqlite::Error) -> anyhow::Error {
     }
 }
 
-/// Converts an error of a read of the file.
+/// Wraps an SQLite error in the failure "the file cannot be read".
 pub fn unreadable(error: rusqlite::Error) -> Failure {
     anyhow!(error).context("the file cannot be read").into()
 }

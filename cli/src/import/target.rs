@@ -1,8 +1,18 @@
-//! Statements by which `restore` and `load` create the objects of a file in a database of a cluster.
+//! Creates the tables, indexes, views and triggers of an SQLite file in a database of a cluster.
 //!
-//! A virtual table is copied as it is: its storage becomes ordinary tables, and then the virtual table is
-//! written into the schema. A leader that does not allow this gets the rows of the virtual table instead, and
-//! builds the storage again.
+//! `dqlite restore` and `dqlite load` use this module when they import a file with SQL statements. Most
+//! objects only need their CREATE statement from the file.
+//!
+//! Virtual tables, such as full-text indexes, are harder. A virtual table keeps its data in ordinary tables,
+//! its *shadow tables*. Copying the rows of the virtual table does not always work: for example, a
+//! contentless full-text index does not return the texts that were inserted. So there are two methods:
+//!
+//! * [`Method::Storage`] is exact. The shadow tables are copied like ordinary tables. Then the definition of
+//!   the virtual table is written directly into `sqlite_master`, because CREATE VIRTUAL TABLE would try to
+//!   create the shadow tables again.
+//! * [`Method::Rows`] is the fallback if the leader does not let this client write to `sqlite_master`. The
+//!   virtual table is created normally and receives the rows, from which its module builds new shadow tables.
+//!   With this method, the import fails for a virtual table that does not return its rows.
 
 use anyhow::anyhow;
 use dqlite::{Database, Error, Transaction, Value, params};
@@ -18,21 +28,23 @@ use crate::failure::Failure;
 use crate::foreign_messages;
 use crate::quoting::identifier;
 
-/// Remedy for a leader that does not let this client write the schema.
+/// Explanation and advice for errors that arise because the leader does not let this client write to
+/// `sqlite_master`.
 pub const NEEDS_WRITABLE_SCHEMA: &str = "the leader does not let this client use PRAGMA writable_schema. \
                                          Update the servers, or use a certificate with the right admin";
 
-/// Way in which virtual tables are copied.
+/// How virtual tables are copied.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Method {
-    /// The rows of their storage are inserted.
+    /// Copy the rows of the shadow tables, and then write the virtual table into `sqlite_master`.
     Storage,
-    /// Their own rows are inserted.
+    /// Create the virtual table, and insert its own rows.
     Rows,
 }
 
 impl Method {
-    /// Returns the best method that the leader allows.
+    /// Returns [`Method::Storage`] if the leader lets this client write to `sqlite_master`, and otherwise
+    /// [`Method::Rows`]. The test is a DELETE that matches no row.
     pub async fn of_leader(transaction: &mut Transaction) -> Result<Method, Error> {
         match edit_schema(transaction, "DELETE FROM sqlite_master WHERE 0").await {
             Ok(()) => Ok(Method::Storage),
@@ -41,7 +53,7 @@ impl Method {
         }
     }
 
-    /// Whether a table is created by its statement, before its rows are inserted.
+    /// Returns whether this method executes the table's CREATE statement before the rows are copied.
     pub fn creates(self, table: &Table) -> bool {
         match table.kind {
             Kind::Ordinary => true,
@@ -51,12 +63,13 @@ impl Method {
         }
     }
 
-    /// Whether a table is created, and rows are inserted into it.
+    /// Returns whether this method creates the table and also inserts rows into it.
     pub fn fills(self, table: &Table) -> bool {
         self.creates(table) && table.kind != Kind::Virtual(VirtualRows::Computed)
     }
 
-    /// Returns a sentence for the user if storage is built again.
+    /// Returns a message for the user if this method rebuilds the shadow tables of a virtual table instead of
+    /// copying them.
     pub fn note(self, source: &Source) -> Option<String> {
         let is_built =
             self == Method::Rows && source.tables.iter().any(|table| matches!(table.kind, Kind::Storage(_)));
@@ -65,8 +78,9 @@ impl Method {
         is_built.then(|| text.into())
     }
 
-    /// Returns the objects of the file that the copy must have. The leader decides about the storage that it
-    /// builds itself.
+    /// Returns the objects of the file that the copy must have with the same definition. SQLite's internal
+    /// tables are left out. With [`Method::Rows`], shadow tables are left out too, because the leader's
+    /// SQLite decides what they look like.
     pub fn objects(self, source: &Source) -> impl Iterator<Item = &Object> {
         let is_built = move |object: &Object| {
             let is_storage =
@@ -77,12 +91,15 @@ impl Method {
     }
 }
 
-/// Begins a transaction. An error is final, because the client has waited for a leader and for other writers.
+/// Begins a write transaction.
+///
+/// An error is returned as [`Failure::Other`], so that callers do not retry. The client has already waited
+/// for a leader and for other writers until its timeout.
 pub async fn begin(db: &Database) -> Result<Transaction, Failure> {
     db.begin().await.map_err(|error| explained(error).into())
 }
 
-/// Executes a statement that changes the table of the schema, and lets the connection read that table again.
+/// Executes a statement that modifies `sqlite_master`, and then makes the connection reload its schema.
 pub async fn edit_schema(transaction: &mut Transaction, sql: &str) -> Result<(), Error> {
     transaction.execute_batch("PRAGMA writable_schema = ON").await?;
     let edited = transaction.execute(sql, params![]).await;
@@ -91,7 +108,8 @@ pub async fn edit_schema(transaction: &mut Transaction, sql: &str) -> Result<(),
     transaction.execute_batch(RELOAD).await
 }
 
-/// Adds to a refusal of SQLite what was refused.
+/// Adds the kind and name of an object to an SQL error, as in "table t: ...". Other failures are unchanged,
+/// so that callers can still retry them.
 pub fn about(kind: &str, name: &str, failure: impl Into<Failure>) -> Failure {
     match failure.into() {
         Failure::Client(Error::Sql(refusal)) => anyhow!("{kind} {name}: {}", refusal.message).into(),
@@ -99,7 +117,8 @@ pub fn about(kind: &str, name: &str, failure: impl Into<Failure>) -> Failure {
     }
 }
 
-/// Creates a table without rows.
+/// Creates an empty table with its statement from the file. Fails for a virtual table whose rows cannot be
+/// read back, because only [`Method::Storage`] can copy such a table.
 pub async fn create(transaction: &mut Transaction, source: &Source, table: &Table) -> Result<(), Failure> {
     let Table { name, sql, kind, .. } = table;
     if *kind == Kind::Virtual(VirtualRows::Opaque) {
@@ -109,7 +128,8 @@ pub async fn create(transaction: &mut Transaction, source: &Source, table: &Tabl
         .into());
     }
     transaction.execute(sql, params![]).await.map_err(|error| about("table", name, error))?;
-    // FTS5 has its settings in its storage.
+    // FTS5 keeps its settings in the shadow table `_config`, and not in its CREATE statement. Apply them to
+    // the new table.
     let owner = Kind::Storage(key(name));
     let config = key(name) + "_config";
     if let Some(config) = source.tables.iter().find(|other| other.kind == owner && key(&other.name) == config)
@@ -124,7 +144,9 @@ pub async fn create(transaction: &mut Transaction, source: &Source, table: &Tabl
     Ok(())
 }
 
-/// Creates indexes, views and triggers. With [`Method::Storage`], also creates virtual tables.
+/// Creates the indexes, views and triggers among `objects`. With [`Method::Storage`], first adds the virtual
+/// tables to the schema, and finally checks that the leader has their modules. Their shadow tables must
+/// already exist.
 pub async fn create_objects<'a>(
     transaction: &mut Transaction,
     objects: impl Iterator<Item = &'a Object> + Clone,
@@ -143,7 +165,8 @@ pub async fn create_objects<'a>(
     }
     for Object { name, .. } in adopted {
         match reading::columns(transaction, name).await {
-            // Other reasons are those of the file, such as a missing table with the content.
+            // Only a missing module is an error. Any other problem exists in the file too, such as a missing
+            // content table.
             Err(Error::Sql(refusal)) if !foreign_messages::is_missing_module(&refusal.message) => {}
             opened => drop(opened.map_err(|error| about("table", name, error))?),
         }
@@ -151,8 +174,11 @@ pub async fn create_objects<'a>(
     Ok(())
 }
 
-/// Copies what SQLite itself notes about tables. `is_new` tells whether a table was created for the file. An
-/// existing one keeps its statistics, and gets the higher of both counters of AUTOINCREMENT.
+/// Copies the rows of SQLite's internal tables `sqlite_sequence` and `sqlite_stat1`.
+///
+/// Each of these rows describes one table. `is_new` returns whether the import has created that table, which
+/// then gets the file's rows. A table that existed before keeps its statistics, and its AUTOINCREMENT counter
+/// becomes the higher of its own counter and the file's.
 pub async fn fill_internal_tables(
     transaction: &mut Transaction,
     source: &Source,
@@ -186,7 +212,7 @@ pub async fn fill_internal_tables(
     Ok(())
 }
 
-/// Sets the numbers in the header of the database.
+/// Sets the database's `user_version` and `application_id` to the values in the file.
 pub async fn set_header(transaction: &mut Transaction, source: &Source) -> Result<(), Error> {
     for (name, value) in HEADER.into_iter().zip(source.header) {
         transaction.execute(&format!("PRAGMA {name} = {value}"), params![]).await?;
@@ -194,7 +220,7 @@ pub async fn set_header(transaction: &mut Transaction, source: &Source) -> Resul
     Ok(())
 }
 
-/// Returns all rows of a table of the file.
+/// Reads all rows of a small table of the file into memory.
 fn small_table(source: &Source, table: &Table) -> Result<Vec<Vec<Value>>, Failure> {
     let sql = format!("SELECT * FROM {}", identifier(&table.name));
     let values = |row: &rusqlite::Row<'_>| {

@@ -1,10 +1,21 @@
-//! Page 1 of a database, whose first 100 bytes are its header (SQLite file format, section 1.3).
+//! Reads and edits the 100-byte database header at the start of page 1 (SQLite file format, section 1.3).
+//!
+//! The `dqlite` command can import an SQLite file by uploading its pages into a database of a cluster. Page 1
+//! cannot be uploaded unchanged, for two reasons. First, the databases of a cluster are always in WAL mode,
+//! and the file may not be. Second, SQLite connections to the database stay open during the import, and
+//! detect changes by two counters in the header: the file change counter and the schema cookie. If the file's
+//! counters happened to equal the database's counters, those connections would keep using their cached
+//! schema.
+//!
+//! So this module builds a copy of the file's page 1 that selects WAL mode, and whose counters differ from
+//! those of the database.
 
 use dqlite::tooling::page_copy::PAGE_SIZE;
 
-/// Content of a page.
+/// The bytes of one database page.
 pub type Page = [u8; PAGE_SIZE];
 
+// Byte offsets of the header's fields, each of which is a big-endian `u32`.
 const CHANGE_COUNTER: usize = 24;
 const SIZE: usize = 28;
 const FIRST_TRUNK: usize = 32;
@@ -15,7 +26,7 @@ const ENCODING: usize = 56;
 const INCREMENTAL_VACUUM: usize = 64;
 const VALID_FOR: usize = 92;
 
-/// Page 1.
+/// The whole of page 1: the database header, followed by the root of the schema table.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Header(pub Page);
 
@@ -31,29 +42,34 @@ impl Header {
         self
     }
 
-    /// Returns the number of pages of the database.
+    /// Returns the size of the database in pages, as recorded in the header.
     pub fn size(&self) -> u32 {
         self.get(SIZE)
     }
 
-    /// Whether the database shrinks by itself.
+    /// Returns whether `auto_vacuum` is on, in which case the database can shrink without a VACUUM.
     pub fn has_auto_vacuum(&self) -> bool {
         self.get(LARGEST_ROOT) != 0
     }
 
-    /// Whether the schema is a leaf without rows.
+    /// Returns whether the schema is empty, which means that its b-tree is one leaf page (type 13) without
+    /// cells.
     pub fn is_empty(&self) -> bool {
         self.0[100] == 13 && self.0[103..105] == [0, 0]
     }
 
-    /// Whether connections that have read this database can read one with the text encoding of `other`.
+    /// Returns whether this database may be replaced by a database with the header `other`. Open SQLite
+    /// connections cannot follow a change of the text encoding, so the encoding must be the same, or not yet
+    /// be set.
     pub fn allows_encoding_of(&self, other: &Header) -> bool {
-        // The encoding is 0 until the first table is created.
+        // The encoding is 0 until the first table is created. If `other` has 0, it counts as 1, which is
+        // UTF-8.
         [0, other.get(ENCODING).max(1)].contains(&self.get(ENCODING))
     }
 
-    /// Returns this page of a file with `size` pages, for a database in WAL mode. Its counters are `steps`
-    /// above those of `before`, so that connections notice the change.
+    /// Returns a copy of this page for a database in WAL mode that has `size` pages. The change counter and
+    /// the schema cookie are those of `before` plus `steps`. With `steps` above 0, connections that have read
+    /// `before` notice a change.
     pub fn following(&self, before: &Header, steps: u32, size: u32) -> Header {
         let [counter, cookie] = [CHANGE_COUNTER, SCHEMA_COOKIE].map(|at| before.get(at).wrapping_add(steps));
         let fields = [(CHANGE_COUNTER, counter), (VALID_FOR, counter), (SCHEMA_COOKIE, cookie), (SIZE, size)];
@@ -62,8 +78,13 @@ impl Header {
         header
     }
 
-    /// Does the same for the commit that replaces the content. A database that never had a schema gets the
-    /// counters of the file, if they are news to its connections. So it has the digest of the original.
+    /// Returns the page 1 for the commit that replaces a database by this file. `before` is the database's
+    /// current page 1.
+    ///
+    /// Normally the counters are those of `before` plus 1. But if the database has never had a schema, and
+    /// both of its counters differ from the file's, the file's counters are kept. Connections still notice
+    /// the change. And a database that is restored from a backup then has the same page 1, and so the same
+    /// digest, as the original database.
     pub fn replacing(&self, before: &Header, size: u32) -> Header {
         let differs = |offset| self.get(offset) != before.get(offset);
         if before.get(SCHEMA_COOKIE) == 0 && differs(SCHEMA_COOKIE) && differs(CHANGE_COUNTER) {
@@ -72,8 +93,8 @@ impl Header {
         self.following(before, 1, size)
     }
 
-    /// Returns this page of an empty database, for one with `size` pages of which `free` are in the list that
-    /// begins at the page `trunk`.
+    /// Returns a copy of this page, which must be that of an empty database, for a database of `size` pages.
+    /// The freelist has `free` pages and starts at the page `trunk`. `auto_vacuum` is turned off.
     pub fn with_free_pages(&self, size: u32, free: u32, trunk: u32) -> Header {
         let fields = [(FIRST_TRUNK, trunk), (FREE_PAGES, free), (LARGEST_ROOT, 0), (INCREMENTAL_VACUUM, 0)];
         self.following(self, 0, size).with(&fields)

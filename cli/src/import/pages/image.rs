@@ -1,4 +1,16 @@
-//! Pages of a plain SQLite file in the state that its open transaction reads, with 4096 bytes each.
+//! Reads the raw pages of an SQLite file, so that the `dqlite` command can upload them into a cluster.
+//!
+//! The pages must form one consistent state, although an application may be using the file. The caller
+//! therefore holds an SQLite read transaction on the file. Usually the pages can then be read straight from
+//! the file, because the transaction's lock keeps other processes from modifying it.
+//!
+//! In two cases, the file itself does not have the right pages, and this module reads a temporary copy
+//! instead:
+//!
+//! * The file has a non-empty WAL, so some committed pages may be only in the WAL. SQLite's backup API then
+//!   writes a copy of the state that the read transaction sees.
+//! * The file's page size is not 4096 bytes, the only size that a cluster supports. `VACUUM INTO` then
+//!   converts such a copy to that page size.
 
 use std::fs::File;
 use std::io;
@@ -15,21 +27,22 @@ use crate::files::beside;
 use crate::import::source::Source;
 use crate::sqlite_file;
 
-/// Pages of a file.
+/// A consistent state of an SQLite file, which can be read as pages of 4096 bytes.
 pub struct Image {
-    /// The file itself or a copy without a name.
+    /// The file itself, or a temporary copy that has been unlinked.
     file: Arc<File>,
-    /// Page 1.
+    /// Page 1, as it is in the file.
     pub header: Header,
-    /// Number of pages.
+    /// Size in pages.
     pub size: u32,
-    /// Sentence for the user if the pages were made anew.
+    /// A message for the user, if the file was converted to another page size.
     pub note: Option<String>,
 }
 
 impl Drop for Image {
-    /// Closes only a file without a name, which frees its space. Closing another one would release all locks
-    /// of this process on it, also those of SQLite.
+    /// Closes the descriptor only if the file is unlinked, in order to free its space. Any other descriptor
+    /// is leaked on purpose. Closing it would release all POSIX locks of this process on the file, including
+    /// those of SQLite's read transaction.
     fn drop(&mut self) {
         if !self.file.metadata().is_ok_and(|found| found.nlink() == 0) {
             std::mem::forget(Arc::clone(&self.file));
@@ -38,11 +51,13 @@ impl Drop for Image {
 }
 
 impl Image {
-    /// Opens the pages of `source`, which is the file at `path`. An error says why there are none.
+    /// Opens the pages of `source`, which is the file at `path`. The error says why the pages are not
+    /// available, and the caller then falls back to SQL.
     pub fn open(source: &Source, path: &Path) -> Result<Image> {
         let page_size = source.page_size;
         let page_count = Some(source.page_count);
-        // While a transaction reads a file whose write-ahead log is empty, nobody writes to the file itself.
+        // With an empty or absent WAL, the read transaction of `source` keeps others from writing to the file
+        // itself. In WAL mode it blocks checkpoints, and with a rollback journal it holds a shared lock.
         let log = beside(&path.canonicalize().unwrap_or_else(|_| path.into()), "-wal");
         let has_log = match std::fs::metadata(log) {
             Ok(log) => log.len() > 0,
@@ -82,14 +97,14 @@ impl Image {
         Ok(Image { file, size: size.unwrap_or(header.size()), header, note })
     }
 
-    /// Returns a file that has this size, and no pages that could be read.
+    /// Returns an image that claims to have `size` pages, none of which can be read.
     #[cfg(test)]
     pub fn of_size(size: u32) -> Image {
         let file = Arc::new(tempfile::tempfile().unwrap());
         Image { file, header: Header([0; PAGE_SIZE]), size, note: None }
     }
 
-    /// Reads a page as it is in the file.
+    /// Reads the page with this number. The lock-byte page, which SQLite never uses for data, reads as zeros.
     pub fn page(&self, number: u32, page: &mut Page) -> io::Result<()> {
         if number == LOCK_BYTE_PAGE {
             page.fill(0);
@@ -99,6 +114,7 @@ impl Image {
     }
 }
 
+/// Writes the state that `source` sees into a new SQLite file at `path`.
 fn back_up(source: &Connection, path: &Path) -> rusqlite::Result<()> {
     let mut copy = Connection::open(path)?;
     copy.execute_batch("PRAGMA journal_mode = OFF")?;
@@ -106,10 +122,12 @@ fn back_up(source: &Connection, path: &Path) -> rusqlite::Result<()> {
     copy.close().map_err(|(_, error)| error)
 }
 
-/// Writes a file with pages of [`PAGE_SIZE`]. Unlike a plain VACUUM, this keeps the row ids.
+/// Copies the SQLite file `from` to `to`, with pages of [`PAGE_SIZE`] bytes. Unlike a plain VACUUM,
+/// `VACUUM INTO` keeps the row ids.
 fn convert(from: &Path, to: &Path) -> rusqlite::Result<()> {
     let db = Connection::open(from)?;
-    // Views and triggers are copied as text, also those that SQLite does not understand.
+    // With `writable_schema`, SQLite tolerates views and triggers that it cannot parse. VACUUM copies them as
+    // text.
     db.execute_batch("PRAGMA writable_schema = ON")?;
     db.execute_batch(&format!("PRAGMA synchronous = OFF; PRAGMA page_size = {PAGE_SIZE}"))?;
     db.execute("VACUUM INTO ?", [to.to_string_lossy()]).map(drop)

@@ -1,8 +1,36 @@
-//! Exact copy of a plain SQLite file into a database, page by page. Only the header changes, so nothing in
-//! the schema has to be understood. The digest of the database proves that the copy equals the file.
+//! Copies an SQLite file into a database of a cluster by uploading the file's raw pages.
 //!
-//! One commit replaces a database. An empty one gets a larger file in [`pieces`], and a later run finds those
-//! of an interrupted one by the size and the digest of the database.
+//! `dqlite restore` and `dqlite load` try this method first. The alternative, replaying the file as SQL
+//! statements, fails if the schema uses functions, collations or virtual table modules that the servers lack.
+//! Pages can be copied whatever the schema uses. They arrive unchanged, except for a few fields of the file
+//! header in page 1. If the pages cannot be uploaded, for example because the leader does not support that,
+//! this module returns [`Copied::NeedsSql`], and the caller falls back to SQL.
+//!
+//! # Committing the pages
+//!
+//! A database that has tables is replaced by a single commit with all pages.
+//!
+//! An empty database receives a large file in several commits, so that an interrupted copy can resume. Until
+//! the last commit, the uploaded pages are on SQLite's freelist, so clients still see an empty database.
+//!
+//! Each commit names the state of the database that it builds on, and the leader rejects the commit if
+//! another client has written since. The copy then examines the database again, and retries.
+//!
+//! # Verifying and resuming
+//!
+//! The leader maintains a *digest* of each database, which is a checksum of all its pages. This module
+//! computes the same digest from the file. If the two digests are equal after the last commit, the copy is
+//! correct, and nothing has to be read back.
+//!
+//! The digest also makes a record of the progress unnecessary. From the size of the database, a later run
+//! infers how many commits an interrupted run would have made. It computes the digest that those commits
+//! would have produced. If the database has that digest, the run continues with the next commit.
+//!
+//! # Submodules
+//!
+//! * [`image`] reads the pages of the file.
+//! * [`header`] adjusts the file header in page 1.
+//! * [`pieces`] divides a large file into commits for an empty database.
 
 mod header;
 mod image;
@@ -33,7 +61,8 @@ use header::Page;
 use image::Image;
 use pieces::{PIECE_PAGES, Pieces, used};
 
-/// Number of times that a copy begins again because the database has changed, without progress in between.
+/// Maximum number of consecutive attempts that make no progress. An attempt is repeated if another client has
+/// changed the database, or if the outcome of a commit is unknown.
 const ATTEMPTS_MAX: u32 = 5;
 
 /// Options of `restore`, `load` and `database copy` for the way of the copy.
@@ -47,77 +76,84 @@ pub struct Way {
     #[arg(long, hide = true, value_parser = clap::value_parser!(u32).range(2..=i64::from(PIECE_PAGES)))]
     piece_pages: Option<u32>,
     /// Whether a file with another page size is converted just to see whether the database is a copy of it.
+    // `dqlite link --move` sets this field. A file with another page size has another number of pages than
+    // its copy, so only the costly conversion to 4096-byte pages can show that an earlier run has copied the
+    // file.
     #[arg(skip)]
     finds_converted: bool,
 }
 
 impl Way {
-    /// Returns the usual way, for a command whose second run must recognise what it has copied.
+    /// Returns the default options, except that a database is also recognised as a finished copy of a file
+    /// with another page size. `dqlite link --move` needs this in order to resume.
     pub fn repeatable() -> Way {
         Way { sql: false, piece_pages: None, finds_converted: true }
     }
 }
 
-/// Copy of a file.
+/// The parameters for uploading the pages of `source`, the file at `path`, into the database `db`.
 pub struct Copy<'a> {
     pub client: &'a Client,
     pub db: &'a Database,
     pub source: &'a Source,
     pub path: &'a Path,
     pub way: &'a Way,
-    /// Whether the database may have tables or views, which are replaced.
+    /// Whether existing tables and views may be replaced. If not, a database that has any is left unchanged.
     pub replaces: bool,
 }
 
-/// Result of a copy.
+/// Result of an attempt to upload the pages of a file.
 pub enum Copied {
-    /// The database equals the file.
+    /// The database has the pages of the file.
     Done {
-        /// Whether it did so before.
+        /// Whether the database had these pages already, so that nothing was uploaded.
         was_there: bool,
-        /// Sentences about what is not carried over or not checked.
+        /// Messages for the user about what was not copied or not checked.
         notes: Vec<String>,
     },
-    /// The file must be copied through SQL, for this reason. The database shows what it has shown before.
+    /// The pages cannot be uploaded, for the given reason, so the caller must copy the file through SQL.
+    /// Clients see the same content in the database as before.
     NeedsSql(String),
 }
 
-/// State of the database under its write lock.
+/// State of the destination database, as read while holding its write lock.
 struct Target {
     current: Current,
     header: Header,
 }
 
-/// Next step of a copy.
+/// The next step of a copy, given the current state of the database.
 enum NextCommit {
-    /// The database equals the file.
+    /// Nothing: the database already equals the file.
     None,
-    /// One commit replaces the database.
+    /// Replace the whole database with one commit.
     Replace,
-    /// The database is empty, and has this number of pieces.
+    /// Upload the remaining pieces. The database has no tables, and already holds this number of pieces.
     Append(u32),
-    /// The file must be copied through SQL, for this reason.
+    /// Give up, because the file must be copied through SQL for the given reason.
     Sql(String),
 }
 
-/// Copy whose pages are at hand.
+/// An upload in progress, for which the pages of the file have been opened.
 struct Transfer<'a> {
     copy: &'a Copy<'a>,
     image: &'a Image,
     pieces: Pieces<'a>,
     link: PageCopy,
     progress: &'a mut Progress,
-    /// Largest number of pieces that the database has had.
+    /// Highest number of pieces that the database has held after a commit of this run.
     appended: u32,
 }
 
 impl Copy<'_> {
-    /// Copies the pages if that is possible.
+    /// Uploads the pages of the file, or returns the reason why the caller must use SQL instead.
     pub async fn run(&self, progress: &mut Progress) -> Result<Copied> {
         if self.way.sql {
             return Ok(Copied::NeedsSql("--sql is given".into()));
         }
-        // Preparing the pages may take long, so it is not done in vain, nor under the lock.
+        // `Image::open` may have to copy or convert the whole file. So first check that an upload is
+        // possible. The write lock is released at the end of this statement, and is not held during that slow
+        // step.
         let Some(Target { header, current }) = lock(&mut PageCopy::new(self.db)).await? else {
             return Ok(Copied::NeedsSql(NO_PAGES.into()));
         };
@@ -138,18 +174,22 @@ impl Copy<'_> {
     }
 }
 
-/// Whether a server may run C dqlite, whose old releases cannot shrink or delete a database.
+/// Returns whether any server may be running C dqlite, whose old releases fail after a database has shrunk or
+/// was deleted. Also returns true if the leader cannot be asked.
 pub async fn may_have_c_server(client: &Client) -> bool {
     let Ok(leader) = client.leader().await else { return true };
     let Ok(servers) = client.status_of(&leader.address, "dqlite_servers").await else { return true };
     servers.iter().any(|server| match server.get::<Option<String>>("library") {
         Ok(Some(library)) => library == "C",
-        // The leader does not know the library of a server to which it sends nothing.
+        // The leader does not know this server's implementation. That is normal for a spare, to which the
+        // leader replicates nothing. Any other server may be running C dqlite.
         _ => server.get::<String>("role").ok().is_none_or(|role| role != "spare"),
     })
 }
 
-/// Adds to the error of a copy through SQL why the pages were not copied, if they would have helped.
+/// Extends the error of a copy through SQL with the `reason` why the pages were not uploaded. This is done
+/// only for errors that an upload would have avoided: an inexact copy, or a schema that the servers do not
+/// support.
 pub fn with_reason(failure: Failure, reason: &str) -> Failure {
     let is_inexact = matches!(failure, Failure::Inexact(_));
     if !is_inexact && !foreign_messages::is_unsupported_schema(&failure.to_string()) {
@@ -164,17 +204,24 @@ const NO_PAGES: &str = "the leader is C dqlite or an older release, or the certi
                         admin or write-pages";
 const NOT_EMPTY: &str = "the database is not empty";
 
+/// Takes the write lock of the database, and returns the database's state. Returns `None` if the leader does
+/// not accept pages from this client.
 async fn lock(link: &mut PageCopy) -> Result<Option<Target>> {
     let locked = link.lock().await.map_err(explained)?;
     Ok(locked.map(|(current, page)| Target { current, header: Header(page) }))
 }
 
 impl Transfer<'_> {
+    /// Locks the database, chooses the next commits from its state, and sends them. Repeats that after a
+    /// conflict or an unknown outcome.
+    ///
+    /// `body` is the part of the file's digest that the pages after page 1 contribute. `doubt` holds the
+    /// cause of the last commit's unknown outcome.
     async fn run(&mut self) -> Result<Copied> {
         let name = self.copy.db.name();
         let mut attempts = 0;
         let mut doubt = None;
-        // Reading the whole file takes long, so it is not done under the lock either.
+        // Computing the digest reads the whole file, so it is done before the write lock is taken.
         let body = self.digest(self.image.size, |number, page| self.image.page(number, page))?;
         let left = Leftover::new(format!(
             "{name} has either its old content or all of the new one. If it was empty, it keeps what has \
@@ -190,7 +237,9 @@ impl Transfer<'_> {
             let appended = self.appended;
             let outcome = match (step, doubt.take()) {
                 (NextCommit::None, doubt) => return Ok(self.done(doubt.is_none() && appended == 0)),
-                // Another client may have written since, to the new content.
+                // The last commit has an unknown outcome, and the database differs from the file. That commit
+                // may have succeeded, and another client may have written on top of it. A retry would destroy
+                // that write.
                 (NextCommit::Replace | NextCommit::Sql(_), Some(cause)) => {
                     let text = "has either all of the old content or all of the new one. Run it again";
                     bail!("{name} {text}: {cause}");
@@ -224,6 +273,10 @@ impl Transfer<'_> {
         })
     }
 
+    /// Decides what to commit, given the locked database. `body` is the digest of the file without page 1.
+    ///
+    /// While a server may be running C dqlite, no commit may shrink the database. A file with `auto_vacuum`
+    /// is refused too, because the database would shrink later.
     async fn next_step(&self, target: &Target, body: u64) -> Result<NextCommit> {
         let Target { current, header } = target;
         let image = self.image;
@@ -261,7 +314,8 @@ impl Transfer<'_> {
         Ok(step)
     }
 
-    /// Commits the pieces after the first `count` ones, and then the rest. See [`Transfer::finish`].
+    /// Commits the pieces after the first `count` pieces, and then makes the last commit. Returns the result
+    /// of [`Transfer::finish`].
     async fn append(&mut self, target: &Target, count: u32, body: u64) -> Result<bool, CommitError> {
         let mut base = target.current.version;
         let pieces = &self.pieces;
@@ -280,7 +334,12 @@ impl Transfer<'_> {
         self.finish(base, &target.header, self.pieces.numbers_after(self.pieces.count()), body).await
     }
 
-    /// Commits the pages that make the database a copy of the file. Returns false if its digest is another.
+    /// Makes the last commit, with the pages in `numbers`, which turns the database into a copy of the file.
+    /// `before` is the database's old page 1.
+    ///
+    /// Returns false if the leader reports another digest than expected, which means that the file has
+    /// changed since `body` was computed. After a retry the leader may report no digest, and then nothing is
+    /// compared.
     async fn finish(
         &mut self,
         base: Version,
@@ -302,7 +361,8 @@ impl Transfer<'_> {
         Ok(committed.digest.is_none_or(|digest| digest == body.wrapping_add(digest_part(1, &header.0))))
     }
 
-    /// Returns the part that the pages from 2 to `size` have in the digest of a database.
+    /// Returns the sum that the pages 2 to `size` contribute to the digest of a database. Page 1 is left out,
+    /// because its header is different in each commit.
     fn digest(&self, size: u32, read: impl Fn(u32, &mut Page) -> io::Result<()>) -> Result<u64> {
         let mut page = [0; PAGE_SIZE];
         let mut digest = if size > LOCK_BYTE_PAGE { digest_part(LOCK_BYTE_PAGE, &page) } else { 0 };
@@ -323,7 +383,8 @@ impl Transfer<'_> {
         self.kept(anyhow!(error).context("the file cannot be read"))
     }
 
-    /// Returns the text of an error after which clients see what they have seen before.
+    /// Adds context to an error after which clients still see the old content. If pieces were committed, the
+    /// message says that the same command will resume.
     fn kept(&self, cause: anyhow::Error) -> anyhow::Error {
         let name = self.copy.db.name();
         match self.appended {

@@ -1,8 +1,28 @@
-//! Division of a file into pieces that are committed one after the other into an empty database.
+//! Divides the upload of a large SQLite file into several commits, without showing clients a partial
+//! database.
 //!
-//! Each piece is appended as free pages, so the database stays empty and sound for every SQLite. The first
-//! page of a piece is a trunk of the list of free pages, which names the others (SQLite file format, section
-//! 1.5). The last commit brings the true content of these trunks and page 1.
+//! The `dqlite` command imports a file into an empty database of a cluster by uploading the file's pages.
+//! With a single commit, an interrupted upload would have to start again from the beginning. But an arbitrary
+//! prefix of a file is a corrupt database, and clients may open the database at any time.
+//!
+//! So each commit appends a run of pages, called a *piece*, and puts these pages on SQLite's freelist. SQLite
+//! ignores the content of free pages, so the database stays valid and empty. However, the freelist is itself
+//! stored in free pages: each *trunk page* has the number of the next trunk page and the numbers of other
+//! free pages (SQLite file format, section 1.5). The first page of each piece therefore serves as a trunk
+//! page for the rest of the piece, and gets its real content later.
+//!
+//! The last commit writes the real page 1, the real content of all trunk pages, and the pages after the last
+//! piece. That commit makes the whole file visible at once.
+//!
+//! # Example
+//!
+//! A piece has 900 pages, so a file of 2000 pages takes three commits:
+//!
+//! | commit | pages with their real content | temporary trunk page | page 1 |
+//! |---|---|---|---|
+//! | 1 | 3 to 901 | 2, which lists 3 to 901 | no tables; the freelist starts at 2 |
+//! | 2 | 903 to 1801 | 902, which lists 903 to 1801 and points to 2 | no tables; the freelist starts at 902 |
+//! | 3 | 2, 902, and 1802 to 2000 | none | that of the file |
 
 use std::io;
 
@@ -11,54 +31,58 @@ use dqlite::tooling::page_copy::LOCK_BYTE_PAGE;
 use super::header::{Header, Page};
 use super::image::Image;
 
-/// Number of pages in a piece. A trunk can name that many, however many bytes of a page are reserved.
+/// Number of pages in a piece. One trunk page can list that many pages, even if the file reserves the maximum
+/// number of bytes in each page.
 pub const PIECE_PAGES: u32 = 900;
 
-/// Pieces of the pages after page 1.
+/// The division of a file into pieces, which start at page 2. The lock-byte page belongs to no piece.
 pub struct Pieces<'a> {
     image: &'a Image,
-    /// Number of pages in a piece.
+    /// Number of pages in each piece, including its trunk page.
     length: u32,
 }
 
-/// Returns the numbers of the pages from `first` to `last` that SQLite uses.
+/// Returns the page numbers from `first` to `last`, without the lock-byte page, which SQLite never uses.
 pub fn used(first: u32, last: u32) -> impl Iterator<Item = u32> {
     (first..=last).filter(|number| *number != LOCK_BYTE_PAGE)
 }
 
-/// Returns the number of the page that has this many used ones between page 1 and itself.
+/// Returns the page number at `position` in the sequence of used pages after page 1. Position 0 is page 2.
 fn number_at(position: u32) -> u32 {
     position + 2 + u32::from(position + 2 >= LOCK_BYTE_PAGE)
 }
 
-/// Returns the number of used pages after page 1, up to the page `last`.
+/// Returns how many used pages there are from page 2 to page `last`, inclusive.
 fn used_up_to(last: u32) -> u32 {
     last - 1 - u32::from(last >= LOCK_BYTE_PAGE)
 }
 
 impl<'a> Pieces<'a> {
-    /// Divides a file into pieces of `length` pages.
+    /// Divides `image` into pieces of `length` pages.
     pub fn new(image: &'a Image, length: u32) -> Pieces<'a> {
         Pieces { image, length }
     }
 
-    /// Returns the number of pieces before the last commit, which has the remaining pages.
+    /// Returns the number of pieces. The remaining pages, up to `length` of them, go into the last commit and
+    /// do not count as a piece.
     pub fn count(&self) -> u32 {
         used_up_to(self.image.size).saturating_sub(1) / self.length
     }
 
-    /// Returns the size of the database with this number of pieces.
+    /// Returns the size in pages that the database has after `count` pieces.
     pub fn size_with(&self, count: u32) -> u32 {
         (count * self.length).checked_sub(1).map_or(1, number_at)
     }
 
-    /// Returns the number of pieces that a database of this size may have.
+    /// The inverse of [`Pieces::size_with`]: returns the number of pieces after which the database has `size`
+    /// pages, or `None` if no number of pieces gives that size.
     pub fn count_in(&self, size: u32) -> Option<u32> {
         let count = used_up_to(size.max(1)) / self.length;
         (count <= self.count() && self.size_with(count) == size).then_some(count)
     }
 
-    /// Returns the numbers of the pages in the commit that follows `count` pieces.
+    /// Returns the page numbers, in ascending order, of the commit that follows `count` pieces. That commit
+    /// is the next piece, or the last commit if all pieces are done.
     pub fn numbers_after(&self, count: u32) -> Vec<u32> {
         let is_last = count == self.count();
         let trunks = (0..if is_last { count } else { 0 }).map(|piece| self.trunk(piece));
@@ -66,12 +90,14 @@ impl<'a> Pieces<'a> {
         [1].into_iter().chain(trunks).chain(used(self.size_with(count) + 1, last)).collect()
     }
 
-    /// Returns page 1 of the `empty` database with this number of pieces, which must not be 0.
+    /// Returns page 1 for the database after `count` pieces, based on the page 1 of the `empty` database.
+    /// `count` must not be 0.
     pub fn header_with(&self, count: u32, empty: &Header) -> Header {
         empty.with_free_pages(self.size_with(count), count * self.length, self.trunk(count - 1))
     }
 
-    /// Reads a page after page 1 as it is in the database before the last commit.
+    /// Returns in `page` the content that a page of a piece has before the last commit. That is a freelist
+    /// trunk for the first page of a piece, and the file's content for the other pages.
     pub fn page(&self, number: u32, page: &mut Page) -> io::Result<()> {
         let piece = used_up_to(number - 1) / self.length;
         if number != self.trunk(piece) {
@@ -84,6 +110,7 @@ impl<'a> Pieces<'a> {
         Ok(())
     }
 
+    /// Returns the number of the first page of a piece. Pieces count from 0.
     fn trunk(&self, piece: u32) -> u32 {
         number_at(piece * self.length)
     }
