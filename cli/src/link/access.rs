@@ -1,4 +1,10 @@
-//! Owner, mode and extended attributes of a file, which the file that takes its place gets too.
+//! Copies the owner, mode and extended attributes of a file to the file that replaces it.
+//!
+//! `dqlite link` replaces an application's SQLite file with a small text file that names a database in a
+//! cluster, and can also reverse that. It writes a new file and renames it over the old file. The new file
+//! would belong to the user who runs the command, often root, and have default permissions. The application
+//! could then lose access to its database, or other users could gain access. So the command reads the old
+//! file's metadata into an [`Access`], and applies that metadata to the new file before the rename.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -10,22 +16,22 @@ use rustix::fs::{XattrFlags, fsetxattr, getxattr, listxattr};
 
 use crate::error::Reword;
 
-/// Largest extended attribute in Linux, and the longest list of their names, in bytes.
+/// Linux's limit in bytes for the value of an extended attribute, and also for the list of attribute names.
 const ATTRIBUTE_SIZE_MAX: usize = 64 << 10;
 
-/// Rights of a file.
+/// The owner, group, mode and extended attributes of a file.
 pub struct Access {
     metadata: Metadata,
-    /// Names and values. Access control lists and the labels of SELinux are among them.
+    /// Names and values of the extended attributes, which include POSIX ACLs and SELinux labels.
     attributes: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 impl Access {
-    /// Reads those of a file.
+    /// Reads the metadata of the file at `path`. Extended attributes that cannot be read are left out.
     pub fn of(path: &Path) -> Result<Access> {
         let metadata = path.metadata().with_context(|| path.display().to_string())?;
         let mut names = vec![0; ATTRIBUTE_SIZE_MAX];
-        // Not every file system has attributes.
+        // Some file systems do not support extended attributes.
         let length = listxattr(path, &mut names[..]).unwrap_or(0);
         let attribute = |name: &[u8]| {
             let mut value = vec![0; ATTRIBUTE_SIZE_MAX];
@@ -36,12 +42,13 @@ impl Access {
         Ok(Access { metadata, attributes })
     }
 
-    /// Gives a file the owner and the group.
+    /// Sets the owner and the group of `file`.
     pub fn give_owner(&self, file: &File) -> io::Result<()> {
         fchown(file, Some(self.metadata.uid()), Some(self.metadata.gid()))
     }
 
-    /// Gives a file the owner and the group, or returns the refusal of a move of the file at `path`.
+    /// Like [`Access::give_owner`], but the error tells the user that the file at `path` cannot be replaced
+    /// without losing its owner.
     pub fn demand_owner(&self, file: &File, path: &Path) -> Result<()> {
         self.give_owner(file).reword(|error| {
             let shown = path.display();
@@ -51,7 +58,7 @@ impl Access {
         })
     }
 
-    /// Gives a file the mode, and the attributes that this process may set.
+    /// Sets the mode of `file`, and those extended attributes that this process is allowed to set.
     pub fn give_rights(&self, file: &File) -> io::Result<()> {
         for (name, value) in &self.attributes {
             let _ = fsetxattr(file, &name[..], value, XattrFlags::empty());

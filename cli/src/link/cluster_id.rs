@@ -1,6 +1,13 @@
-//! Id of the cluster in a link, without which its program would write into any cluster at these addresses.
+//! Waits until a new cluster has an id, so that `dqlite link` can write that id into a link file.
 //!
-//! A new cluster needs a moment to agree on its id, and a sole new node settles it only after a write.
+//! A link file stands in place of an application's SQLite file, and names a database and the addresses of its
+//! servers. Those addresses may later belong to a different cluster, and the application would then write to
+//! the wrong database. So the link file also stores the *cluster id*, a random number that identifies the
+//! cluster, and the application's client refuses servers with another id.
+//!
+//! Usually the command learns the id when it first connects. But the servers of a new cluster need a moment
+//! to agree on their id, so this module polls the leader for up to 10 seconds. If there is still no id, the
+//! link file is written without an id, and the user gets a warning.
 
 use std::time::{Duration, Instant};
 
@@ -12,14 +19,16 @@ use dqlite::{Client, Error};
 use crate::cluster::arguments::{ClusterArguments, runtime};
 use crate::output::print_warning;
 
-/// Longest wait for the id. A cluster in which most voters run C dqlite or 0.1.0 never gets one.
+/// Maximum time to wait for the id. A cluster in which most voters run C dqlite or release 0.1.0 never gets
+/// an id.
 const WAIT: Duration = Duration::from_secs(10);
-/// Pause between two questions.
+/// Pause between two polls of the leader.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Database whose deletion is the first write of a sole node. It never exists.
+/// Name of a database that never exists. Deleting it is a write that leaves no database behind.
 const SCRATCH: &str = "dqlite link: first write";
 
-/// Adds the id to a URI as soon as the cluster has one. Otherwise warns.
+/// Waits for the cluster's id, and adds the id to `uri`. If no id can be obtained in time, prints a warning
+/// and leaves `uri` unchanged.
 pub fn add_when_settled(cluster: &ClusterArguments, uri: &mut Uri) -> Result<()> {
     match runtime()?.block_on(await_id(&cluster.client()?, WAIT.min(cluster.timeout()))) {
         Ok(Some(id)) => uri.set(CLUSTER_PARAMETER, &id.to_string()),
@@ -32,6 +41,12 @@ pub fn add_when_settled(cluster: &ClusterArguments, uri: &mut Uri) -> Result<()>
     Ok(())
 }
 
+/// Polls the leader until it reports the cluster id. Returns `None` after `wait`, or at once if the leader's
+/// release has no cluster ids.
+///
+/// A server that has bootstrapped alone chooses no id before its first write, because until then it may still
+/// turn out to belong to an existing cluster. Waiting would not help, so this function makes a harmless first
+/// write on such a server.
 async fn await_id(client: &Client, wait: Duration) -> Result<Option<ClusterId>, Error> {
     let begun = Instant::now();
     while begun.elapsed() < wait {

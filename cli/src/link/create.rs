@@ -1,4 +1,19 @@
-//! `dqlite link`: its arguments, and the form that only writes a link file.
+//! Defines the arguments of `dqlite link`, and implements its basic form, which writes a link file.
+//!
+//! A *link file* is a small text file that stands in place of an application's SQLite file, and names a
+//! database in a cluster. A mistake here could destroy the application's data or leave it with a link that
+//! does not work. So the command takes three steps:
+//!
+//! 1. It checks that the path is free, or holds only an empty file or another link file. An SQLite database
+//!    or any other file is never overwritten.
+//! 2. It reads from the cluster with the settings that the link file will have, so that a wrong address or
+//!    certificate is reported at once.
+//! 3. It checks the path again, because the application may have created a file meanwhile, and writes the
+//!    link file.
+//!
+//! Two options also transfer the data. With `--move`, the path may hold an SQLite database, and [`Move`]
+//! copies that database into the cluster before it writes the link file. `--move-back` is the reverse, and is
+//! implemented by [`MoveBack`].
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -68,29 +83,31 @@ pub struct Arguments {
     file: Option<PathBuf>,
 }
 
+/// The output of `link --json`.
 #[derive(Serialize)]
 struct Linked<'a> {
     result: &'a str,
     file: &'a str,
     uri: String,
-    /// Whether something was ever committed to the database.
+    /// Whether the database exists in the cluster. If not, the application's first write creates it.
     database_exists: bool,
     #[serde(flatten)]
     of_move: Option<OfMove>,
 }
 
-/// Members of the result with `--move`.
+/// The additional fields of the JSON output with `--move`.
 #[derive(Serialize, Default)]
 struct OfMove {
-    /// False if there was no SQLite file to move.
+    /// Whether a file was moved. False if the path held an empty file or already the link file.
     moved: bool,
-    /// Copy of the file as it was moved.
+    /// Path of the local copy of the moved file, which is kept for safety.
     kept: Option<String>,
-    /// Sentences about what is not carried over or not checked.
+    /// Messages for the user about what was not copied or not checked.
     notes: Vec<String>,
 }
 
 impl Arguments {
+    /// Runs `dqlite link`, and prints its result or its error.
     pub fn run(&self) -> Outcome {
         let done = match (&self.move_back, &self.database, &self.file) {
             (Some(file), ..) => {
@@ -103,10 +120,13 @@ impl Arguments {
         done.map_or_else(|problem| failed(self.json, &printable(&render(&problem))), |()| Outcome::Good)
     }
 
+    /// Writes a link to `database` at `file`. With `--move`, first moves an SQLite database at that path into
+    /// the cluster.
     fn link(&self, database: &str, file: &Path) -> Result<()> {
         let mut uri = self.uri(database)?;
         let options = Options::parse(&uri.name, uri.pairs()).map_err(|error| anyhow!(error.message))?;
-        // SQLite follows symbolic links, so they stay.
+        // SQLite follows symbolic links. So keep a symbolic link as it is, and replace the file that it
+        // points to.
         let path = file.canonicalize().unwrap_or_else(|_| file.into());
         let has_data = self.moves && has_data_to_move(&path, &uri)?;
         if !has_data {
@@ -141,7 +161,8 @@ impl Arguments {
             if awaits_id {
                 cluster_id::add_when_settled(&self.cluster, &mut uri)?;
             }
-            // A program may have created its database while the cluster was asked.
+            // Check again, because the application may have created its database while this command waited
+            // for the cluster.
             let replaced = check_place(&path)?;
             warn_of_dropped_parameters(&path, &uri);
             let written = Prepared::new(&path, &mut uri, replaced.as_ref()).and_then(Prepared::publish);
@@ -156,7 +177,10 @@ impl Arguments {
         Ok(())
     }
 
-    /// Asks before a link gets another database. A script gets a warning instead, because 0.1.0 has let it.
+    /// Asks for confirmation before an existing link file is redirected to another database.
+    ///
+    /// With `--yes` or `--json`, or without a terminal, this only prints a warning. Release 0.1.0 did not
+    /// ask, and its scripts must keep working.
     fn confirm_other_database(&self, path: &Path, database: &str) -> Result<()> {
         let Some(old) = link_uri(path).map(|uri| uri.name).filter(|old| old != database) else {
             return Ok(());
@@ -190,7 +214,8 @@ impl Arguments {
         println!("Start your program with: {} run -- PROGRAM", program_name());
     }
 
-    /// Returns the URI, as the extension will read it.
+    /// Builds the URI for the link file. The URI is formatted and parsed again, so that the result is exactly
+    /// what the SQLite extension will read.
     fn uri(&self, database: &str) -> Result<Uri> {
         let mut uri = self.parameters.uri(&self.cluster, database)?;
         if self.refuse_copies && uri.parameter(COPIES).is_none() {
@@ -200,10 +225,11 @@ impl Arguments {
     }
 }
 
-/// Warns if the link at this path has settings that the `new` one lacks, such as the safeguard `mode=ro`.
+/// Warns if the link file at `path` has parameters that the `new` URI lacks. Otherwise a safeguard such as
+/// `mode=ro` could be lost unnoticed.
 fn warn_of_dropped_parameters(path: &Path, new: &Uri) {
     let Some(old) = link_uri(path) else { return };
-    // The command itself sets the parameters that begin with an underscore.
+    // Parameters that begin with an underscore are set by this command, and not by the user.
     let dropped = old.pairs().filter(|(name, _)| !name.starts_with('_') && new.parameter(name).is_none());
     let dropped: Vec<String> = dropped.map(|(name, value)| format!("{name}={value}")).collect();
     if !dropped.is_empty() {
@@ -215,8 +241,10 @@ fn warn_of_dropped_parameters(path: &Path, new: &Uri) {
     }
 }
 
-/// Whether `--move` finds a database at this path. It also accepts an empty file, and the link that it has
-/// written before.
+/// Returns whether `path` holds an SQLite database for `--move` to move.
+///
+/// Returns false for an empty file, and for a link file with the database and servers of `uri`, which an
+/// earlier run has written. Fails for any other link file, and if there is no file.
 fn has_data_to_move(path: &Path, uri: &Uri) -> Result<bool> {
     let shown = path.display();
     let start = read_start(path)?.with_context(|| format!("there is no file {shown} to move"))?;
@@ -230,7 +258,8 @@ fn has_data_to_move(path: &Path, uri: &Uri) -> Result<bool> {
     Ok(start.starts_with(DATABASE_START))
 }
 
-/// Checks that a link file may be put here. Returns the rights of the file that it replaces.
+/// Checks that a link file may be written at `path` without destroying data. If an empty file or a link file
+/// will be replaced, returns the owner and permissions of that file.
 fn check_place(path: &Path) -> Result<Option<Access>> {
     let shown = path.display();
     let start = read_start(path)?;
@@ -241,7 +270,8 @@ fn check_place(path: &Path) -> Result<Option<Access>> {
             program_name()
         );
     }
-    // With them, a SQLite without the extension would write the pages of an old database over the link.
+    // An SQLite without the dqlite extension would recover a leftover WAL or journal, and so write the pages
+    // of an old database over the link file.
     for companion in ["-wal", "-journal"].map(|suffix| beside(path, suffix)) {
         if companion.metadata().is_ok_and(|metadata| metadata.len() > 0) {
             bail!(

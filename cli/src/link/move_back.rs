@@ -1,11 +1,26 @@
-//! `dqlite link --move-back`: puts a plain SQLite file with the content of its database in place of a link.
+//! Implements `dqlite link --move-back`, which returns an application from a cluster to a local SQLite file.
 //!
-//! One rename replaces the link, under the write lock of the database, and only if the file has its digest.
-//! The database stays in the cluster.
+//! The application's database path holds a *link file*: a small text file that names a database in a cluster.
+//! An SQLite extension in the application follows that link. This command replaces the link file with an
+//! ordinary SQLite file, in WAL mode, that has the content of the database. The database also stays in the
+//! cluster.
 //!
-//! The file is in WAL mode. An idle SQLite program has no connection that would refuse the move; its next
-//! write through this link fails with `SQLITE_READONLY_DBMOVED`. A link that a program has removed or
-//! replaced must be written again first.
+//! The danger is a transaction that commits in the cluster during the move, because the new file would lack
+//! it. The leader maintains a checksum of each database's content, called its *digest*, by which the command
+//! detects such a commit:
+//!
+//! 1. Unless `--yes` is given, the command refuses to start while other clients are connected to the
+//!    database.
+//! 2. It reads the digest, downloads the database into a temporary file, and checks that the file has that
+//!    digest.
+//! 3. It takes the database's write lock, and checks that the digest is still the same.
+//! 4. While it holds the lock, it renames the temporary file over the link file.
+//!
+//! If the command fails or is interrupted before the rename, the link file stays in place.
+//!
+//! An idle application may have no connection to the cluster, so step 1 can miss it. But that application
+//! cannot commit to the cluster after the move. Whenever the extension has taken the write lock, it checks
+//! whether a database file has replaced the link file. If so, the write fails with `SQLITE_READONLY_DBMOVED`.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -33,36 +48,38 @@ use crate::output::progress::{counted, megabytes};
 use crate::output::{print_json, printable, program_name};
 use crate::sqlite_file::unchecked_note;
 
-/// Time for which the connections of programs that have just closed the database may still be listed.
+/// How long to wait for other connections to the database to close. A page client keeps its sockets open for
+/// [`LINGER`] after the application has closed the database.
 const CLOSING_TIME: Duration = LINGER.saturating_add(Duration::from_secs(2));
-/// Pause between two looks at them.
+/// Pause between two polls of the leader's list of connections.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Way back from a link.
+/// The parameters of `dqlite link --move-back`.
 pub struct MoveBack<'a> {
     pub file: &'a Path,
-    /// Time limit for each answer of the cluster.
+    /// Timeout for each response from the cluster.
     pub timeout: Duration,
-    /// Whether other clients may be connected to the database.
+    /// Whether to proceed although other clients are connected to the database (`--yes`).
     pub ignores_clients: bool,
     pub json: bool,
 }
 
-/// Result of the command.
+/// The result of the command, which is also its output with `--json`.
 #[derive(Serialize, Default)]
 struct MovedBack {
     result: &'static str,
     file: String,
-    /// False if the file was a database already. Then the members below are empty.
+    /// False if the path already held an SQLite database. The following fields are then `None`.
     moved: bool,
     database: Option<String>,
     size: Option<u64>,
-    /// Objects that SQLite cannot check, each with the reason.
+    /// The objects of the schema that SQLite could not check, each with the reason.
     unchecked: Option<String>,
 }
 
 impl MoveBack<'_> {
-    /// Replaces the link, and prints the result.
+    /// Replaces the link file, and prints the result. If the path already holds an SQLite database, as in a
+    /// repeated run, succeeds without a change.
     pub fn run(&self) -> Result<()> {
         let path = self.file.canonicalize().unwrap_or_else(|_| self.file.into());
         let mut result =
@@ -86,6 +103,7 @@ impl MoveBack<'_> {
         Ok(())
     }
 
+    /// Carries out the four steps in the module documentation, and records the outcome in `result`.
     fn replace(&self, path: &Path, uri: &Uri, result: &mut MovedBack) -> Result<()> {
         let shown = path.display();
         let stays = |problem: anyhow::Error| followed_by(problem, &format!("{shown} stays a link"));
@@ -101,9 +119,12 @@ impl MoveBack<'_> {
         let mut partial = Partial::in_place_of(path).map_err(stays)?;
         signals::remove_at_the_end(partial.path.clone())?;
         access.demand_owner(&partial.file, path)?;
-        // The lock is not held during the copy. A writer would wait for it, and commit after the last look.
+        // Take the lock only to read the digest, and release it before the download. If the lock were held
+        // throughout, an active writer would just wait and go unnoticed, and would get the lock after the
+        // last comparison.
         let (before, header) = runtime.block_on(lock(&mut PageCopy::new(&db))).map_err(stays)?;
-        // An empty file would pass for the data of a database whose name is mistyped in the link.
+        // The link file may have a mistyped database name. The user would then take the empty result for the
+        // application's data.
         if !before.exists {
             return Err(stays(anyhow!(
                 "the cluster has no database {}, so there is nothing to move. `database list` shows the \
@@ -131,7 +152,9 @@ impl MoveBack<'_> {
             bail!("another program has replaced {shown} meanwhile. Nothing was changed");
         }
         access.give_rights(&partial.file).map_err(unwritable)?;
-        // A link works without its record, but a record beside a database means that the link was lost.
+        // Remove the link file's hidden backup copy before the rename. A link file works without that copy.
+        // But if the copy is found beside an SQLite database, the extension concludes that the link file was
+        // lost by accident.
         remove_record(path).map_err(unwritable)?;
         remove_companions(path);
         let size = partial.rename().reword(|error| format!("cannot write {shown}: {error}. Run it again"))?;
@@ -141,7 +164,8 @@ impl MoveBack<'_> {
         Ok(())
     }
 
-    /// Returns a client of the cluster that the link names. Its relative paths start at its directory.
+    /// Returns a client for the cluster that the link file at `path` names. Relative paths in the URI are
+    /// resolved against the directory of the link file.
     fn client(&self, path: &Path, uri: &Uri) -> Result<Client> {
         let options = Options::parse(&uri.name, uri.pairs()).map_err(|error| anyhow!(error.message))?;
         let whole = |file: &str| path.with_file_name("").join(file);
@@ -159,7 +183,10 @@ impl MoveBack<'_> {
     }
 }
 
-/// Returns the URI of a link, or `None` for a database that no record claims.
+/// Returns the URI in the link file at `path`, or `None` if `path` holds an SQLite database.
+///
+/// Fails if the link file is gone but its hidden backup copy exists. An application has then removed or
+/// replaced the link file, and the user must write the link file again before moving the data back.
 fn read_link(path: &Path) -> Result<Option<Uri>> {
     let shown = path.display();
     let start = read_start(path)?;
@@ -180,7 +207,7 @@ fn read_link(path: &Path) -> Result<Option<Uri>> {
     }
 }
 
-/// Fails if the leader has connections to the database.
+/// Fails if the leader still has connections to the database after [`CLOSING_TIME`].
 async fn check_unused(client: &Client, database: &str) -> Result<()> {
     let count = async || {
         let rows = client.status_of(&client.leader().await?.address, "dqlite_connections").await?;
@@ -204,7 +231,8 @@ async fn check_unused(client: &Client, database: &str) -> Result<()> {
     }
 }
 
-/// Takes the write lock of the database. Returns its state and its first page.
+/// Takes the write lock of the database, which is held until `holder` is dropped. Returns the database's
+/// current version and its page 1.
 async fn lock(holder: &mut PageCopy) -> Result<(Current, Header)> {
     let locked = holder.lock().await.map_err(explained_read)?;
     let (current, page) = locked.context(
@@ -214,7 +242,7 @@ async fn lock(holder: &mut PageCopy) -> Result<(Current, Header)> {
     Ok((current, Header(page)))
 }
 
-/// Returns the digest that a database with the pages of this file has.
+/// Computes the digest that the leader would report for a database with the pages of this file.
 fn digest(file: &File) -> io::Result<u64> {
     let mut digest = Digest::default();
     let mut page = [0; PAGE_SIZE];

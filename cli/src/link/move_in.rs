@@ -1,7 +1,19 @@
-//! `dqlite link --move`: moves a SQLite file into the cluster, and leaves the link in its place.
+//! Implements `dqlite link --move`, which moves an application's SQLite file into a cluster.
 //!
-//! The file is locked from the first step to the last, and one rename replaces it. Until then it is the
-//! database of its program, whatever interrupts the command. A retry finds its pages in the cluster.
+//! The command copies the file's content into a database of the cluster. Then it replaces the file with a
+//! *link file*, a small text file that names that database and redirects the application to it. No committed
+//! transaction may be lost, even if the application is started meanwhile or the command is interrupted. The
+//! steps are:
+//!
+//! 1. Take SQLite's exclusive lock on the file, and hold it to the end, so that nobody can commit to the
+//!    file.
+//! 2. Make a local copy of the file, which the user keeps as `FILE.before-dqlite`.
+//! 3. Upload that copy into the cluster, and verify the result.
+//! 4. Rename the link file over the original file.
+//!
+//! Until the rename, the original file remains the application's database, so an interruption loses nothing.
+//! If the command is run again, it recognises the pages that the cluster already has, and continues from
+//! there.
 
 use std::path::{Path, PathBuf};
 
@@ -23,31 +35,33 @@ use crate::import::Way;
 use crate::import::restore::{Destination, Existing};
 use crate::import::source::Source;
 
-/// End of the name of the copy that stays beside the link.
+/// Suffix of the name of the local copy that is kept beside the link file.
 const KEPT: &str = ".before-dqlite";
 
-/// Move of a file.
+/// The parameters of `dqlite link --move`.
 pub struct Move<'a> {
     pub cluster: &'a ClusterArguments,
-    /// Canonical path of the file.
+    /// Canonical path of the SQLite file.
     pub path: &'a Path,
-    /// Whether other content of the database may be replaced.
+    /// Whether the file may replace a database that has different content (`--yes`).
     pub replaces: bool,
-    /// Whether the link needs the id of the cluster, which has none yet.
+    /// Whether the cluster had no id at the first contact, so that the move must wait for the id before it
+    /// writes the link file.
     pub awaits_id: bool,
     pub shows_progress: bool,
 }
 
-/// Result of a move.
+/// Result of a successful move.
 pub struct Moved {
-    /// Copy of the file as it was moved.
+    /// Path of the local copy of the file, as it was at the time of the move.
     pub kept: PathBuf,
-    /// Sentences about what is not carried over or not checked.
+    /// Messages for the user about what was not copied or not checked.
     pub notes: Vec<String>,
 }
 
 impl Move<'_> {
-    /// Moves the file into the database of this URI, to which it adds the path of the link.
+    /// Moves the file into the database that `uri` names, and replaces the file with a link file. Adds to
+    /// `uri` the path of the link file, and the cluster id if `awaits_id` is set.
     pub fn run(&self, uri: &mut Uri) -> Result<Moved> {
         let shown = self.path.display();
         let stays = |problem: anyhow::Error| followed_by(problem, &format!("{shown} was not moved"));
@@ -56,7 +70,8 @@ impl Move<'_> {
         let prepared = self.prepare(&original, uri, &mut left).map_err(stays);
         let (moved, link) =
             prepared.map_err(|problem| left.iter().fold(problem, |problem, left| left.after(problem)))?;
-        // They have no transactions any more, and SQLite must not take them for those of the link.
+        // Remove the `-wal`, `-shm` and `-journal` files. They hold no transactions any more, and SQLite must
+        // not apply them to the link file.
         remove_companions(self.path);
         drop(left);
         let replaced = uninterrupted(|| link.publish().and(original.retire()));
@@ -70,7 +85,10 @@ impl Move<'_> {
         Ok(moved)
     }
 
-    /// Does all but the replacement of the file. `left` tells of the database once that has its content.
+    /// Does every step except the final rename, and returns the link file under its temporary name.
+    ///
+    /// Once the cluster has the content, `left` is set to a message that says so. That message is printed if
+    /// the command then fails or receives a signal.
     fn prepare(
         &self,
         original: &Original,
@@ -101,7 +119,8 @@ impl Move<'_> {
         Ok((Moved { kept, notes }, link))
     }
 
-    /// Fails if the program could not write through the link. A restore would still succeed, through SQL.
+    /// Fails if the certificate does not allow writing pages, which the application will have to do through
+    /// the link file. The upload would not reveal this problem, because it would fall back to SQL.
     fn check_writable(&self, database: &str) -> Result<()> {
         let db = self.cluster.client()?.database(database);
         match runtime()?.block_on(async { PageCopy::new(&db).lock().await }) {
@@ -114,7 +133,7 @@ impl Move<'_> {
         }
     }
 
-    /// Returns a name that no file has.
+    /// Returns the first unused name among `FILE.before-dqlite`, `FILE.before-dqlite-2`, and so on.
     fn name_of_copy(&self) -> PathBuf {
         let mut name = beside(self.path, KEPT);
         let mut number = 1;
@@ -125,7 +144,8 @@ impl Move<'_> {
         name
     }
 
-    /// Gives the database the content of the copy, which nobody else knows. Returns the notes of that.
+    /// Uploads `copy`, the local copy that no other process uses, into the database. Returns messages about
+    /// what was not copied or not checked.
     fn restore(&self, database: &str, copy: &Path) -> Result<Vec<String>> {
         let source = Source::open_as(copy, &self.path.to_string_lossy(), self.shows_progress)?;
         let destination = Destination::new(self.cluster, database)?;

@@ -1,8 +1,17 @@
-//! SQLite file that is being moved into a cluster, and that no other program uses meanwhile.
+//! Locks an application's SQLite file while `dqlite link --move` moves its content into a cluster.
 //!
-//! Its WAL is merged, and a hot journal is rolled back. It is refused if it is damaged, has hard links, is
-//! open in another program, or has an owner that this user could not keep. An idle program that cannot be
-//! seen, as in another container, gets "file is not a database" after the move.
+//! The move copies the file, and then replaces it with a small text file that redirects the application to
+//! the cluster. A transaction that another process committed to the old file after the copy would be lost.
+//! This module prevents that in three ways:
+//!
+//! * It holds SQLite's exclusive lock for the whole move. Under that lock, it rolls back a hot journal and
+//!   checkpoints the WAL, so that the main file alone has exactly the committed transactions.
+//! * It refuses the move if `/proc` shows that another process has the file open. An idle SQLite connection
+//!   may hold no lock, so the lock alone would not reveal such a process. It also refuses a file with other
+//!   hard links, because those names would still lead to the old file.
+//! * After the file has been replaced, it overwrites the header of the old, unlinked file. A process that
+//!   `/proc` did not show, for example in another container, may still have that file open. That process then
+//!   gets the error "file is not a database", instead of committing to a file that nobody will read again.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io;
@@ -14,19 +23,24 @@ use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use crate::output::printable;
 
-/// Text that replaces the header of the file when it has no name any more.
+/// Text that overwrites the start of the SQLite header after the file has been unlinked.
 const MOVED: &[u8] = b"This database was moved into a cluster of dqlite.\n";
 
-/// File under SQLite's exclusive lock, with all its committed transactions in it and no others.
+/// An SQLite file under SQLite's exclusive lock. The main file has all committed transactions and no
+/// uncommitted changes.
 pub struct Original {
     path: PathBuf,
-    /// Holder of the lock. Closing any descriptor of the file would release that, so it is dropped first.
+    /// The connection that holds the lock. Closing any descriptor of the file releases the process's POSIX
+    /// locks on it, so this field comes before `file` and is dropped first.
     _db: Connection,
     file: File,
 }
 
 impl Original {
-    /// Locks the file at this canonical path, rolls back a hot journal, and merges a write-ahead log.
+    /// Locks the file at the canonical `path`, rolls back a hot journal, and checkpoints the WAL.
+    ///
+    /// Fails if the file is not writable, has other hard links, is in use by another process, or is too
+    /// damaged to be opened.
     pub fn lock(path: &Path) -> Result<Original> {
         let shown = path.display();
         let file = OpenOptions::new().read(true).write(true).open(path);
@@ -40,18 +54,21 @@ impl Original {
         Ok(Original { path: path.into(), _db: db, file })
     }
 
-    /// Writes the whole content into another file.
+    /// Copies all bytes of the file into `copy`.
     pub fn copy_to(&self, mut copy: &File) -> io::Result<()> {
         io::copy(&mut &self.file, &mut copy).map(drop)
     }
 
-    /// Fails if the file has another name or another user by now.
+    /// Fails if the file has since been removed or replaced, has gained a hard link, or has been opened by
+    /// another process.
     pub fn check_alone(&self) -> Result<()> {
         check_alone(&self.path, &self.file)
     }
 
-    /// Makes the file no database, if it has lost its name. A program that has it open without a lock, and
-    /// that this process could not see, then gets an error, and does not commit into a lost file.
+    /// Overwrites the header of the file if the file has been unlinked, and releases the lock.
+    ///
+    /// A process that `/proc` did not show may have the file open without a lock. That process then gets an
+    /// error, instead of committing to a deleted file.
     pub fn retire(self) -> io::Result<()> {
         if self.file.metadata()?.nlink() == 0 {
             self.file.write_all_at(MOVED, 0)?;
@@ -60,13 +77,15 @@ impl Original {
     }
 }
 
+/// Opens a connection that holds the exclusive lock until it is closed, and empties the WAL into the main
+/// file.
 fn connect(path: &Path) -> rusqlite::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let db = Connection::open_with_flags(path, flags)?;
-    // In this mode every lock stays. The first read waits some seconds for it.
+    // In this locking mode, SQLite never releases a lock. The first read waits a few seconds for its lock.
     db.execute_batch("PRAGMA locking_mode = EXCLUSIVE")?;
     db.query_row("PRAGMA schema_version", [], |_| Ok(()))?;
-    // SQLite then skips the definitions that it does not understand.
+    // With `writable_schema`, SQLite skips the definitions in the schema that it cannot parse.
     db.execute_batch("PRAGMA writable_schema = ON; BEGIN EXCLUSIVE; ROLLBACK")?;
     if db.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))? {
         return Err(rusqlite::Error::SqliteFailure(
@@ -99,11 +118,12 @@ fn is_same(one: &Metadata, other: &Metadata) -> bool {
     (one.dev(), one.ino()) == (other.dev(), other.ino())
 }
 
-/// Returns words for another process that has the file open, as far as /proc tells. Between two transactions
-/// a connection with a rollback journal has no lock.
+/// Looks in `/proc` for another process that has the file open, and describes that process for a message.
+/// SQLite's locks are not enough to find it, because a connection with a rollback journal holds no lock
+/// between transactions.
 fn holder(path: &Path, file: &Metadata) -> Option<String> {
     let own = fs::read_link("/proc/self").ok()?;
-    // The name comes first, because a look at a file of a lost network share would not return.
+    // Compare the file name first, because `stat` on a file of an unreachable network share would hang.
     let leads_to_file = |descriptor: PathBuf| {
         fs::read_link(&descriptor).is_ok_and(|target| target.file_name() == path.file_name())
             && descriptor.metadata().is_ok_and(|found| is_same(&found, file))

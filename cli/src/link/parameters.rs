@@ -1,4 +1,16 @@
-//! Options of the page client, which `dqlite link` writes into a link file and `dqlite mount` uses itself.
+//! Builds the URI that tells an application's SQLite how to reach a database in a cluster.
+//!
+//! An application can keep running its own SQLite, and exchange database pages with the cluster. The client
+//! code that does this is configured by a URI such as:
+//!
+//! ```text
+//! file:shop?vfs=dqlite&servers=10.0.0.1:9001,10.0.0.2:9001&cache_size=256MiB
+//! ```
+//!
+//! Two commands need such a URI. `dqlite link` writes it into a text file that takes the place of the
+//! application's database file. `dqlite mount` uses it for its FUSE file system, which shows the cluster's
+//! databases as SQLite files. For both commands, this module combines the options for servers, TLS and
+//! timeout with any further `-p NAME=VALUE` arguments.
 
 use std::path::{Path, absolute};
 use std::time::Duration;
@@ -8,7 +20,8 @@ use dqlite::tooling::link_files::{Uri, VFS_NAME};
 
 use crate::cluster::arguments::ClusterArguments;
 
-/// Time limit of a link file that states none, as `--timeout` takes it.
+/// The timeout that applies if the URI has no parameter `timeout`, as an argument of `--timeout` and as a
+/// duration.
 pub const DEFAULT_TIMEOUT: (&str, Duration) = ("20s", Duration::from_secs(20));
 
 /// Parameters that no other option sets.
@@ -21,6 +34,7 @@ pub struct Parameters {
     parameters: Vec<(String, String)>,
 }
 
+/// Parses the argument of `-p`. Parameters that the command sets from its other options are refused.
 fn parameter(text: &str) -> Result<(String, String)> {
     match text.split_once('=') {
         Some(("vfs" | "servers" | "cert" | "key" | "timeout", _)) => {
@@ -32,17 +46,19 @@ fn parameter(text: &str) -> Result<(String, String)> {
 }
 
 impl Parameters {
-    /// Returns the names in the order in which they were given.
+    /// Returns the names of the `-p` parameters, in the order of the command line.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.parameters.iter().map(|(name, _)| name.as_str())
     }
 
-    /// Whether the user has said which cluster is meant, or that any will do.
+    /// Returns whether the user has given `-p cluster=ID` or `-p cluster=any`. The command then does not add
+    /// the cluster id by itself.
     pub fn names_cluster(&self) -> bool {
         self.names().any(|name| name == "cluster")
     }
 
-    /// Returns the URI of a database. Its paths are absolute, so that a link file can be moved.
+    /// Builds the URI of `database`. Paths in the URI are made absolute, so that a link file still works
+    /// after it is moved.
     pub fn uri(&self, cluster: &ClusterArguments, database: &str) -> Result<Uri> {
         let whole = |path: &Path| {
             let whole = absolute(path).with_context(|| path.display().to_string())?;

@@ -1,4 +1,14 @@
-//! Link file and its record, as they get onto the disk.
+//! Writes a link file and its hidden backup copy to disk, each of them atomically.
+//!
+//! A *link file* is a small text file that stands in place of an application's SQLite file, and names a
+//! database in a cluster. The application may open that path at any moment. If it found the link file still
+//! empty, SQLite would take the file for a new local database, and the application's writes would not be
+//! replicated. So [`Prepared::new`] writes and syncs the file under a temporary name, and
+//! [`Prepared::publish`] renames it into place.
+//!
+//! Applications sometimes delete or truncate what they believe to be their database. So the same steps also
+//! write a hidden copy of the link file, called its *record*, from which dqlite's SQLite extension can
+//! restore the link file. The record of `app.db` is `.app.db.dqlite`.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};
@@ -13,10 +23,12 @@ use super::access::Access;
 use crate::error::into_io;
 use crate::halfway::remove_at_the_end;
 
-/// First bytes of every SQLite database.
+/// The magic string at the start of every SQLite database file.
 pub const DATABASE_START: &[u8] = b"SQLite format 3\0";
 
-/// Returns as much of a regular file as a link may have, and one byte more. `None` if there is no such name.
+/// Reads the start of a regular file: up to [`LINK_BYTES_MAX`] bytes, plus one byte that reveals a file that
+/// is too long for a link file. Returns `None` if nothing exists at `path`, and fails if `path` is not a
+/// regular file.
 pub fn read_start(path: &Path) -> Result<Option<Vec<u8>>> {
     let shown = path.display();
     let metadata = match path.symlink_metadata() {
@@ -32,7 +44,8 @@ pub fn read_start(path: &Path) -> Result<Option<Vec<u8>>> {
     Ok(Some(start))
 }
 
-/// Link and record under temporary names. SQLite would take a link that is still empty for a new database.
+/// A link file and its record, completely written and synced under temporary names. Dropping this value
+/// removes both files.
 pub struct Prepared {
     path: PathBuf,
     link: NamedTempFile,
@@ -41,8 +54,10 @@ pub struct Prepared {
 }
 
 impl Prepared {
-    /// Writes both files, and adds the path of the link to the URI. They get the access of a file that the
-    /// link replaces.
+    /// Writes both files under temporary names in the directory of `path`.
+    ///
+    /// The path is added to `uri`, so that the extension can tell the link file from a copy of it. If the
+    /// link file will replace a file, `replaced` has the owner and permissions that both new files get.
     pub fn new(path: &Path, uri: &mut Uri, replaced: Option<&Access>) -> io::Result<Prepared> {
         let path = absolute(path)?;
         let directory = path.parent().unwrap_or(&path).canonicalize()?;
@@ -55,12 +70,14 @@ impl Prepared {
         Ok(Prepared { path, link, record, replaces: replaced.is_some() })
     }
 
-    /// Gives the link its name, and then the record.
+    /// Renames the link file and then the record into place, and syncs the directory. If no file was to be
+    /// replaced, this fails instead of overwriting a file that has appeared meanwhile.
     pub fn publish(self) -> io::Result<()> {
         let Prepared { path, link, record, replaces } = self;
         if replaces { link.persist(&path) } else { link.persist_noclobber(&path) }?;
         match record.persist(record_path(&path)) {
-            // The longest names leave no room for that of a record.
+            // The record's name is longer than the link file's, and may exceed the file system's limit. The
+            // link file works without a record.
             Err(error) if error.error.kind() == io::ErrorKind::InvalidFilename => {}
             Err(error) => {
                 let text = format!("it is a link now, but lacks its record {}", record_path(&path).display());
@@ -78,8 +95,9 @@ fn write(directory: &Path, uri: &Uri, replaced: Option<&Access>) -> io::Result<N
     remove_at_the_end(file.path().into()).map_err(into_io)?;
     file.write_all(format!("{uri}\n").as_bytes())?;
     if let Some(replaced) = replaced {
-        // Only who may write the link may write the database, so owner and mode stay. Without the right to
-        // give the file away it becomes ours, as with any editor.
+        // Write permission on a link file decides who may write to the database, so keep the owner and the
+        // mode. If this process may not change the owner, the file stays ours, as it would with a text
+        // editor.
         let _ = replaced.give_owner(file.as_file());
         replaced.give_rights(file.as_file())?;
     }
@@ -87,7 +105,8 @@ fn write(directory: &Path, uri: &Uri, replaced: Option<&Access>) -> io::Result<N
     Ok(file)
 }
 
-/// Removes the record of the link at this absolute path, if it has one.
+/// Removes the record of the link file at the absolute path `link`, if there is a record, and syncs the
+/// directory.
 pub fn remove_record(link: &Path) -> io::Result<()> {
     match fs::remove_file(record_path(link)) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidFilename) => {
