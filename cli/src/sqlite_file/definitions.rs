@@ -1,37 +1,53 @@
-//! Rows of a schema that SQLite refuses: those that a newer one may have written, and those that none has.
+//! Decides whether a schema that SQLite rejects is damaged, or was only written by a newer SQLite.
+//!
+//! The `dqlite` command checks SQLite files when it backs up or imports a database. SQLite reports "malformed
+//! database schema" both for a corrupt CREATE statement and for a statement with syntax from a later release.
+//! The command must refuse the first kind of file, and accept the second.
+//!
+//! So this module executes the statements from `sqlite_master` one by one in an empty in-memory database, to
+//! see which statements fail and why. The file counts as damaged if:
+//!
+//! * a row of `sqlite_master` has a form that no release writes, such as an index whose SQL does not start
+//!   with CREATE;
+//! * a statement fails with an error that new syntax does not explain, such as "duplicate column name"; or
+//! * the object that SQLite rejected in the file is not among the failing statements.
+//!
+//! Otherwise the failing statements are assumed to come from a newer SQLite, and the caller reports their
+//! objects as unchecked.
 
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
 use super::{Fault, any_order};
 
-/// Words of SQLite about a definition that no release accepts.
+/// Parts of SQLite's error messages for a definition that no release would accept.
 const NEVER_VALID: [&str; 4] =
     ["incomplete input", "already exists", "no such table", "duplicate column name"];
 
-/// Row of a schema. Bytes that are not UTF-8 are replaced.
+/// A row of `sqlite_master`. Invalid UTF-8 is replaced by U+FFFD.
 pub struct Definition {
     pub kind: String,
     pub name: String,
-    /// Table or view to which it belongs. Tables and views have their own name.
+    /// The table or view to which the object belongs. For a table or view, this is its own name.
     pub table: String,
     root_page: i64,
-    /// Statement, which is empty for the index of a constraint.
+    /// The CREATE statement. Empty for the automatic index of a UNIQUE or PRIMARY KEY constraint.
     sql: String,
 }
 
 impl Definition {
-    /// Whether it has a b-tree, as ordinary tables and indexes do.
+    /// Returns whether the object has a b-tree, as ordinary tables and indexes do.
     pub fn has_pages(&self) -> bool {
         self.root_page != 0
     }
 
-    /// Returns its kind and name with a reason, for the user.
+    /// Describes the object for a message, as in "table t (reason)".
     pub fn with_reason(&self, reason: &str) -> String {
         format!("{} {} ({reason})", self.kind, self.name)
     }
 
-    /// Whether the row has the form that every release of SQLite gives it.
+    /// Returns whether the row's type, its root page and the first two words of its statement fit together,
+    /// as they do with every release of SQLite.
     fn is_well_formed(&self) -> bool {
         let forms: &[&str] = match (&*self.kind, self.has_pages()) {
             ("table", true) => &["TABLE"],
@@ -49,7 +65,7 @@ impl Definition {
     }
 }
 
-/// Returns all rows of the schema, in the order in which SQLite reads them.
+/// Returns all rows of `sqlite_master`, in the order in which SQLite loads them.
 pub fn read(db: &Connection) -> rusqlite::Result<Vec<Definition>> {
     let sql = "SELECT CAST(type AS TEXT), CAST(name AS TEXT), CAST(tbl_name AS TEXT), CAST(sql AS TEXT), \
                CAST(ifnull(rootpage, 0) AS INTEGER) FROM main.sqlite_master ORDER BY rowid";
@@ -63,11 +79,13 @@ pub fn read(db: &Connection) -> rusqlite::Result<Vec<Definition>> {
     db.prepare(sql)?.query_map([], definition)?.collect()
 }
 
-/// Returns the definitions that this SQLite does not understand, each with its words about it. `refusal` has
-/// its words about the whole schema. Fails if a newer SQLite is no explanation for them.
+/// Returns the definitions that the local SQLite does not understand, each with its error message. `refusal`
+/// is the error with which SQLite has rejected the file's schema. Fails with [`Fault::Damaged`] if a newer
+/// SQLite cannot explain the errors.
 ///
-/// Each definition is tried in an empty database. The connection to the file cannot tell: it keeps what it
-/// has understood of a statement up to the first unknown word.
+/// Each definition is tried in an in-memory database. The connection to the file cannot show which
+/// definitions have failed, because it keeps the part of a statement that it has parsed before the first
+/// unknown word.
 pub fn unknown<'a>(
     definitions: &'a [Definition],
     refusal: &str,
@@ -86,7 +104,9 @@ pub fn unknown<'a>(
         if !definition.is_well_formed() {
             return Err(Fault::Damaged(format!("its schema has a malformed row: {}", definition.name)));
         }
-        // A virtual table would create its storage, which has definitions of its own.
+        // Skip a virtual table, because it would create its shadow tables, which have definitions of their
+        // own. Also skip the indexes and triggers of an unknown table or view, which would fail with "no such
+        // table".
         let is_virtual = definition.kind == "table" && !definition.has_pages();
         if is_virtual || unknown.iter().any(is_owner) {
             continue;

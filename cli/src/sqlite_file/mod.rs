@@ -1,8 +1,23 @@
-//! Check of plain SQLite files: those that `backup` writes, and those that `restore` and `load` read.
+//! Checks an ordinary SQLite file for damage, even if the local SQLite does not understand its whole schema.
 //!
-//! The program of a file may have a newer SQLite than this one, and functions, collations and modules of its
-//! own. That is no damage. Then the [`structure`] of all pages is checked without the schema, and the rows
-//! and indexes of those tables that SQLite understands.
+//! The `dqlite` command checks each file that it writes as a backup, and each file that it imports into a
+//! cluster. `PRAGMA integrity_check` alone is not enough for that. The application that owns the file may use
+//! a newer SQLite than the command has, or its own functions, collations and virtual table modules. The
+//! pragma then fails although the file is intact.
+//!
+//! In that case, [`check`] does as much as is possible without the application:
+//!
+//! 1. It runs the pragma separately for each table that the local SQLite understands.
+//! 2. It checks the b-tree structure of all pages, which needs no table definitions.
+//! 3. It returns the names of the objects whose content it could not check, so that the command can tell the
+//!    user.
+//!
+//! # Submodules
+//!
+//! * [`definitions`] tells a schema from a newer SQLite apart from a damaged schema.
+//! * [`reports`] runs the pragma, and filters out its known false alarms.
+//! * [`structure`] implements step 2.
+//! * [`stack`] keeps a deeply nested schema from overflowing the stack during a check.
 
 mod definitions;
 mod reports;
@@ -19,24 +34,26 @@ use definitions::Definition;
 pub use stack::with_safe_schema;
 pub use structure::back_up;
 
-/// Number of objects that are named of those that were not checked.
+/// Maximum number of unchecked objects that a message lists.
 const UNCHECKED_SHOWN: usize = 5;
 
-/// Result of the check of a file that is not damaged.
+/// The limits of a check that has found no damage.
 #[derive(Default)]
 pub struct CheckedFile {
-    /// Objects that were not checked completely, each with the reason.
+    /// A list of the objects that could not be checked completely, each with the reason. `None` if everything
+    /// was checked.
     pub unchecked: Option<String>,
-    /// Reason why SQL cannot read all of the file.
+    /// The reason why the local SQLite cannot read the whole file with SQL, or `None` if it can.
     pub unreadable: Option<String>,
 }
 
-/// Reason why a file does not pass the check.
+/// Reason why a file does not pass the check. The message continues a sentence that starts with the file's
+/// name.
 #[derive(Debug, thiserror::Error)]
 enum Fault {
     #[error("is damaged: {0}")]
     Damaged(String),
-    /// The check itself has failed, for instance for lack of space.
+    /// The check itself has failed, for example for lack of disk space. The file may be intact.
     #[error("cannot be checked: {0}")]
     Failed(String),
 }
@@ -52,7 +69,8 @@ impl From<rusqlite::Error> for Fault {
     }
 }
 
-/// Returns the sentence for the user about [`CheckedFile::unchecked`]. `subject` begins it.
+/// Formats [`CheckedFile::unchecked`] as a message for the user. The message starts with `subject`, such as
+/// "The file".
 pub fn unchecked_note(subject: &str, unchecked: &str) -> String {
     let version = rusqlite::version();
     format!(
@@ -61,11 +79,13 @@ pub fn unchecked_note(subject: &str, unchecked: &str) -> String {
     )
 }
 
-/// Checks a whole file, whose schema the connection has not read yet. Afterwards it can read all that SQLite
-/// understands. The quick check does not compare indexes with their tables. A row that violates a CHECK is no
-/// damage: SQLite stores it on request.
+/// Checks the whole database of `db`. The connection must not have read the schema yet. Afterwards, it can
+/// read every object that the local SQLite understands.
 ///
-/// An error continues a sentence about the file: "is damaged: ..." or "cannot be checked: ...".
+/// With `is_quick`, indexes are not compared with their tables. A row that violates a CHECK constraint does
+/// not count as damage, because SQLite stores such rows under `PRAGMA ignore_check_constraints`.
+///
+/// The text of an error continues a sentence about the file: "is damaged: ..." or "cannot be checked: ...".
 pub fn check(db: &Connection, is_quick: bool) -> Result<CheckedFile> {
     Ok(examine(db, if is_quick { "quick_check" } else { "integrity_check" })?)
 }
@@ -96,7 +116,7 @@ fn examine(db: &Connection, pragma: &str) -> Result<CheckedFile, Fault> {
             if unchecked.is_empty() {
                 unchecked.push(missing.clone());
             }
-            // Rows can be read without their collations.
+            // A missing collation does not prevent reading the rows, unlike a missing function or module.
             if !foreign_messages::is_missing_collation(&missing) {
                 unreadable.get_or_insert(missing);
             }
@@ -109,7 +129,8 @@ fn examine(db: &Connection, pragma: &str) -> Result<CheckedFile, Fault> {
     Ok(CheckedFile { unchecked: listed(unchecked), unreadable })
 }
 
-/// Lets SQLite read the schema. If it refuses a definition, returns its words, and lets it skip all such.
+/// Makes SQLite load the schema. If SQLite rejects a definition, returns the error message, and turns on
+/// `writable_schema` so that SQLite skips all such definitions from then on.
 fn read_schema(db: &Connection) -> Result<Option<String>, Fault> {
     match db.prepare("SELECT 1 FROM sqlite_master") {
         Ok(_) => Ok(None),
@@ -121,13 +142,16 @@ fn read_schema(db: &Connection) -> Result<Option<String>, Fault> {
     }
 }
 
-/// Whether these are the words of a SQLite that does not understand a definition of a schema.
+/// Returns whether `message` is SQLite's error for a definition in the schema that it cannot parse.
 pub fn is_refused_schema(message: &str) -> bool {
     message.starts_with("malformed database schema")
 }
 
-/// Checks each table by itself, but those to which one of the `incomplete` definitions belongs. Returns the
-/// others that cannot be checked, each with the reason.
+/// Runs `pragma` separately for each ordinary table. Returns the tables and indexes that could not be
+/// checked, each with the reason.
+///
+/// `incomplete` has the tables and indexes whose definitions SQLite has rejected. The tables to which they
+/// belong are skipped, and are not in the result.
 fn check_tables(
     db: &Connection,
     pragma: &str,
@@ -139,7 +163,7 @@ fn check_tables(
         if incomplete.iter().any(|part| part.table.eq_ignore_ascii_case(&table.name)) {
             continue;
         }
-        // The pragma takes such a name for a number of reports.
+        // The pragma would take a name that starts like a number for the maximum number of errors to report.
         if table.name.trim_start_matches(['+', '-']).starts_with(|first: char| first.is_ascii_digit()) {
             unchecked.push(table.with_reason("SQLite cannot check it without the others"));
             continue;
@@ -151,11 +175,14 @@ fn check_tables(
     Ok(unchecked)
 }
 
-/// Checks the structure of all pages. If SQLite `knows_all_trees`, its quick check may do that without a copy
-/// of the file, since it computes no keys of indexes.
+/// Checks the b-tree structure of all pages.
+///
+/// `knows_all_trees` says that SQLite has accepted the definitions of all tables and indexes. Then
+/// `PRAGMA quick_check` is tried first, which computes no index keys and so usually needs nothing from the
+/// application. That avoids [`structure::check`], which may have to copy the file.
 fn check_structure(db: &Connection, knows_all_trees: bool) -> Result<(), Fault> {
-    // Only the program that defines a collation knows the order of its indexes. Neither the quick check nor a
-    // scan needs it, but SQLite refuses to begin without a collation of this name.
+    // Only the application knows the order that its collations define. Neither the quick check nor a table
+    // scan needs that order, but SQLite refuses to start unless a collation with the name exists.
     db.collation_needed(any_order)?;
     if knows_all_trees && reports::run(db, "quick_check", None)?.missing.is_none() {
         return Ok(());
@@ -163,6 +190,7 @@ fn check_structure(db: &Connection, knows_all_trees: bool) -> Result<(), Fault> 
     structure::check(db)
 }
 
+/// Registers a placeholder for the application's collation `name`. The placeholder compares bytes.
 fn any_order(db: &Connection, name: &str) -> rusqlite::Result<()> {
     db.create_collation(name, |a, b| a.cmp(b))
 }

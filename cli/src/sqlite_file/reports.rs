@@ -1,4 +1,17 @@
-//! Reports of `PRAGMA integrity_check` and `quick_check`, without those that are known to be false.
+//! Runs `PRAGMA integrity_check` or `PRAGMA quick_check`, and filters out the known false alarms.
+//!
+//! The `dqlite` command refuses a damaged SQLite file when it backs up or imports a database. But these
+//! pragmas also report problems in some intact files, which the user could then neither back up nor import.
+//! This module recognises three kinds of such reports:
+//!
+//! * A row is "missing from" an index whose keys are computed by an expression. The application's SQLite may
+//!   compute other keys than the command's SQLite, so the index is listed as unchecked.
+//! * SQLite is "unable to validate" a full-text index that does not store its texts. That table is listed as
+//!   unchecked too.
+//! * A column is said to hold a NULL or a value of the wrong type, because of a bug in SQLite 3.40. This
+//!   module searches the column with a query, and ignores the report if there is no such value.
+//!
+//! Every other report counts as damage.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -7,23 +20,25 @@ use rusqlite::{Connection, ErrorCode, OptionalExtension};
 use super::Fault;
 use crate::quoting::identifier;
 
-/// Number of problems that are listed of a damaged file.
+/// Maximum number of problems that the error for a damaged file lists.
 const PROBLEMS_SHOWN: usize = 3;
 
-/// Result of a pragma that has found no damage.
+/// The parts of a file that a pragma could not check, in a run that has found no damage.
 #[derive(Default)]
 pub struct Findings {
-    /// Reason why SQLite cannot run it: it lacks a function, a collation or a module of the program.
+    /// SQLite's error if the pragma could not run, because SQLite lacks a function, a collation or a module
+    /// of the application.
     pub missing: Option<String>,
-    /// Indexes with computed keys that this SQLite computes differently. The program may have replaced a
-    /// built-in function, and releases differ, for instance in the digits of a number that becomes a text.
+    /// Indexes with computed keys for which the local SQLite computes other keys than the file has. The
+    /// application may have overridden a built-in function. Releases of SQLite also differ, for example in
+    /// the digits of a number that is converted to text.
     differing: BTreeSet<String>,
-    /// Full-text tables whose texts SQLite cannot read to compare them with the index.
+    /// Full-text tables whose index cannot be verified, because SQLite cannot read the indexed texts.
     without_texts: BTreeSet<String>,
 }
 
 impl Findings {
-    /// Returns the indexes that could not be compared with their tables, each with the reason.
+    /// Describes each index that could not be compared with its table, together with the reason.
     pub fn unchecked_indexes(&self) -> impl Iterator<Item = String> {
         let reason = "this SQLite computes other keys; if your program's does too, run REINDEX there";
         let differing = self.differing.iter().map(move |name| format!("index {name} ({reason})"));
@@ -34,7 +49,8 @@ impl Findings {
     }
 }
 
-/// Runs one of the pragmas for the file, or for the table with this quoted name.
+/// Runs `pragma` for the whole database, or only for `table`, whose name must be quoted for SQL. Fails with
+/// [`Fault::Damaged`] if any report is not a known false alarm.
 pub fn run(db: &Connection, pragma: &str, table: Option<&str>) -> Result<Findings, Fault> {
     let mut findings = Findings::default();
     match problems(db, pragma, table, &mut findings) {
@@ -48,6 +64,8 @@ pub fn run(db: &Connection, pragma: &str, table: Option<&str>) -> Result<Finding
     Ok(findings)
 }
 
+/// Runs the pragma, and returns up to [`PROBLEMS_SHOWN`] reports of real damage. Records in `findings` the
+/// indexes and full-text tables that cannot be checked.
 fn problems(
     db: &Connection,
     pragma: &str,
@@ -57,7 +75,8 @@ fn problems(
     let Findings { differing, without_texts, .. } = findings;
     let mut problems = Vec::new();
     let mut refuted = HashSet::new();
-    // False reports use up the limit, and may hide true ones.
+    // The pragma stops after a given number of reports. False alarms count toward that limit and may hide
+    // real damage, so after any false alarm the pragma runs again without a limit.
     let limits = [PROBLEMS_SHOWN.to_string(), i32::MAX.to_string()];
     for argument in table.map_or(limits.to_vec(), |table| vec![table.into()]) {
         problems.clear();
@@ -85,14 +104,16 @@ fn problems(
     Ok(problems)
 }
 
-/// Returns the full-text table of a report that the check itself has failed. Newer releases of SQLite make it
-/// about each sound table of FTS4 with `content=''`. Damage has another reason at the end.
+/// If `report` says that SQLite could not run the check of a full-text index, returns the name of the table.
+///
+/// Newer releases of SQLite make this report, ending in "SQL logic error", for every intact FTS4 table with
+/// `content=''`. For a damaged index, the report ends with another reason.
 fn table_without_texts(report: &str) -> Option<&str> {
     let rest = report.strip_prefix("unable to validate the inverted index for FTS")?;
     rest.split_once(" table main.")?.1.strip_suffix(": SQL logic error")
 }
 
-/// Whether an index has an expression, or a generated column that is not stored.
+/// Returns whether the index has a key that is an expression or a virtual generated column.
 fn has_computed_keys(db: &Connection, index: &str) -> rusqlite::Result<bool> {
     let sql = "SELECT EXISTS (SELECT 1 FROM sqlite_master i, pragma_index_info(i.name) k \
                LEFT JOIN pragma_table_xinfo(i.tbl_name) c ON c.cid = k.cid \
@@ -100,13 +121,16 @@ fn has_computed_keys(db: &Connection, index: &str) -> rusqlite::Result<bool> {
     db.query_row(sql, [index], |row| row.get(0))
 }
 
-/// Whether a query refutes a report such as "NULL value in t.a". SQLite 3.40 makes them about sound tables
-/// WITHOUT ROWID whose primary key is not their first column.
+/// Returns true if `report` is of the form "NULL value in t.a", and a query shows that the column has no such
+/// value.
+///
+/// SQLite 3.40 makes such reports about intact WITHOUT ROWID tables whose primary key is not their first
+/// column.
 fn is_refuted(db: &Connection, report: &str) -> rusqlite::Result<bool> {
     let Some((what, place)) = report.split_once(" value in ") else { return Ok(false) };
     let condition = match what {
         "NULL" => "typeof(v) = 'null'",
-        // A text that a numeric column would have converted.
+        // The report means a text that a numeric column would have converted to a number.
         "TEXT" => "typeof(v) = 'text' AND CAST(v AS NUMERIC) = v || ''",
         "NUMERIC" => "typeof(v) IN ('integer', 'real')",
         "non-INT" | "non-INTEGER" => "typeof(v) NOT IN ('null', 'integer')",

@@ -1,4 +1,13 @@
-//! Protection of the stack against the schema of a file, which a client of the cluster may have forged.
+//! Keeps a deeply nested schema from overflowing the stack while the `dqlite` command checks an SQLite file.
+//!
+//! SQLite resolves views and generated columns recursively, without a limit on their nesting. A backup has
+//! whatever schema the cluster's clients have written, so a malicious client could crash the command that
+//! checks the backup.
+//!
+//! [`with_safe_schema`] therefore uses the same two protections as a server. First it reads the CREATE
+//! statements directly from the file's pages, without SQLite, and rejects the file if they exceed the
+//! server's limit on nesting. Then it runs the check on a thread whose stack is large enough for any schema
+//! within that limit.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -8,8 +17,10 @@ use std::thread;
 use anyhow::{Context, Result, bail};
 use dqlite::tooling::page_copy::{PAGE_SIZE, STATEMENT_STACK_SIZE, is_schema_loadable};
 
-/// Calls `check`, which lets SQLite read the file at `path`, with the stack and the limit for nesting that a
-/// node has. An error continues a sentence about the file.
+/// Calls `check`, which opens the file at `path` with SQLite, on a thread with the stack size that a server
+/// uses for statements. Fails without calling `check` if the file's schema is nested too deeply.
+///
+/// The text of an error continues a sentence about the file: "is damaged: ..." or "cannot be checked: ...".
 pub fn with_safe_schema<T: Send>(path: &Path, check: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let failed = "cannot be checked";
     let file = File::open(path).context(failed)?;

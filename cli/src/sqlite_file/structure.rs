@@ -1,15 +1,25 @@
-//! Check of the pages of a file without its schema: every page belongs to one well-formed b-tree or is free.
+//! Checks the b-tree structure of an SQLite file whose schema the local SQLite does not fully understand.
 //!
-//! SQLite checks only the b-trees whose definitions it understands. So a transaction that is rolled back
-//! declares each an index without rows, which the quick check walks and never decodes.
+//! The `dqlite` command checks files for damage when it backs up or imports a database. In an intact file,
+//! every page is free or belongs to exactly one well-formed b-tree. `PRAGMA quick_check` verifies that, but
+//! only for the b-trees whose CREATE statements SQLite can parse. A file from a newer SQLite may have
+//! statements that the local SQLite cannot parse.
+//!
+//! So this module temporarily rewrites `sqlite_master`. It keeps the root page of each table and index, but
+//! declares each b-tree to be a partial index (`WHERE 0`) on an empty dummy table. The quick check then walks
+//! all pages of every b-tree, and never decodes their rows. The rewrite happens in a transaction that is
+//! rolled back, so the file does not change.
 
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, MAIN_DB, ffi};
 
 use super::{Fault, reports};
 
-/// Statements that replace the schema. The table must come before its indexes. The rollback of a change makes
-/// SQLite read the schema again, also before 3.37.
+/// Statements that redeclare every b-tree as an index of the dummy table `dqlite check`.
+///
+/// The dummy table gets the lowest row id in `sqlite_master`, because SQLite must load a table before its
+/// indexes. The last line rolls back a schema change, which makes SQLite reload the schema, also in releases
+/// before 3.37.
 const STAND_INS: &str = "PRAGMA writable_schema = ON;
     CREATE TABLE [dqlite check] (a);
     DELETE FROM sqlite_master WHERE ifnull(rootpage, 0) = 0;
@@ -18,12 +28,13 @@ const STAND_INS: &str = "PRAGMA writable_schema = ON;
     UPDATE sqlite_master SET rowid = (SELECT min(rowid) - 1 FROM sqlite_master) WHERE name = 'dqlite check';
     SAVEPOINT s; CREATE TABLE [dqlite reload] (a); ROLLBACK TO s; RELEASE s";
 
-/// Checks the file. One that may not be written, or that has an open transaction, is copied first.
+/// Checks the structure of all pages of the database. The check needs a write transaction of its own, so it
+/// works on a temporary copy if `db` is read-only or has an open transaction.
 pub fn check(db: &Connection) -> Result<(), Fault> {
     if db.is_autocommit() && !db.is_readonly(MAIN_DB)? {
         return check_in_place(db);
     }
-    // SQLite removes the file of a database without a name, however the process ends.
+    // An empty name gives a temporary database, whose file disappears however the process ends.
     let mut copy = Connection::open("")?;
     back_up(db, &mut copy).map_err(|error| {
         Fault::Failed(format!("it needs a temporary copy, whose place TMPDIR can change: {error}"))
@@ -40,7 +51,8 @@ fn check_in_place(db: &Connection) -> Result<(), Fault> {
     Ok(transaction.rollback()?)
 }
 
-/// Copies all pages that a connection reads into an empty database.
+/// Copies the state that `source` sees into the empty database `copy`, page by page, with SQLite's backup
+/// API.
 pub fn back_up(source: &Connection, copy: &mut Connection) -> rusqlite::Result<()> {
     copy.execute_batch("PRAGMA synchronous = OFF")?;
     match Backup::new(source, copy)?.step(-1)? {
