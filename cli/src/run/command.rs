@@ -1,4 +1,12 @@
-//! Arguments of `dqlite run`, and its two forms.
+//! Defines the arguments of `dqlite run`, and starts the user's application either directly or under a lock.
+//!
+//! `dqlite run` starts an unmodified SQLite application with a preloaded library, through which the
+//! application can open databases in a dqlite cluster. Without `--lock`, the process sets `LD_PRELOAD` and
+//! replaces itself with the application (`exec`).
+//!
+//! With `--lock`, the same command is started on several machines, and only the one that holds a lock in the
+//! cluster runs the application. The process must then stay alive to renew the lock, so this module hands
+//! control to [`supervisor::run`].
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -67,7 +75,10 @@ fn timeout(text: &str) -> Result<Duration> {
 }
 
 impl Arguments {
-    /// Returns only if the libraries are missing, or the lock cannot be asked for.
+    /// Runs the application, and ends the process with the application's exit status. If the application
+    /// cannot be started, the process exits with 126 or 127.
+    ///
+    /// Returns only if the libraries are missing or unusable, or if the setup for `--lock` fails.
     pub fn run(&self) -> Outcome {
         let (program, arguments) = self.command.split_first().expect("clap demands a program");
         let found = libraries(self.libraries.as_deref());
@@ -77,7 +88,8 @@ impl Arguments {
                 inherited::set_variables(&variables);
                 inherited::exec(Command::new(program).args(arguments))
             }
-            // A program on a mount needs no libraries.
+            // With `--lock`, the libraries are optional unless `--libraries` names them. An application that
+            // reaches its database through the file system of `dqlite mount` does not need them.
             (Some(database), found) if found.is_ok() || self.libraries.is_none() => {
                 match launch::check(program) {
                     Ok(()) => {
@@ -94,7 +106,8 @@ impl Arguments {
         process::exit(code)
     }
 
-    /// Returns only with the reason why the lock cannot be asked for.
+    /// Runs the application under the lock of `database`. `libraries` is empty if nothing is preloaded.
+    /// Returns only if the setup fails, with the reason.
     fn run_locked(&self, database: &str, libraries: &Path) -> anyhow::Error {
         let files = self.tls.files().map(|(certificate, key)| (certificate.into(), key.into()));
         let client = match ClusterArguments::new(self.servers.clone(), files, self.lock_timeout).client() {
@@ -107,7 +120,8 @@ impl Arguments {
                  Put `dqlite run --lock` inside the container or unit, directly before the program"
             ));
         }
-        // Another `dqlite run` inside the program would wait for this one.
+        // The application must not inherit `DQLITE_LOCK`, which stands for `--lock`. Otherwise a `dqlite run`
+        // that the application starts would wait for the lock that this process holds.
         inherited::remove_variable("DQLITE_LOCK");
         let wanted = Wanted { client, database, timeout: self.lock_timeout };
         let Err(error) = supervisor::run(&wanted, libraries, &self.command);

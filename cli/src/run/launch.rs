@@ -1,4 +1,13 @@
-//! Failures to start a program, and commands that start it elsewhere.
+//! Checks the command line that `dqlite run` is asked to start, and reports why an application could not be
+//! started.
+//!
+//! With `--lock`, `dqlite run` starts an application only once it holds a lock in the cluster, and kills the
+//! application if it loses the lock. Two mistakes would then go unnoticed until a failover, so they are
+//! detected at once:
+//!
+//! * The executable is missing, or may not be executed ([`check`]).
+//! * The command, for example `docker run`, only asks a daemon to start the real application. Killing that
+//!   command would leave the application running without the lock ([`daemon_client`]).
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};
@@ -10,33 +19,36 @@ use rustix::fs::{Access, access};
 
 use crate::output::printable;
 
-/// Commands whose work may be done by a daemon, and commands that run their arguments.
+/// Commands that may have a daemon or another machine do their work.
 const DAEMON_CLIENTS: &str = "docker docker-compose podman nerdctl ctr kubectl lxc incus machinectl \
     systemd-run systemctl service supervisorctl pm2 ssh";
+/// Commands that run their arguments as another command.
 const WRAPPERS: &str = "sh bash dash env sudo doas runuser setpriv nice nohup timeout";
 
-/// Returns the part of a command that may only ask a daemon. Killing it would not end the program.
+/// Returns the word of `command` that names one of the [`DAEMON_CLIENTS`], if there is one. Only the first
+/// word is examined, unless that word is one of the [`WRAPPERS`].
 pub fn daemon_client(command: &[OsString]) -> Option<String> {
     let line = command.join(OsStr::new(" ")).to_string_lossy().into_owned();
     let is_in = |list: &str, word: &str| list.split(' ').any(|name| word.rsplit('/').next() == Some(name));
     let count = if is_in(WRAPPERS, &command[0].to_string_lossy()) { usize::MAX } else { 1 };
     let client = line.split_whitespace().take(count).find(|word| is_in(DAEMON_CLIENTS, word))?;
-    // With this option, systemd-run becomes the program.
+    // With `--scope`, `systemd-run` replaces itself with the application, which can therefore be killed.
     (!line.contains(" --scope ")).then(|| client.into())
 }
 
-/// Returns the text and the exit code for a program that cannot be started. The codes are those of shells.
+/// Returns the message and the exit code for an application that could not be started. As in shells, the code
+/// is 127 if the executable was not found, and 126 otherwise.
 pub fn failure(program: &OsStr, error: &io::Error) -> (String, i32) {
     let code = if error.kind() == ErrorKind::NotFound { 127 } else { 126 };
     (format!("cannot run {}: {error}", printable(&program.to_string_lossy())), code)
 }
 
-/// Fails if a program is missing or not executable. A waiter must not learn that only when it is needed.
+/// Fails if `program` is missing or not executable. A name without a slash is searched in `PATH`.
 pub fn check(program: &OsStr) -> io::Result<()> {
     let places: Vec<PathBuf> = match env::var_os("PATH") {
         _ if program.as_bytes().contains(&b'/') => vec![program.into()],
         Some(path) => env::split_paths(&path).map(|directory| directory.join(program)).collect(),
-        // The C library has a default of its own.
+        // Without `PATH`, libc searches a default path of its own, so nothing can be checked here.
         None => return Ok(()),
     };
     let is_executable = |place: &Path| place.is_file() && access(place, Access::EXEC_OK).is_ok();

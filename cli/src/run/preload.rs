@@ -1,4 +1,10 @@
-//! Libraries of `dqlite run`: where they are, and the variables that preload them.
+//! Finds the two shared libraries that `dqlite run` needs, and computes the environment variables that load
+//! them into an application.
+//!
+//! `dqlite run` lets an unmodified SQLite application open databases in a dqlite cluster. It does so by
+//! adding `preload.so` to `LD_PRELOAD`. That library loads the SQLite extension `vfs.so`, which talks to the
+//! cluster. Both files must be in one directory. The directory is either given with `--libraries`, or derived
+//! from the location of the `dqlite` executable: for `/usr/bin/dqlite`, one candidate is `/usr/lib/dqlite`.
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -12,7 +18,8 @@ use crate::output::printable;
 const PRELOADED: &str = "preload.so";
 const EXTENSION: &str = "vfs.so";
 
-/// Returns the directory with both libraries: the given one, or that of this installation.
+/// Returns the absolute path of the directory that contains both libraries. `given` is the value of
+/// `--libraries`. Without it, the directories of [`installed_beside`] are tried in order.
 pub fn libraries(given: Option<&Path>) -> Result<PathBuf> {
     let candidates = match given {
         Some(directory) => absolute(directory).map(|directory| vec![directory]),
@@ -30,10 +37,11 @@ pub fn libraries(given: Option<&Path>) -> Result<PathBuf> {
     })
 }
 
-/// Returns the directories in which the libraries of a program in PREFIX/bin can be.
+/// Returns the directories in which the libraries may be installed, if `program` is in `PREFIX/bin`.
 fn installed_beside(program: &Path) -> Vec<PathBuf> {
     let prefix = program.ancestors().nth(2).unwrap_or(Path::new("/"));
-    // Debian has a directory for each processor, with its own names for some.
+    // Debian has a library directory for each architecture, and names some architectures differently from
+    // Rust.
     let processor = match env::consts::ARCH {
         "x86" => "i386",
         "powerpc64" if cfg!(target_endian = "little") => "powerpc64le",
@@ -44,14 +52,15 @@ fn installed_beside(program: &Path) -> Vec<PathBuf> {
     folders.iter().map(|folder| prefix.join(folder).join("dqlite")).collect()
 }
 
-/// Returns the variables that add the library to those that the environment preloads already.
+/// Returns the environment variables that make the dynamic linker load `preload.so` from `directory`, in
+/// addition to the libraries that are preloaded already.
 pub fn preloading(directory: &Path) -> Result<Vec<(&'static str, OsString)>> {
     let has =
         |characters: &[u8]| directory.as_os_str().as_bytes().iter().any(|byte| characters.contains(byte));
     if has(b":;") {
         bail!("the dynamic linker takes no path with : or ; such as {}", directory.display());
     }
-    // LD_PRELOAD cannot have a path with a space, but the search path can.
+    // A space separates the entries of `LD_PRELOAD`, but not those of `LD_LIBRARY_PATH`.
     Ok(if has(b" ") {
         vec![appended("LD_LIBRARY_PATH", directory.as_os_str()), appended("LD_PRELOAD", PRELOADED.as_ref())]
     } else {
@@ -59,7 +68,8 @@ pub fn preloading(directory: &Path) -> Result<Vec<(&'static str, OsString)>> {
     })
 }
 
-/// Returns a variable whose list ends with an item. Those before stay first, as sanitizers demand.
+/// Returns `variable` with `item` appended to its colon-separated list, unless the list contains `item`
+/// already. The existing entries stay first, because sanitizers demand that their library is loaded first.
 fn appended(variable: &'static str, item: &OsStr) -> (&'static str, OsString) {
     let mut list = env::var_os(variable).unwrap_or_default();
     if !list.as_bytes().split(|&byte| byte == b':').any(|old| old == item.as_bytes()) {

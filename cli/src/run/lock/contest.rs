@@ -1,4 +1,19 @@
-//! Requests of one contender: carries out its decisions with a client, and says for whom it waits.
+//! Sends the requests with which `dqlite run --lock` acquires, renews and releases its lock.
+//!
+//! `dqlite run --lock` is started on several machines, and runs an application only on the machine that holds
+//! a lock. The lock is a row in a small database of the cluster. The protocol is in [`rules`](super::rules),
+//! which does no I/O. This module connects those rules to the cluster, in a loop:
+//!
+//! 1. Read the row of the lock, and pass it to the rules.
+//! 2. Do what the rules decide: write the row, wait for a change of the row, or give up because the lock is
+//!    lost.
+//! 3. Whenever the rules have computed how long the application may run, pass that deadline to the caller.
+//!    The caller kills the application if the deadline passes.
+//!
+//! A failed request is normally retried for ever. That is safe, because a failure never extends the deadline.
+//!
+//! While the process waits for the lock, it prints who holds the lock. It also lists itself in a table of
+//! waiters, which `dqlite status` shows.
 
 use std::fs::File;
 use std::io;
@@ -19,46 +34,59 @@ use crate::database::drop_unused_lock;
 use crate::database::list::shown;
 use crate::output::{print_warning, program_name};
 
-/// Longest wait for a commit. A leader that vanishes meanwhile is noticed only afterwards.
+/// Maximum time that one request waits for a change of the lock database. If the leader vanishes during the
+/// wait, that is noticed only afterwards.
 const WATCH_MAX: Duration = Duration::from_millis(500);
+/// Pause after a failed request.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
-/// Least time limit of a request, which may have to find the leader first.
+/// Minimum timeout of a request, which may have to find the leader first.
 const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// Shortest time between two warnings about failed requests.
+/// Minimum time between two warnings about failed requests.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Reason why a contender stops.
+/// Reason why [`Contest::contend`] has stopped.
 pub enum Defeat {
-    /// The cluster has refused its first write for good.
+    /// The cluster has refused this process before any of its writes succeeded, and retrying would not help.
+    /// Contains the message for the user.
     Refused(String),
-    /// The row of the lock is no longer its own.
+    /// This process has held the lock, but its row has been taken over or deleted.
     Replaced,
 }
 
-/// One contender with its connections.
+/// The state and the connections with which this process competes for one lock.
 pub struct Contest {
-    /// Name of the locked database, for messages.
+    /// Name of the locked database, formatted for messages.
     pub name: String,
-    /// Cause of the last failure since the last write that has succeeded.
+    /// Cause of the latest failed request, for the message when the lock expires. Cleared by each write that
+    /// changes a row.
     pub problem: Option<String>,
     client: Client,
+    /// Name of the locked database.
     database: String,
+    /// The separate database that stores the lock.
     lock: Database,
-    /// Files by which mounts know the token, from the moment at which the row is its own.
+    /// The threads of [`Contest::announce_token`]. Each returns an open file, and the announcement to a mount
+    /// lasts as long as that file stays open. This is `Some` from the moment at which a read shows this
+    /// process as the holder.
     announcements: Option<Vec<JoinHandle<io::Result<File>>>>,
     watch: Watch,
     identity: Identity,
     rules: Contender,
-    /// Holder that the last message has named.
+    /// Token of the holder that the latest "waiting for the lock" message has named.
     announced: Option<i64>,
+    /// Time at which this process must next refresh its row in the table `waiters`.
     rejoin_at: Time,
+    /// Earliest time for the next warning about a failed request.
     warn_at: Time,
+    /// Whether the cluster has accepted any write statement of this process.
     has_written: bool,
 }
 
 impl Contest {
+    /// Prepares to compete for the lock of `database`. Sends no request yet.
     pub fn new(client: &Client, database: &str, identity: Identity) -> Contest {
-        // A request that hangs must leave time for others.
+        // A request may take only a quarter of the lock's timeout, so that a request that hangs leaves time
+        // for retries.
         let client = client.with_timeout(REQUEST_TIMEOUT_MIN.max(identity.timeout / 4));
         Contest {
             name: shown(database),
@@ -77,7 +105,9 @@ impl Contest {
         }
     }
 
-    /// Takes the lock and keeps it. Calls `extend` with the time until which the program may run.
+    /// Waits for the lock, takes it, and keeps renewing it. While this process holds the lock, `extend` is
+    /// called repeatedly with the time until which the application may run. Returns only when the lock is
+    /// lost or cannot be acquired.
     pub async fn contend(&mut self, extend: impl Fn(Time)) -> Defeat {
         loop {
             match self.round(&extend).await {
@@ -91,19 +121,31 @@ impl Contest {
         }
     }
 
-    /// Frees the lock, if this contender holds it. The program must have ended.
+    /// Releases the lock if this process holds it, and removes this process from the table `waiters`. All
+    /// processes of the application must have ended.
+    ///
+    /// A holder first writes a marker file with [`notes::write`]. If the release fails, the file remains and
+    /// lets the next `dqlite run` on this machine release the lock.
     pub async fn leave(&mut self) -> Result<(), Error> {
         if self.announcements.is_some() {
             notes::write(self.identity.token);
         }
         self.write(Change::Release(self.identity.token)).await?;
         self.execute(self.identity.leave_waiters()).await?;
-        // The lock is free either way.
+        // This deletes the lock database if the locked database has been dropped. The lock is free even if
+        // that fails.
         let _ = drop_unused_lock(&self.client, &self.database).await;
         Ok(())
     }
 
-    /// Tells the token to the mounts that cannot see the program. One that is paused gets it later.
+    /// Sends the fencing token of this process to every `dqlite mount` on this machine.
+    ///
+    /// A mount attaches the token to the application's writes, so that the leader can refuse them once the
+    /// lock is lost. A mount normally reads the token from the application's environment in `/proc`, but a
+    /// mount in another container cannot see the application.
+    ///
+    /// A paused mount does not respond, so each mount gets a thread. This function waits for at most a
+    /// quarter of the lock's timeout. A mount that responds later still gets the token then.
     async fn announce_token(&mut self) {
         let announce = |directory: std::path::PathBuf| {
             let token = self.identity.fencing_token(&self.database);
@@ -117,11 +159,13 @@ impl Contest {
         }
     }
 
-    /// Reads the lock, and does what follows.
+    /// Reads the row of the lock once, carries out the step that the rules choose, and returns that step.
     async fn round(&mut self, extend: impl Fn(Time)) -> Result<Step, Error> {
         let sent = now();
         let holder = self.read().await?;
         let is_own = holder.as_ref().is_some_and(|(holder, _)| holder.token == self.identity.token);
+        // The mounts should know the token before the first deadline starts the application. So the rules do
+        // not see this read, and the next round reads again.
         if is_own && self.announcements.is_none() {
             self.announce_token().await;
             return Ok(Step::Wait(Duration::ZERO));
@@ -142,7 +186,8 @@ impl Contest {
             (None, Some((holder, instance))) if self.announced != Some(holder.token) => {
                 self.announced = Some(holder.token);
                 eprintln!("{}: waiting for the lock of {}, held by {instance}", program_name(), self.name);
-                // The start of a unit must not wait for the lock.
+                // Report readiness, because `systemctl start` must not block until this process gets the
+                // lock.
                 crate::serve::notify::notify("READY=1\nSTATUS=Waiting for the lock");
             }
             _ => {}
@@ -161,6 +206,7 @@ impl Contest {
         Ok(step)
     }
 
+    /// Returns the row of the lock and the description of its holder, or `None` if the lock is free.
     async fn read(&self) -> Result<Option<(Holder, Instance)>, Error> {
         let Some(row) = rows_of(&self.lock, READ).await?.pop() else { return Ok(None) };
         let holder = Holder {
@@ -173,6 +219,8 @@ impl Contest {
         Ok(Some((holder, row.to()?)))
     }
 
+    /// Executes a change of the lock's row, and reports it to the rules if the condition of the change was
+    /// met. Before taking the lock, creates the tables if they are missing.
     async fn write(&mut self, change: Change) -> Result<(), Error> {
         if let Change::Take(_) = change {
             for sql in SCHEMA {
@@ -189,14 +237,15 @@ impl Contest {
         Ok(())
     }
 
-    /// Shows `status` that this contender still waits.
+    /// Refreshes the row of this process in the table `waiters`, so that `dqlite status` keeps showing it.
+    /// Also removes the rows of waiters that have stopped refreshing theirs.
     async fn rejoin(&mut self) -> Result<(), Error> {
         self.rejoin_at = now() + self.identity.timeout / 2;
         self.execute(self.identity.join_waiters()).await?;
         self.execute(Identity::remove_silent_waiters()).await.map(drop)
     }
 
-    /// Returns whether the statement has changed a row.
+    /// Executes a write statement on the lock database, and returns whether it has changed a row.
     async fn execute(&mut self, (sql, values): Statement) -> Result<bool, Error> {
         let has_changed = self.lock.execute(&sql, values).await?.rows_affected > 0;
         self.has_written = true;
@@ -206,8 +255,11 @@ impl Contest {
         Ok(has_changed)
     }
 
-    /// Returns the text for an error that waiting does not cure. After a write has worked, it may be one node
-    /// with old files, so every error is retried.
+    /// Returns the message for an error that retrying would not cure, namely missing rights or a rejected
+    /// certificate. Returns `None` if the request should be retried.
+    ///
+    /// Once a write has succeeded or the lock was held, every error is retried. The configuration was right
+    /// then, so the cause may be a single node with outdated certificate or rights files.
     fn refusal(&self, error: &Error) -> Option<String> {
         let cause = match error {
             _ if self.has_written || self.rules.deadline().is_some() => return None,
@@ -220,6 +272,8 @@ impl Contest {
         Some(format!("cannot take the lock of {}: {cause}", self.name))
     }
 
+    /// Records a failed request, prints a warning unless one was printed recently, and pauses before the
+    /// retry.
     async fn back_off(&mut self, error: &Error) {
         let problem = match error {
             Error::NotCommitted(cause @ Cause::Timeout) | Error::Unknown(cause @ Cause::Timeout) => {

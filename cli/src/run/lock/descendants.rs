@@ -1,7 +1,13 @@
-//! Processes below this one, and how they are ended.
+//! Finds and kills all descendants of this process.
 //!
-//! A process group would not do: daemons leave theirs. As a subreaper, this process inherits every orphan
-//! below it. So each descendant has an ancestor that is its child, and stays in `/proc` until it is reaped.
+//! When `dqlite run --lock` loses its lock, another machine will start the same application. So every process
+//! of the local application must be killed first, including the processes that the application has started.
+//! Killing a process group is not enough, because daemons leave their group.
+//!
+//! This module therefore makes the current process a subreaper (`PR_SET_CHILD_SUBREAPER`). A descendant whose
+//! parent exits then becomes a child of this process, instead of a child of init. So every descendant stays
+//! reachable through the parent IDs in `/proc`. [`Descendants::end`] kills all descendants that it finds, and
+//! repeats that until none is left. The repetition catches processes that were forked during an earlier pass.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -10,25 +16,28 @@ use std::{fs, io, thread};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, wait};
 
-/// Pause before the next look at processes that were killed.
+/// Pause after killing processes, before they are reaped and listed again.
 const REAPING_PAUSE: Duration = Duration::from_millis(10);
-/// Time in which a process of another user may end by itself.
+/// Time that a process which this user may not kill is given to exit by itself.
 const SURVIVOR_WAIT: Duration = Duration::from_millis(500);
 
-/// Process that has refused SIGKILL.
+/// Error for a descendant that cannot be killed, because sending SIGKILL fails with `EPERM`.
 #[derive(Debug, thiserror::Error)]
 #[error("the process {0} belongs to another user, as after sudo, and cannot be killed")]
 pub struct Survivor(Pid);
 
-/// Descendants of this process, except those below its earlier children.
+/// The descendants of this process, except for the children that existed at [`Descendants::adopt`] and their
+/// descendants.
 #[derive(Clone)]
 pub struct Descendants {
-    /// Children that a shell has started before it became this process, such as a mount.
+    /// Children that do not belong to the application. For example, a shell script starts `dqlite mount` in
+    /// the background, and then replaces itself with `dqlite run`.
     spared: Vec<Pid>,
 }
 
 impl Descendants {
-    /// Makes this process the heir of orphans.
+    /// Makes this process a subreaper, and records its current children as processes to spare. Fails if
+    /// `/proc` does not belong to the PID namespace of this process.
     pub fn adopt() -> io::Result<Descendants> {
         if !fs::read_link("/proc/self").is_ok_and(|own| own == getpid().to_string()) {
             return Err(io::Error::other("/proc is not mounted for this namespace of processes"));
@@ -37,8 +46,11 @@ impl Descendants {
         Ok(Descendants { spared: children_by_parent().remove(&getpid()).unwrap_or_default() })
     }
 
-    /// Returns those that `/proc` shows, and all children. With `hidepid` it hides a program that has a file
-    /// capability. The children of such a one are found when it has died.
+    /// Returns the descendants that `/proc` shows. Direct children are always included.
+    ///
+    /// If `/proc` is mounted with `hidepid`, it hides a process whose executable has a file capability. The
+    /// children of a hidden process are found only after that process has died, when they become children of
+    /// this process.
     pub fn list(&self) -> Vec<Pid> {
         let mut children = children_by_parent();
         let mut pending = children.remove(&getpid()).unwrap_or_default();
@@ -51,8 +63,11 @@ impl Descendants {
         all
     }
 
-    /// Kills all, and returns when none is left, or with one that this user may not kill. It does not go
-    /// level by level, because a parent that waits for a file system may die late.
+    /// Kills all descendants with SIGKILL, and returns when none is left. Fails if a descendant that this
+    /// user may not kill still exists after [`SURVIVOR_WAIT`].
+    ///
+    /// Each pass kills the whole tree. Killing one level at a time would be too slow, because a parent that
+    /// is blocked in a file system may take long to die.
     pub fn end(&self) -> Result<(), Survivor> {
         let start = Instant::now();
         loop {
@@ -70,7 +85,8 @@ impl Descendants {
     }
 }
 
-/// Reaps the children that have ended. Returns the status of the wanted one, if it is among them.
+/// Reaps all children that have exited, without blocking. Returns the raw wait status of `wanted` if that
+/// child is among them.
 pub fn reap(wanted: Option<Pid>) -> Option<i32> {
     let mut found = None;
     while let Ok(Some((child, status))) = wait(WaitOptions::NOHANG) {
@@ -81,6 +97,8 @@ pub fn reap(wanted: Option<Pid>) -> Option<i32> {
     found
 }
 
+/// Returns the children of each process that `/proc` shows. The children of this process are also read from
+/// `/proc/self/task/*/children`, which includes hidden ones. So they may be listed twice.
 fn children_by_parent() -> HashMap<Pid, Vec<Pid>> {
     let mut children = HashMap::<_, Vec<_>>::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -97,7 +115,8 @@ fn children_by_parent() -> HashMap<Pid, Vec<Pid>> {
     children
 }
 
-/// Reads "PID (NAME) STATE PARENT ...", in which the name can have any bytes.
+/// Returns the parent's ID from the content of `/proc/PID/stat`. The format is `PID (NAME) STATE PARENT ...`,
+/// where `NAME` can contain any bytes, including parentheses.
 fn parent_in(stat: &[u8]) -> Option<Pid> {
     let after_name = stat.rsplit(|&byte| byte == b')').next()?;
     pid_in(str::from_utf8(after_name).ok()?.split_whitespace().nth(1)?)

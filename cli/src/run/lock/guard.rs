@@ -1,8 +1,23 @@
-//! The *guard*: a second process, which is the parent of the program, and kills it when its time is over.
+//! Implements the *guard*, a helper process that kills the application of `dqlite run --lock` when the lock
+//! expires.
 //!
-//! `dqlite run` may be killed, stopped, or stuck on its output. The guard waits only for its socket, its
-//! children and its timer. It has another name and session, so that `pkill dqlite` and signals to the process
-//! group miss it. If it dies itself, `dqlite run` ends the program.
+//! `dqlite run --lock` lets an application run only while it holds a lock in the cluster. Each renewal of the
+//! lock yields a deadline. After the deadline, another machine may start the same application, so the local
+//! one must be dead by then. `dqlite run` cannot guarantee that alone: it may be killed, stopped with
+//! SIGSTOP, or blocked while writing to its standard error.
+//!
+//! So `dqlite run` starts the guard as its child, and sends it each new deadline over a socket. The guard
+//! starts the application when the first deadline arrives. From then on, the guard waits only for that
+//! socket, for its children, and for a timer. It kills all processes of the application as soon as one of
+//! these things happens:
+//!
+//! * The deadline passes.
+//! * The socket is closed, which means that `dqlite run` has died.
+//! * The main process of the application exits.
+//!
+//! The guard should not be killed or stopped together with `dqlite run`. It therefore has a different process
+//! name, `lock-guard`, so that `pkill dqlite` misses it. It also calls `setsid`, so that signals to the
+//! process group miss it. If the guard dies anyway, `dqlite run` kills the application.
 
 use std::ffi::OsString;
 use std::io::{self, Read, Write};
@@ -29,51 +44,61 @@ use crate::output::print_warning;
 use crate::run::inherited;
 use crate::run::preload::preloading;
 
-/// Name of the process, by which `main` recognises it.
+/// Name of the guard process. The guard is the `dqlite` executable, whose `main` recognises this name in
+/// `argv[0]`.
 pub const NAME: &str = "lock-guard";
-/// Size of each message on the socket, in bytes.
+/// Size of every message on the guard's sockets, in bytes. Shorter messages are padded with zeros.
 const MESSAGE_SIZE: usize = 32;
 
-/// Message to the guard.
+/// Message from `dqlite run` to the guard.
 #[derive(Serialize, Deserialize)]
 pub enum Order {
-    /// Lets the program run until this time. The first one starts it.
+    /// Sets the deadline at which the application is killed. The first such message starts the application.
     RunUntil(Time),
+    /// Asks for a signal that `dqlite run` has received to be forwarded to the application.
     Signal(Received),
 }
 
-/// Only message of the guard, which it sends when no process of the program is left.
+/// The only message from the guard to `dqlite run`. The guard sends it when no process of the application is
+/// left.
 #[derive(Serialize, Deserialize)]
 pub enum Report {
-    /// The program has ended with this status of `wait`, and has left so many processes behind.
+    /// The application has exited by itself. `status` is its raw wait status, and `leftovers` is the number
+    /// of its processes that remained and were killed.
     Ended {
         status: i32,
         leftovers: usize,
     },
+    /// The deadline has passed. The application was killed, or was never started.
     Expired,
-    /// The program could not be started, with this number of an error.
+    /// The application could not be started. Contains the `errno`.
     NotStarted(i32),
 }
 
-/// Starts the guard, which inherits all that the program shall inherit. `libraries` is empty if nothing is
-/// preloaded. There must be no other thread.
+/// Starts the guard for the application `command`, and returns the socket to the guard. The process must have
+/// no other thread.
+///
+/// The application later inherits its environment and descriptors from the guard, so they must be set up
+/// before this call. `libraries` is the directory of the library to preload, or empty if nothing is
+/// preloaded.
 pub fn start(libraries: &Path, command: &[OsString]) -> io::Result<UnixStream> {
     let (own, other) = UnixStream::pair()?;
     fcntl_setfd(&other, FdFlags::empty())?;
-    // This path also works after an upgrade has replaced the file.
+    // `/proc/self/exe` still works after an upgrade has replaced the executable file.
     let mut guard = Command::new("/proc/self/exe");
     guard.arg0(NAME).arg(other.as_raw_fd().to_string()).arg(libraries).args(command);
     inherited::spawn(&mut guard)?;
     Ok(own)
 }
 
+/// Sends one message, padded to [`MESSAGE_SIZE`].
 pub fn send(mut socket: &UnixStream, message: &impl Serialize) -> io::Result<()> {
     let mut bytes = [0; MESSAGE_SIZE];
     postcard::to_slice(message, &mut bytes).expect("every message fits");
     socket.write_all(&bytes)
 }
 
-/// Returns the report of the guard, or `None` if it has died without one.
+/// Waits for the report of the guard. Returns `None` if the guard has exited without sending one.
 pub async fn report(mut socket: tokio::net::UnixStream) -> Option<Report> {
     let mut bytes = [0; MESSAGE_SIZE];
     socket.read_exact(&mut bytes).await.ok()?;
@@ -86,7 +111,10 @@ fn receive<T: DeserializeOwned>(mut socket: &UnixStream) -> io::Result<T> {
     postcard::from_bytes(&bytes).map_err(io::Error::other)
 }
 
-/// Runs the guard with the arguments after its name. `dqlite run` takes a missing report for a failure.
+/// Main function of the guard process. `arguments` are those that [`start`] passes: the socket's descriptor,
+/// the directory of the libraries, and the application's command line.
+///
+/// After an error the guard exits without a report, which `dqlite run` treats as a failure.
 pub fn main(arguments: &[OsString]) -> ExitCode {
     let [descriptor, libraries, program, arguments @ ..] = arguments else { return ExitCode::FAILURE };
     let socket = descriptor.to_str().and_then(|number| inherited::socket(number.parse().ok()?));
@@ -94,7 +122,7 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
     let (Some(mut socket), Ok(variables), Ok(descendants)) = (socket, variables, Descendants::adopt()) else {
         return ExitCode::FAILURE;
     };
-    // It would be "exe" otherwise.
+    // The kernel takes the process name from the path `/proc/self/exe`, so the name would be "exe".
     let _ = rustix::thread::set_name(c"lock-guard");
     inherited::set_variables(&variables);
     let report = guard(&mut socket, Command::new(program).args(arguments), &descendants);
@@ -108,7 +136,8 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
     }
 }
 
-/// Runs the program until it ends, its time is over, or the socket is closed.
+/// Waits for the first deadline, starts the application, and watches it until it exits or the deadline
+/// passes. Fails if the socket is closed. In every case, the caller must kill the remaining processes.
 fn guard(socket: &mut UnixStream, command: &mut Command, descendants: &Descendants) -> io::Result<Report> {
     inherited::become_supervisor(command)?;
     let children = SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), SfdFlags::SFD_CLOEXEC)?;
@@ -121,14 +150,15 @@ fn guard(socket: &mut UnixStream, command: &mut Command, descendants: &Descendan
         Err(error) => return Ok(Report::NotStarted(error.raw_os_error().unwrap_or(libc::EINVAL))),
     };
     let (signals, witness) = start_witness(socket, program)?;
-    // The program stays in the process group of `dqlite run`, and so keeps its terminal.
+    // Only now does the guard leave the session. The application was started before, so it stays in the
+    // process group of `dqlite run` and keeps the controlling terminal.
     setsid()?;
     loop {
         let alarm = alarm_at(deadline)?;
         let mut events = [socket.as_fd(), children.as_fd(), alarm.as_fd()]
             .map(|descriptor| PollFd::from_borrowed_fd(descriptor, PollFlags::IN));
         retry_on_intr(|| poll(&mut events, None))?;
-        // Orders come first, because a later deadline may be among them.
+        // Read the socket before looking at the timer, because a later deadline may be waiting in the socket.
         match events.map(|event| !event.revents().is_empty()) {
             [true, _, _] => match receive(socket)? {
                 Order::RunUntil(later) => deadline = later,
@@ -147,14 +177,16 @@ fn guard(socket: &mut UnixStream, command: &mut Command, descendants: &Descendan
     }
 }
 
-/// Starts the witness, and returns the socket to it.
+/// Forks the helper process that forwards signals to the application (see [`witness`]). Returns the socket to
+/// that process, and its ID.
 fn start_witness(socket: &mut UnixStream, program: Pid) -> io::Result<(UnixStream, Pid)> {
     let (own, other) = UnixStream::pair()?;
     own.set_nonblocking(true)?;
     if let Some(witness) = inherited::fork()? {
         return Ok((own, witness));
     }
-    // Both sockets of the guard must close when it dies.
+    // The child closes its copies of the guard's two sockets. Otherwise neither the child nor `dqlite run`
+    // would see the end of the stream when the guard dies.
     drop(own);
     *socket = other;
     let _ = witness::run(program, || receive(socket));

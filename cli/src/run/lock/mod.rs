@@ -1,6 +1,37 @@
-//! `dqlite run --lock`: runs a program while this process holds the lock of a database.
+//! Implements `dqlite run --lock`, which runs an application on only one machine at a time, with automatic
+//! failover.
 //!
-//! `rules.rs` has the argument for safety, and `guard.rs` the process that enforces the deadline.
+//! Most SQLite applications must not run twice on the same database. To make such an application highly
+//! available, the operator starts `dqlite run --lock DATABASE -- APPLICATION` on several machines. These
+//! processes, the *contenders*, compete for a lock that is stored as a row in the dqlite cluster. The
+//! contender that holds the lock starts the application and keeps renewing the lock. The renewals extend a
+//! *deadline*, at which the application is killed. Another contender can take the lock over only after that
+//! deadline has passed.
+//!
+//! # Processes
+//!
+//! ```text
+//! dqlite run             competes for the lock, and computes the deadline
+//! └─ lock-guard          starts the application, and kills it at the deadline,
+//!    │                   even if `dqlite run` hangs or is stopped
+//!    ├─ the application
+//!    └─ lock-witness     forwards signals from `dqlite run` to the application
+//! ```
+//!
+//! # Modules
+//!
+//! Start with `rules`, which has the protocol and its safety argument.
+//!
+//! * `rules` decides when to renew the lock or take it over. `statements` has the SQL for these decisions,
+//!   and `contest` sends that SQL to the cluster.
+//! * `supervisor` is the main function of the `dqlite run` process, and `guard` is that of `lock-guard`.
+//! * `descendants` finds and kills all processes of the application.
+//! * `clock` measures deadlines, including time during which the machine is suspended.
+//! * `signals` receives the signals of `dqlite run`, and `witness` forwards them to the application.
+//! * `service` forwards the application's notifications to systemd.
+//! * `mounts` detects that the application has lost the FUSE file system (`dqlite mount`) through which it
+//!   uses its database.
+//! * `notes` lets the next `dqlite run` on the same machine release a lock that its holder could not release.
 
 mod clock;
 mod contest;

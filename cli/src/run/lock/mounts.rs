@@ -1,8 +1,20 @@
-//! Threads that tell when the program can no longer work on its mount, so that the lock passes on.
+//! Detects that the application of `dqlite run --lock` can no longer use its database through `dqlite mount`.
 //!
-//! Nobody names that mount. So each one is asked until the program has used it, on a thread of its own,
-//! because a paused mount does not answer. From then on a descriptor ties the thread to this very mount:
-//! another one at the same path would not have the program's connections.
+//! `dqlite run --lock` runs an application on one machine at a time, under a lock in the cluster. The
+//! application may open its database in a *mount*, the FUSE file system of `dqlite mount`. If that mount
+//! dies, `dqlite run` can still renew the lock. The application would then serve nobody, and no other machine
+//! could take over. So this module watches the mount. When it reports a failure, `dqlite run` kills the
+//! application and releases the lock.
+//!
+//! No option tells `dqlite run` which mount the application uses, if any. So every dqlite mount on the
+//! machine is watched, in two phases:
+//!
+//! 1. Poll the mount until it reports that the application has opened the locked database.
+//! 2. Keep a descriptor inside the mount, and poll through that descriptor until the mount reports a failure
+//!    or is dead. The path is no longer used, because a new mount at the same path would look healthy
+//!    although the application's open files belong to the dead mount.
+//!
+//! Each mount is polled by a thread of its own, because a request to a paused mount blocks.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::os::fd::OwnedFd;
@@ -18,19 +30,24 @@ use tokio::sync::mpsc;
 
 use super::descendants::Descendants;
 
+/// Time between two polls of a mount.
 const PERIOD: Duration = Duration::from_millis(250);
-/// Time in which a program may close a broken connection, or find its mount after its start.
+/// Time that the application is given to close a permanently failed connection. It also gets this much time
+/// after its start to open its database on some mount.
 const GRACE: Duration = Duration::from_secs(5);
 
+/// State that the polling threads of all mounts share.
 struct Watch {
     database: String,
     descendants: Descendants,
     started_at: Instant,
-    /// Whether the program has used any mount.
+    /// Whether the application has used any mount.
     has_mount: AtomicBool,
 }
 
-/// Returns the reason why the program, which has just started, cannot go on.
+/// Waits until the application can no longer use `database` on its mount, and returns the reason for the
+/// user. Must be called when the application starts. Once a second, looks for mounts that have no polling
+/// thread yet.
 pub async fn failure(database: &str, descendants: Descendants) -> String {
     let started_at = Instant::now();
     let watch =
@@ -69,7 +86,9 @@ fn explain(usage: Usage, path: &Path) -> String {
 }
 
 impl Watch {
-    /// Returns why the program cannot work, or `Unused` if the mount has gone without it.
+    /// Polls the mount at `path` until the application can no longer use it, and returns the cause. Returns
+    /// [`Usage::Unused`] if the mount has disappeared and the application did not depend on it. `is_only` is
+    /// whether the machine had no other dqlite mount when polling began.
     fn await_failure(&self, path: &Path, is_only: bool) -> Usage {
         let place = match self.await_use(path, is_only) {
             Ok(place) => place,
@@ -87,9 +106,19 @@ impl Watch {
         }
     }
 
-    /// Returns a descriptor in the mount once the program has used it. Keeping one earlier would fail the
-    /// `umount` of a mount that is not its own. A program that has no other mount also fails without a use:
-    /// if the link is replaced, or its command or environment name a dead mount.
+    /// Waits until the application has used the mount at `path`, and returns a descriptor inside the mount.
+    /// No descriptor is kept before that, because it would make `umount` fail for a mount that the
+    /// application does not use.
+    ///
+    /// A mount can also fail before the application manages to use it. That is reported as an error in two
+    /// cases:
+    ///
+    /// * The symbolic link that `dqlite mount --link` made for the database was replaced. This counts if the
+    ///   mount is the only one, or if the application has used no mount after [`GRACE`].
+    /// * The mount is dead, the command line or the environment names a path in the mount, and the
+    ///   application has used no mount after [`GRACE`].
+    ///
+    /// Fails with [`Usage::Unused`] if the mount is not named in that way and has been unmounted.
     fn await_use(&self, path: &Path, is_only: bool) -> Result<OwnedFd, Usage> {
         let folder = format!("{}/db/", path.display());
         let mut words = env::args_os().chain(env::vars_os().map(|(_, value)| value));
@@ -99,7 +128,9 @@ impl Watch {
             let root = locate(path);
             let usage = root.as_ref().map_or(Usage::Dead, |root| usage_of(&self.database, root));
             let device = root.as_ref().filter(|_| usage != Usage::Dead).and_then(device_of);
-            // The mount may have ended before it could tell of the use, or be too old for the question.
+            // The mount of the previous poll may be gone without having reported any use: it died between two
+            // polls, or its release does not know the request. An open file of the application on the old
+            // device shows that the mount was used.
             let gone = std::mem::replace(&mut last_device, device).filter(|last| Some(*last) != device);
             if let Some(file) = gone.and_then(|gone| self.open_file_on(gone)) {
                 return Ok(file);
@@ -118,7 +149,8 @@ impl Watch {
         }
     }
 
-    /// Returns a file that the program has open on a file system.
+    /// Returns a descriptor for any file that the application has open on the file system with this device
+    /// number.
     fn open_file_on(&self, device: (u32, u32)) -> Option<OwnedFd> {
         let folders = self.descendants.list().into_iter().map(|pid| PathBuf::from(format!("/proc/{pid}/fd")));
         let files = folders.flat_map(fs::read_dir).flatten().flatten();
@@ -126,12 +158,13 @@ impl Watch {
     }
 }
 
-/// Returns a descriptor for a path, without opening the file.
+/// Returns an `O_PATH` descriptor, which refers to a file without opening it.
 fn locate(path: &Path) -> Option<OwnedFd> {
     open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()
 }
 
-/// Returns the number of a file system without asking it.
+/// Returns the major and minor device number of the file system that contains `file`. `STATX_DONT_SYNC`
+/// avoids a request to the mount, which may be paused or dead.
 fn device_of(file: &OwnedFd) -> Option<(u32, u32)> {
     let found = statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok()?;
     Some((found.stx_dev_major, found.stx_dev_minor))

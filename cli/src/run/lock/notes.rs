@@ -1,25 +1,37 @@
-//! Notes of holders whose programs have ended while no leader answered. The next contender on that machine
-//! frees the lock in their place, so nobody waits for it to expire.
+//! Records in a local file that an application has ended, so that its lock can be released without waiting
+//! for a timeout.
 //!
-//! A note is an empty file that is named after the token. Only one of the same user counts. Without it the
-//! lock only expires later, so failures are ignored.
+//! `dqlite run --lock` runs an application while it holds a lock in the cluster, and releases the lock when
+//! the application ends. The release fails if the cluster is unreachable at that moment. When the cluster is
+//! back, the next `dqlite run` would have to wait for the lock to expire, because it cannot know that the old
+//! application is dead.
+//!
+//! So once all processes of its application are gone, the lock holder creates a *note*: an empty file in
+//! `/dev/shm` that is named after the holder's token. The token is the random number that identifies the
+//! holder in the lock. A later `dqlite run` on the same machine reads the token from the lock, finds the
+//! note, and releases the lock at once.
+//!
+//! A note counts only if it belongs to the current user, so other users cannot forge one. A missing note only
+//! means that the lock has to expire, so all I/O errors are ignored.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Unlike `/tmp`, this outlasts the restart of a unit with `PrivateTmp`, and of a container in a pod.
+/// Directory of the notes. Unlike `/tmp`, it keeps its content when a systemd unit with `PrivateTmp`
+/// restarts, or a container in a Kubernetes pod.
 const DIRECTORY: &str = "/dev/shm";
 const PREFIX: &str = "dqlite-lock-ended-";
-/// Age at which a note is removed that nobody has needed.
+/// Age at which a note that was never used is deleted.
 const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 fn path_of(token: i64) -> PathBuf {
     Path::new(DIRECTORY).join(format!("{PREFIX}{token:016x}"))
 }
 
-/// Notes that no process of this holder's program is left.
+/// Creates the note that no process is left of the application of the holder `token`. Also deletes notes
+/// older than [`AGE_MAX`].
 pub fn write(token: i64) {
     for entry in fs::read_dir(DIRECTORY).into_iter().flatten().flatten() {
         let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
@@ -30,11 +42,14 @@ pub fn write(token: i64) {
     let _ = File::create_new(path_of(token));
 }
 
+/// Returns whether the current user has left a note for the holder `token`. A file with several hard links
+/// does not count, because another user could have made the link.
 pub fn exists(token: i64) -> bool {
     let user = rustix::process::geteuid().as_raw();
     path_of(token).symlink_metadata().is_ok_and(|note| note.uid() == user && note.nlink() == 1)
 }
 
+/// Deletes the note for the holder `token`, after its lock has been released.
 pub fn remove(token: i64) {
     let _ = fs::remove_file(path_of(token));
 }

@@ -1,6 +1,15 @@
-//! Messages of the program to systemd, which hears only the process that it has started; see sd_notify(3).
+//! Lets an application use systemd's notifications and watchdog while it runs under `dqlite run --lock`.
 //!
-//! So the program gets a socket of `dqlite run`, which sends the messages on as its own.
+//! A service reports its state to systemd with messages such as `READY=1` (see sd_notify(3)). By default,
+//! systemd accepts these messages only from the process that it has started. With `--lock`, that process is
+//! `dqlite run`, and the application is one of its descendants. So systemd would ignore the application's
+//! messages.
+//!
+//! `dqlite run` therefore gives the application a socket of its own in `NOTIFY_SOCKET`, and forwards the
+//! messages from that socket to systemd.
+//!
+//! While `dqlite run` waits for the lock, the application has not been started, and so cannot send the
+//! keep-alive messages that systemd's watchdog expects. [`feed_watchdog`] sends them during that time.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -19,15 +28,20 @@ use crate::run::inherited::set_variables;
 use crate::serve::notify::notify;
 
 const VARIABLE: &str = "NOTIFY_SOCKET";
-/// Limits of systemd for one message.
+/// Maximum size of a notification that systemd accepts.
 const MESSAGE_BYTES_MAX: usize = 4096;
+/// Space for the ancillary data of a notification: the most descriptors that one message can carry, and the
+/// sender's credentials.
 const CONTROL_BYTES_MAX: usize = rustix::cmsg_space!(ScmRights(253), ScmCredentials(1));
 
-/// Socket for the program, and the address of systemd.
+/// The socket that receives the application's notifications, and the address of systemd's socket.
 pub struct Relay(UnixDatagram, SocketAddrUnix);
 
-/// Calls `start` with the address of a new relay in the environment, if systemd listens. The process must
-/// have no other thread.
+/// Creates a [`Relay`], and calls `start` while `NOTIFY_SOCKET` names the relay's socket, so that a child
+/// started by `start` inherits that value. The variable is restored afterwards. The process must have no
+/// other thread.
+///
+/// If `NOTIFY_SOCKET` does not name a Unix socket, only calls `start` and returns no relay.
 pub fn with_relay<T>(start: impl FnOnce() -> io::Result<T>) -> io::Result<(T, Option<Relay>)> {
     let original = env::var_os(VARIABLE).unwrap_or_default();
     let manager = match original.as_bytes() {
@@ -46,15 +60,16 @@ pub fn with_relay<T>(start: impl FnOnce() -> io::Result<T>) -> io::Result<(T, Op
 }
 
 impl Relay {
-    /// Starts the thread that sends messages on.
+    /// Starts the thread that forwards notifications to systemd.
     pub fn start(self, descendants: Descendants) -> io::Result<()> {
         let relay = move || loop {
-            // The sender learns of no failure either if systemd drops a message.
+            // Errors are ignored. A sender is not told either when systemd itself drops a notification.
             let _ = self.pass_on(&descendants);
         };
         thread::Builder::new().name("dqlite/notify".into()).spawn::<_, ()>(relay).map(drop)
     }
 
+    /// Receives one notification, and forwards it to systemd together with any descriptors that it carries.
     fn pass_on(&self, descendants: &Descendants) -> io::Result<usize> {
         let mut bytes = [0; MESSAGE_BYTES_MAX];
         let mut space = [MaybeUninit::uninit(); CONTROL_BYTES_MAX];
@@ -65,13 +80,15 @@ impl Relay {
         for message in control.drain() {
             match message {
                 RecvAncillaryMessage::ScmRights(sent) => files.extend(sent),
-                // Every user can reach the socket.
+                // The socket has an abstract address, which every user can reach. So accept only senders that
+                // have our user ID or belong to the application.
                 RecvAncillaryMessage::ScmCredentials(sender)
                     if sender.uid == getuid() || descendants.list().contains(&sender.pid) => {}
                 _ => return Err(io::ErrorKind::PermissionDenied.into()),
             }
         }
-        // systemd must go on watching this process, which frees the lock after the program.
+        // Drop lines such as `MAINPID=`. systemd must keep treating `dqlite run` as the main process, because
+        // `dqlite run` still has to release the lock after the application has ended.
         let lines = bytes[..length].split_inclusive(|&byte| byte == b'\n');
         let text = lines.filter(|line| !line.starts_with(b"MAINPID")).collect::<Vec<_>>().concat();
         let files: Vec<_> = files.iter().map(AsFd::as_fd).collect();
@@ -82,7 +99,8 @@ impl Relay {
     }
 }
 
-/// Feeds the watchdog of systemd in the place of a program that waits for the lock. It never returns.
+/// Sends `WATCHDOG=1` four times in each watchdog interval, if systemd has enabled the watchdog for this
+/// process. Never completes: the caller drops the future when the application starts.
 pub async fn feed_watchdog() {
     let number = |name| env::var(name).ok()?.parse::<u64>().ok();
     let is_own = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(process::id()));

@@ -1,4 +1,15 @@
-//! Thread that passes the signals of `dqlite run --lock` on to its program.
+//! Receives the signals that are sent to `dqlite run --lock`, and either forwards them or cancels the wait
+//! for the lock.
+//!
+//! `dqlite run --lock` waits for a lock in the cluster, starts an application, and then stays alive to renew
+//! the lock. A service manager or a user knows only the process ID of `dqlite run`, so signals that are meant
+//! for the application arrive here. A thread reads them from a signalfd, and handles them according to the
+//! phase:
+//!
+//! * While `dqlite run` waits for the lock, SIGTERM, SIGINT and SIGQUIT cancel the wait. So does SIGHUP if
+//!   standard error is a terminal. Other signals, such as requests to reload, are discarded.
+//! * Once the application runs, the thread sends each signal to the [`guard`], the helper process that is the
+//!   application's parent. From there the signal is delivered to the application.
 
 use std::io::{self, IsTerminal};
 use std::os::unix::net::UnixStream;
@@ -14,20 +25,25 @@ use super::guard::{self, Order};
 use super::rules::Time;
 use super::witness::Received;
 
-/// Starts the thread. The result gets a signal that asks for the end before the program has started, which
-/// is before the first deadline. The process must have no other thread.
+/// Blocks the signals, and starts the thread that handles them. The process must have no other thread, so
+/// that all later threads inherit the signal mask.
+///
+/// `guard` is the socket to the guard process. The application counts as started once `deadlines` contains a
+/// deadline. If a signal cancels the wait before that, the returned channel receives the signal's number.
 pub fn relay(
     guard: UnixStream,
     deadlines: watch::Receiver<Option<Time>>,
 ) -> io::Result<oneshot::Receiver<i32>> {
     let mut signals = SigSet::all();
-    // These are about this process, or stop and continue it together with the program.
+    // These signals keep their normal effect. SIGPIPE, SIGSEGV and SIGBUS concern this process itself.
+    // SIGTSTP and SIGCONT stop and continue this process together with the application.
     for own in [Signal::SIGPIPE, Signal::SIGSEGV, Signal::SIGBUS, Signal::SIGTSTP, Signal::SIGCONT] {
         signals.remove(own);
     }
     signals.thread_block()?;
     let queue = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC)?;
-    // Without a terminal, SIGHUP asks for a reload, which must not end a waiter.
+    // With a terminal, SIGHUP means that the terminal was closed. Without one, SIGHUP asks the application to
+    // reload, which must not cancel the wait for the lock.
     let has_terminal = io::stderr().is_terminal();
     let ends_waiter = move |signal| match signal {
         libc::SIGHUP => has_terminal,
@@ -39,7 +55,7 @@ pub fn relay(
             let Ok(Some(received)) = queue.read_signal() else { continue };
             let is_running = deadlines.borrow().is_some();
             match received.ssi_signo.cast_signed() {
-                // As the first process of a container, this one inherits orphans.
+                // If this process is PID 1 of a container, it inherits orphans and must reap them.
                 libc::SIGCHLD => _ = reap(None),
                 signal if !is_running && ends_waiter(signal) => break signal,
                 signal if is_running && received.ssi_pid != process::id() => {
@@ -49,7 +65,7 @@ pub fn relay(
                 _ => {}
             }
         };
-        // The process may be ending for another reason.
+        // The receiver is gone if the process is already exiting for another reason.
         let _ = cancel.send(signal);
     })?;
     Ok(cancellation)

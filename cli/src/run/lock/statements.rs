@@ -1,5 +1,14 @@
-//! SQL by which a contender reads and changes a lock. Each change is one statement: a contender that froze
-//! inside a transaction would block the others.
+//! Builds the SQL statements with which `dqlite run --lock` reads and changes its lock.
+//!
+//! `dqlite run --lock` is started on several machines, and runs an application only on the machine that holds
+//! a lock. The lock is stored in a small database of the cluster. The table `holder` has one row while the
+//! lock is held. The table `waiters` lists the processes that wait for the lock, so that `dqlite status` can
+//! show them.
+//!
+//! Each change is a single statement, whose `WHERE` clause contains the condition for the change. A
+//! transaction of several requests would be dangerous: a process that froze in the middle would keep SQLite's
+//! write lock, and no other machine could take over. [`rules`](super::rules) decides which change to make,
+//! and when.
 
 use std::time::Duration;
 
@@ -11,32 +20,37 @@ use super::rules::Change;
 use crate::cluster::locks::{IS_SILENT, Instance};
 use crate::run::inherited;
 
-/// Query for the row of the holder.
+/// Query for the row of the lock's holder. Returns no row if the lock is free.
 pub const READ: &str = "SELECT token, version, is_warned, timeout_ms, host, pid, program FROM holder";
 
-/// SQL with its parameters.
+/// An SQL statement and the values of its parameters.
 pub type Statement = (String, Vec<Value>);
 
-/// Values that a contender writes about itself.
+/// The values that this process writes about itself into the lock database.
 pub struct Identity {
-    /// Random number of the process.
+    /// Random number that identifies this process. It is also the number in the fencing token.
     pub token: i64,
+    /// The value of `--lock-timeout`.
     pub timeout: Duration,
+    /// Description of this process for people.
     pub instance: Instance,
 }
 
 impl Identity {
-    /// Returns the token with which its program writes under the lock of a database.
+    /// Returns the fencing token that accompanies the application's writes while it runs under the lock of
+    /// `database`. The leader refuses writes with this token once this process has lost the lock.
     pub fn fencing_token(&self, database: &str) -> Token {
         Token { holder: self.token, database: database.to_owned().into() }
     }
 
-    /// Puts that token into the environment for the guard. The process must have no other thread.
+    /// Puts the fencing token into the environment, from where the guard process and then the application
+    /// inherit it. The process must have no other thread.
     pub fn export_token(&self, database: &str) {
         inherited::set_variables(&[(TOKEN_VARIABLE, self.fencing_token(database).to_string())]);
     }
 
-    /// Returns the statement for a change. It changes one row if the condition is met, and otherwise none.
+    /// Returns the statement for `change`. The statement changes one row if the condition of the change is
+    /// met, and no row otherwise.
     pub fn change(&self, change: Change) -> Statement {
         let (sql, values) = match change {
             Change::Take(version) => (
@@ -59,21 +73,25 @@ impl Identity {
         (sql.into(), values)
     }
 
-    /// Returns the statement that shows this contender as a waiter, for the length of its timeout.
+    /// Returns the statement that adds or refreshes the row of this process in `waiters`. A row that is not
+    /// refreshed within the process's timeout becomes stale ([`IS_SILENT`]).
     pub fn join_waiters(&self) -> Statement {
         let sql = "REPLACE INTO waiters (seen_s, token, timeout_ms, host, pid, program) \
                    VALUES (strftime('%s'), ?, ?, ?, ?, ?)";
         (sql.into(), self.values())
     }
 
+    /// Returns the statement that deletes the row of this process from `waiters`.
     pub fn leave_waiters(&self) -> Statement {
         ("DELETE FROM waiters WHERE token = ?".into(), vec![Integer(self.token)])
     }
 
+    /// Returns the statement that deletes all stale rows from `waiters`.
     pub fn remove_silent_waiters() -> Statement {
         (format!("DELETE FROM waiters WHERE {IS_SILENT}"), Vec::new())
     }
 
+    /// Returns the values of the columns `token`, `timeout_ms`, `host`, `pid` and `program`.
     fn values(&self) -> Vec<Value> {
         let Instance { host, pid, program } = &self.instance;
         let timeout_ms = i64::try_from(self.timeout.as_millis()).expect("the timeout is at most an hour");

@@ -1,5 +1,18 @@
-//! The process `dqlite run --lock`: contends for the lock, passes deadlines and signals to the guard, and
-//! ends as the program has ended.
+//! Runs the main process of `dqlite run --lock`, from the wait for the lock to the final exit status.
+//!
+//! `dqlite run --lock` is started on several machines, and runs an application only on the machine that holds
+//! a lock in the cluster. [`run`] connects the parts that this takes:
+//!
+//! 1. It starts the [`guard`], a helper process that will start the application, and will kill it when a
+//!    deadline passes.
+//! 2. It waits for the lock, and then keeps renewing it. Each renewal extends the deadline, and the new
+//!    deadline is sent to the guard. Signals for the application are sent to the guard too.
+//! 3. It stops at the first of the events in [`End`], for example when the application exits or the lock is
+//!    lost.
+//! 4. It makes sure that no process of the application is left, and only then releases the lock. Otherwise
+//!    another machine could start the application while the old one still runs.
+//! 5. It exits with the application's exit status. If the application had to be killed, the exit code is 75
+//!    (`EX_TEMPFAIL`).
 
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
@@ -26,32 +39,39 @@ use crate::database::list::{databases, shown};
 use crate::output::{failed, print_warning, printable};
 use crate::run::{inherited, launch};
 
-/// Exit code after the loss of the lock: EX_TEMPFAIL, which asks for another try.
+/// Exit code after the lock was lost or given up. This is `EX_TEMPFAIL`, which asks the caller to try again.
 const LOST_EXIT_CODE: i32 = 75;
-/// Longest time for freeing the lock, after which it expires instead.
+/// Maximum time for releasing the lock. If the release takes longer, the lock is left to expire.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Lock that a program needs.
+/// The lock under which an application shall run.
 pub struct Wanted<'a> {
+    /// Client of the cluster that stores the lock.
     pub client: Client,
+    /// The value of `--lock`.
     pub database: &'a str,
+    /// The value of `--lock-timeout`.
     pub timeout: Duration,
 }
 
-/// Event that ends the contest.
+/// Event that makes this process stop waiting for the lock, or stop renewing it.
 enum End {
-    /// The guard has reported, or `None` if it has died.
+    /// The guard has sent its final report. `None` means that the guard has died without a report.
     Guard(Option<Report>),
+    /// The lock was lost, or the cluster refuses to grant it.
     Defeat(Defeat),
-    /// The deadline has passed before the guard has said so.
+    /// The deadline has passed, and the guard has not reported that yet.
     Overdue,
-    /// The program can no longer work on its mount, for this reason.
+    /// The application can no longer use its database through `dqlite mount`. Contains the reason.
     Unable(String),
-    /// A signal has ended the wait for the lock.
+    /// This signal has cancelled the wait for the lock.
     Cancelled(i32),
 }
 
-/// Runs a program under a lock. Returns only if that cannot begin. The process must have no other thread.
+/// Runs the application `command` under the lock, and then ends the process. Returns only if the setup fails.
+/// The process must have no other thread.
+///
+/// `libraries` is the directory of the library to preload, or empty if nothing is preloaded.
 pub fn run(wanted: &Wanted, libraries: &Path, command: &[OsString]) -> io::Result<Infallible> {
     let identity = identity(wanted.timeout, &command[0])?;
     identity.export_token(wanted.database);
@@ -68,7 +88,8 @@ pub fn run(wanted: &Wanted, libraries: &Path, command: &[OsString]) -> io::Resul
     runtime.spawn(warn_unless_existing(wanted.client.clone(), wanted.database.into()));
     let extend = |until| {
         if *deadline.borrow() != Some(until) {
-            // A guard that takes no orders keeps the earlier deadline.
+            // If the guard does not read its socket and the message is lost, the guard keeps the earlier
+            // deadline, which is safe.
             let _ = guard::send(&guard, &Order::RunUntil(until));
             deadline.send_replace(Some(until));
         }
@@ -94,7 +115,9 @@ pub fn run(wanted: &Wanted, libraries: &Path, command: &[OsString]) -> io::Resul
     let killed = if matches!(end, End::Guard(Some(_))) { Ok(()) } else { descendants.end() };
     let status = announce(&end, &killed, &contest, wanted.timeout, &command[0]);
     if killed.is_err() {
-        // The lock stays until it expires. A unit or a container that ends can kill the rest meanwhile.
+        // A process of the application has survived, so the lock must not be released. Until the lock
+        // expires, systemd or the container runtime can react to this exit by killing the remaining
+        // processes.
         process::exit(LOST_EXIT_CODE);
     }
     let left = runtime.block_on(timeout(RELEASE_TIMEOUT, contest.leave()));
@@ -107,6 +130,7 @@ pub fn run(wanted: &Wanted, libraries: &Path, command: &[OsString]) -> io::Resul
     }
 }
 
+/// Creates the identity of this process, with a new random token.
 fn identity(timeout: Duration, program: &OsStr) -> io::Result<Identity> {
     let token = generate(&SystemRandom::new()).map_err(|_| io::Error::other("no random numbers"))?;
     let instance = Instance {
@@ -117,7 +141,8 @@ fn identity(timeout: Duration, program: &OsStr) -> io::Result<Identity> {
     Ok(Identity { token: i64::from_le_bytes(token.expose()), timeout, instance })
 }
 
-/// Warns of a name that may be mistyped, because instances with different names do not exclude each other.
+/// Prints a warning if the cluster has no database `name`. The name may be mistyped, and instances that lock
+/// different names do not exclude each other.
 async fn warn_unless_existing(client: Client, name: String) {
     if databases(&client).await.is_ok_and(|all| all.iter().all(|database| database.name != name)) {
         let advice = match name.contains('/') || Path::new(&name).exists() {
@@ -128,7 +153,8 @@ async fn warn_unless_existing(client: Client, name: String) {
     }
 }
 
-/// Returns when the deadline has passed. It stands in for a guard that was stopped.
+/// Completes when the latest deadline has passed. This lets `dqlite run` kill the application itself if the
+/// guard has been stopped, for example with SIGSTOP.
 async fn overdue(mut deadlines: watch::Receiver<Option<Time>>) {
     loop {
         let deadline = *deadlines.borrow_and_update();
@@ -139,7 +165,9 @@ async fn overdue(mut deadlines: watch::Receiver<Option<Time>>) {
     }
 }
 
-/// Says why the contest has ended, unless the program has ended by itself. Returns the status to end with.
+/// Prints why the application was killed or could not run, and returns the status with which this process
+/// must exit. `killed` is the result of killing the application's processes. No error is printed if the
+/// application has exited by itself, or if a signal has cancelled the wait.
 fn announce(
     end: &End,
     killed: &Result<(), Survivor>,

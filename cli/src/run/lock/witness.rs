@@ -1,8 +1,20 @@
-//! The *witness*: a child of the guard that passes signals on to the program, unless that has got them.
+//! Forwards signals from `dqlite run --lock` to its application, without delivering any signal twice.
 //!
-//! No process can tell whether a signal was sent to it or to its group. The witness is in the group and the
-//! control group of the program, and nobody has a reason to signal it alone. So what it has got from the same
-//! sender as `dqlite run`, the program has got too.
+//! `dqlite run --lock` stays alive while its application runs, so it receives signals that are meant for the
+//! application. `kill PID` reaches only `dqlite run`, so that signal must be forwarded. Ctrl-C reaches every
+//! process of the process group, including the application, so that signal must not be forwarded. The same
+//! holds when systemd signals every process of a control group. But a process cannot tell whether a signal
+//! was sent to it alone or to its group.
+//!
+//! We therefore keep a helper process, the *witness*, in the application's process group and control group.
+//! Nobody has a reason to signal the witness alone. So if the witness has received the same signal from the
+//! same sender as `dqlite run`, the application has received it too. This module is the main loop of the
+//! witness.
+//!
+//! For example, `dqlite run` receives SIGTERM from process 500, and reports that to the witness. The witness
+//! waits until 50 ms after the signal arrived, because a sender may signal the processes one by one. Then the
+//! witness looks at its own pending signals. If they include SIGTERM from process 500, the witness does
+//! nothing. Otherwise it sends SIGTERM to the application.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -17,18 +29,22 @@ use super::clock::now;
 use super::rules::Time;
 use crate::run::inherited;
 
-/// Time in which a sender such as systemd reaches all processes, one after the other.
+/// Time that a sender such as systemd is given to signal all processes, one after the other.
 const SPREAD: Duration = Duration::from_millis(50);
 
-/// Signal that `dqlite run` has got.
+/// A signal that `dqlite run` has received.
 #[derive(Serialize, Deserialize)]
 pub struct Received {
     pub signal: i32,
+    /// ID of the process that has sent the signal.
     pub sender: u32,
+    /// Time at which `dqlite run` read the signal.
     pub at: Time,
 }
 
-/// Runs the witness until `receive` fails. All signals must be blocked.
+/// Runs the witness for the application with the process ID `program`, until `receive` fails. `receive` waits
+/// for the next signal that `dqlite run` reports. All signals must be blocked, so that they stay pending
+/// until the witness reads them.
 pub fn run(program: Pid, receive: impl Fn() -> io::Result<Received>) -> io::Result<()> {
     rustix::thread::set_name(c"lock-witness")?;
     let queue = SignalFd::with_flags(&SigSet::all(), SfdFlags::SFD_NONBLOCK)?;
@@ -40,7 +56,9 @@ pub fn run(program: Pid, receive: impl Fn() -> io::Result<Received>) -> io::Resu
             seen.insert(own.ssi_signo.cast_signed(), (own.ssi_pid, now()));
         }
         let is_shared = seen.get(&signal).is_some_and(|&(from, seen_at)| from == sender && seen_at >= at);
-        // A program that has left the group would have led it without a lock.
+        // An application that has made a process group of its own has missed a signal to our group. Without
+        // `--lock`, the application would have been the leader of our group and would have received the
+        // signal, so forward it.
         if !is_shared || getpgid(Some(program)) != getpgid(None) {
             inherited::send_signal(program, signal);
         }
