@@ -1,4 +1,8 @@
-//! Options of `dqlite serve`: one for each setting of [`NodeBuilder`].
+//! Defines the command-line options of `dqlite serve`, and converts them to the settings of a node.
+//!
+//! `dqlite serve` runs a dqlite node as a standalone server. Each setting of [`NodeBuilder`], the library's
+//! builder for nodes, has a corresponding option here. The doc comments on [`Arguments`] are the text of
+//! `--help`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -140,7 +144,8 @@ pub struct Arguments {
     pub(super) json: bool,
 }
 
-/// Returns a number in 32 bits. More servers than a cluster can have means all of them.
+/// Converts a count to `u32`, saturating. For a number of servers, any value above the size of the cluster
+/// means all servers.
 fn number(count: u64) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
@@ -158,19 +163,26 @@ fn mebibytes(text: &str) -> Result<u64> {
     size_in(text, 1 << 20).map_err(anyhow::Error::msg)
 }
 
-/// Names and their rights, from one `--allow`.
+/// The certificate names and their rights from one `--allow` option.
 type Allowed = Vec<(String, Rights)>;
 
-/// Parses names and their rights, as in `shop=read-write:shop,blog,reports=read-only`. A comma begins the
-/// next name if `=` follows that, which no name of a database has.
+/// Parses the value of `--allow`, such as `shop=read-write:shop,blog,reports=read-only`. This example gives
+/// the certificate `shop` access to the databases `shop` and `blog`, and lets the certificate `reports` read
+/// all databases.
+///
+/// Commas separate both databases and certificates. A comma starts the next certificate if the text up to the
+/// following comma contains `=`, which the database names in this option never do.
 fn rights(argument: &str) -> Result<Allowed> {
     let pieces: Vec<&str> = argument.split(',').collect();
     let named = pieces.chunk_by(|_, next| !next.contains('='));
     named.map(|pieces| parse_named(&pieces.join(",")).map_err(anyhow::Error::msg)).collect()
 }
 
-/// Returns the rights of each name. Those of several options add up, except that `none` replaces what came
-/// before it, and so does a right to all databases unless one for some databases came before.
+/// Combines all `--allow` options into the rights of each certificate name.
+///
+/// Several entries for one name add up, with two exceptions. `none` replaces all earlier entries. A right to
+/// all databases replaces the earlier entries too, unless those grant more on particular databases than on
+/// the rest.
 fn by_name(allowed: &[Allowed]) -> BTreeMap<&str, Rights> {
     let mut all = BTreeMap::<&str, Rights>::new();
     for (name, rights) in allowed.iter().flatten() {
@@ -184,7 +196,7 @@ fn by_name(allowed: &[Allowed]) -> BTreeMap<&str, Rights> {
     all
 }
 
-/// Calls a method of the builder if its option is given.
+/// Lets a chain of builder calls skip the settings whose options were not given.
 trait IfGiven: Sized {
     fn if_given<T>(self, value: Option<T>, set: impl FnOnce(Self, T) -> Self) -> Self {
         match value {
@@ -197,14 +209,15 @@ trait IfGiven: Sized {
 impl IfGiven for NodeBuilder {}
 
 impl Arguments {
-    /// Returns the address of this node.
+    /// Returns the value of `--address`, or else the entry of `--cluster` that belongs to this machine.
     pub(super) fn own_address(&self) -> Result<String> {
         self.address.clone().map_or_else(|| own_address::find(&self.cluster), Ok)
     }
 
-    /// Returns the settings of the node with this address.
+    /// Returns a builder for the node at `address`, with all options applied.
     pub(super) fn node(&self, address: &str) -> NodeBuilder {
-        // The machines of a new cluster may be set up hours apart.
+        // With `--cluster`, wait without a time limit by default. The machines of a new cluster may be set up
+        // hours apart.
         let join_timeout = self.join_timeout.or((!self.cluster.is_empty()).then_some(Duration::MAX));
         let node = Node::builder(&self.dir, address)
             .cluster(&self.cluster)
@@ -235,7 +248,9 @@ impl Arguments {
         by_name(&self.allow).into_iter().fold(node, |node, (name, rights)| node.grant(name, rights))
     }
 
-    /// Returns threshold and trailing entries if either is given. The default of each gives way to the other.
+    /// Returns the snapshot threshold and the number of trailing log entries, or `None` if neither option is
+    /// given. If only one is given, the default of the other is adjusted so that the threshold does not
+    /// exceed the number of trailing entries.
     fn snapshots(&self) -> Option<(u32, u32)> {
         self.snapshot_threshold.or(self.snapshot_trailing)?;
         let least = self.snapshot_threshold.unwrap_or(0);

@@ -1,4 +1,17 @@
-//! `dqlite serve`: a node that is a program of its own. It hands its duties over when it is told to stop.
+//! Implements `dqlite serve`, which runs a dqlite node as a standalone server process.
+//!
+//! dqlite is a library that applications embed. This command is for users who want to run a cluster without
+//! writing such an application. It starts a [`Node`] with the settings from the command line, and prints
+//! events such as a change of leader. It also reports its state to systemd.
+//!
+//! At the first SIGTERM or SIGINT, the node hands its leadership and its voter role over to other servers and
+//! then stops, so that the cluster stays available. A second signal ends the process at once.
+//!
+//! * `arguments` defines the options, and converts them to the settings of the node.
+//! * `own_address` finds the address of this machine in the list of servers.
+//! * `readiness` decides when to report that the node has started.
+//! * `notify` sends notifications to systemd.
+//! * `probe` implements `dqlite probe`, a health check for a running node.
 
 mod arguments;
 pub mod notify;
@@ -29,10 +42,12 @@ use crate::serve::notify::notify;
 
 pub use arguments::Arguments;
 
-/// Time between two questions to the other servers, while this one knows no leader.
+/// Time between two checks whether this server was removed from its cluster. The other servers are asked only
+/// while this node knows no leader.
 const MEMBERSHIP_PERIOD: Duration = Duration::from_secs(5);
 
-/// Details of the event "ready". The id is also a text, for readers whose numbers have 53 bits.
+/// JSON fields of the event "ready". `id_text` repeats the id as a string, for JSON parsers that round
+/// numbers to 53 bits.
 #[derive(Serialize)]
 struct Ready<'a> {
     address: &'a str,
@@ -40,7 +55,7 @@ struct Ready<'a> {
     id_text: String,
 }
 
-/// Details of the event "status".
+/// JSON fields of the event "status".
 #[derive(Serialize)]
 struct Status<'a> {
     leader: Option<&'a str>,
@@ -51,12 +66,14 @@ struct Status<'a> {
 struct NoDetails {}
 
 impl Arguments {
-    /// Prints an event without details.
+    /// Prints an event that has no further JSON fields. `event` is its name in JSON, and `text` is the
+    /// message for people.
     fn tell(&self, event: &str, text: &str) {
         announce(self.json, event, text, &NoDetails {});
     }
 
-    /// Returns why the node does not start, and what to do next.
+    /// Returns the message for a node that has failed to start, with advice in terms of this command's
+    /// options.
     fn explain(&self, address: &str, error: &NodeError, obstacle: Option<Obstacle>) -> String {
         let text = error.to_string();
         let listen = self.listen.as_deref().unwrap_or(address);
@@ -87,7 +104,7 @@ impl Arguments {
     }
 }
 
-/// Executes the command.
+/// Runs a node until a signal stops it or the node fails.
 pub fn run(arguments: &Arguments) -> Outcome {
     dqlite::tooling::log_lines::install_for_program(arguments.json);
     raise_descriptor_limit();
@@ -106,8 +123,8 @@ pub fn run(arguments: &Arguments) -> Outcome {
     }
 }
 
-/// Raises the soft limit of file descriptors to the hard one. Each client takes a descriptor, and systemd
-/// starts a service with a soft limit of 1024.
+/// Raises the soft limit on open file descriptors to the hard limit. Each client needs a descriptor, and
+/// systemd starts services with a soft limit of only 1024.
 pub fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
@@ -115,9 +132,11 @@ pub fn raise_descriptor_limit() {
     }
 }
 
-/// Returns a channel that changes at the first signal to stop. At the second one the process ends.
+/// Starts a thread that handles signals. The returned channel changes at the first SIGTERM or SIGINT. At the
+/// second such signal, the thread ends the process.
 ///
-/// SIGHUP does nothing. A node outlives its terminal, and reads changed certificates and rights by itself.
+/// SIGHUP is ignored. A node should outlive its terminal, and it needs no reload signal, because it notices
+/// changed certificate and rights files by itself.
 fn stop_signals() -> Result<watch::Receiver<()>> {
     let signals = Signals::new([SIGTERM, SIGINT, SIGHUP]);
     let mut signals = signals.context("cannot wait for signals")?;
@@ -134,6 +153,7 @@ fn stop_signals() -> Result<watch::Receiver<()>> {
     Ok(receiver)
 }
 
+/// Starts the node, reports its events until `stops` changes or the node fails, and then stops the node.
 async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result<()> {
     arguments.extensions.load()?;
     let address = arguments.own_address()?;
@@ -162,14 +182,16 @@ async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result
     arguments.tell("stopping", "Stopping: leadership and vote go to another server, if there is one.");
     let stopped = node.stop().await.map_err(anyhow::Error::from);
     match fault {
-        // This text has its remedy.
+        // The node has stopped because another cluster counts it as a member. A restart would not help, and
+        // the message already says what to do.
         Some(fault) if arguments.dir.join(starting::CLAIM_MARK).exists() => Err(anyhow!(fault)),
         Some(fault) => Err(anyhow!("{fault}. Start the node again when this is mended")),
         None => stopped,
     }
 }
 
-/// Prints the events of the node until it stops working. Returns the reason.
+/// Prints the events of the node, and keeps the status line for systemd up to date. Returns the reason once
+/// the node has stopped working.
 async fn watch_events(node: &Node, arguments: &Arguments) -> Option<String> {
     let mut events = node.events();
     let mut leader = None;
@@ -197,7 +219,8 @@ async fn watch_events(node: &Node, arguments: &Arguments) -> Option<String> {
     Some("the node has stopped by itself".into())
 }
 
-/// Says when the node is ready, and later if the cluster has removed this server, which only the others know.
+/// Announces when the node is ready. After that, announces if this server is removed from its cluster. A
+/// removed server only notices that it has no leader, so it has to ask the other servers.
 async fn watch_membership(node: &Node, arguments: &Arguments) -> ! {
     let remark = readiness::wait(node, arguments).await.map_or(String::new(), |text| format!(" {text}"));
     let id = node.id();
@@ -216,13 +239,15 @@ async fn watch_membership(node: &Node, arguments: &Arguments) -> ! {
     }
 }
 
-/// Asks the other servers whether this one was removed. Returns `None` if they have no leader.
+/// Asks the other servers whether this server has been removed from the cluster. Returns `None` if no leader
+/// can be found.
 async fn is_removed(node: &Node, arguments: &Arguments) -> Option<bool> {
     let found = readiness::ask_others(node, arguments).await?;
     found.leader?;
     Some(found.members.iter().all(|member| member.server.id != node.id()))
 }
 
+/// Returns the name of this node's role. A node that `servers` does not list is shown as a spare.
 fn own_role(node: &Node, servers: &[Server]) -> &'static str {
     let own = servers.iter().find(|server| server.id == node.id());
     own.map_or(role_name(Role::Spare), |server| role_name(server.role))

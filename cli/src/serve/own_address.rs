@@ -1,6 +1,14 @@
-//! Choice of this machine's entry in the list of servers, so that all nodes can have one command line.
+//! Finds the address of this machine in the list of servers that `dqlite serve --cluster` is given.
 //!
-//! No name is looked up: in a network of containers, names come and go while the nodes start.
+//! A node must know its own address. Deriving that address from the list lets all machines use the same
+//! command line, without an individual `--address`. An entry with an IP address belongs to this machine if a
+//! socket can be bound to that IP address. An entry with a name belongs to this machine if the name matches
+//! the machine's host name. For example, with `--cluster
+//! db1.example.com:9001,db2.example.com:9001`, the machine `db2` chooses the second entry. If no entry or
+//! more than one entry matches, the start fails.
+//!
+//! Names are compared as text, and are not resolved through DNS. In a container network, DNS names appear and
+//! disappear while the nodes are starting, so a lookup would be unreliable.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -8,7 +16,8 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use anyhow::{Result, anyhow};
 use dqlite::tooling::data_directory::canonical;
 
-/// Returns the only address of the list that has the name or a numeric address of this machine.
+/// Returns the entry of `cluster` that has the host name or an IP address of this machine. Fails unless there
+/// is exactly one such entry.
 pub fn find(cluster: &[String]) -> Result<String> {
     let host_name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     choose(cluster, host_name.trim(), |host| TcpListener::bind((host, 0)).is_ok())
@@ -31,7 +40,8 @@ fn choose(cluster: &[String], host_name: &str, is_local: impl Fn(IpAddr) -> bool
     }
 }
 
-/// Whether the names are equal, or one is the other with more of its domain.
+/// Returns whether two host names are equal, or one is the other with more domain labels appended, as with
+/// `db2` and `db2.example.com`. Case is ignored.
 fn is_same_host(one: &str, other: &str) -> bool {
     let mut labels = one.trim_end_matches('.').split('.').zip(other.split('.'));
     labels.all(|(one, other)| one.eq_ignore_ascii_case(other))

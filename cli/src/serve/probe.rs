@@ -1,4 +1,11 @@
-//! `dqlite probe`: the check of one node, for containers that have no other program.
+//! Implements `dqlite probe`, which checks whether one node is healthy and reports the result in its exit
+//! code.
+//!
+//! A node that was started with `--metrics ADDRESS` answers HTTP health checks at that address. `/healthz`
+//! succeeds unless the node has failed. `/readyz` succeeds if the node also knows a leader, has caught up
+//! with the log, and is able to vote. A container's health check would normally request these paths with
+//! `curl`, but a minimal image contains only the `dqlite` executable. So this command sends the request
+//! itself.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -9,7 +16,7 @@ use ureq::Agent;
 use crate::cluster::arguments::address;
 use crate::output::{Outcome, failed, printable};
 
-/// Largest answer that is read. A node answers with one line.
+/// Maximum number of bytes that are read from the response body. A node responds with one line.
 const ANSWER_SIZE_MAX: u64 = 4096;
 
 /// Asks one node whether it is ready, as a health check of a container
@@ -29,7 +36,7 @@ pub struct Arguments {
     timeout: Duration,
 }
 
-/// Executes the command.
+/// Probes the node. Prints "ready" or "alive" on success, and otherwise the reason for the failure.
 pub fn run(arguments: &Arguments) -> Outcome {
     let Arguments { metrics, alive, .. } = arguments;
     let (path, state) = if *alive { ("healthz", "alive") } else { ("readyz", "ready") };
@@ -48,7 +55,8 @@ pub fn run(arguments: &Arguments) -> Outcome {
     failed(false, &printable(&problem))
 }
 
-/// Returns status and body of the answer. Asks no proxy and follows no redirect.
+/// Requests `path` from the node, and returns the HTTP status and the body. A wildcard address is replaced
+/// with the loopback address. Uses no proxy and follows no redirects.
 fn ask(arguments: &Arguments, path: &str) -> Result<(u16, String), ureq::Error> {
     let host = match arguments.metrics.parse() {
         Ok(SocketAddr::V4(all)) if all.ip().is_unspecified() => {

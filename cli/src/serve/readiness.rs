@@ -1,9 +1,16 @@
-//! The wait before `dqlite serve` says that its node is ready, after which a rolling restart stops the next
-//! one.
+//! Decides when `dqlite serve` tells systemd and the user that its node has started.
 //!
-//! A node is ready when it has the data of its cluster and gives votes. That needs a leader. If the servers
-//! are started one after the other, the first ones cannot have one, and must not hold up the rest. So the
-//! wait also ends if the other servers that run are too few for an election.
+//! A rolling restart stops the next server as soon as the previous one reports that it is ready. If that
+//! report came too early, two servers would be unavailable at once, and the cluster could lose its quorum. So
+//! the report normally waits until the node has caught up with the log and is able to vote.
+//!
+//! Catching up needs a leader, so that rule alone could wait for ever. Suppose that the servers S1, S2 and S3
+//! are all down, and a script starts each one only after the previous one is ready. S1 cannot get a leader
+//! while it runs alone, so S2 would never be started.
+//!
+//! While it waits, this module therefore also polls the other servers. The wait ends early if the node has no
+//! leader and the other running voters are too few to elect one. The report then includes a warning not to
+//! stop any other node. [`until_pointless`] lists the rarer cases in which the wait ends early.
 
 use std::time::{Duration, Instant};
 
@@ -17,16 +24,19 @@ use crate::cluster::arguments::ANSWER_TIMEOUT;
 use crate::cluster::status::voters;
 use crate::cluster::survey::{Survey, survey};
 
-/// Time between two looks at the own node.
+/// Time between two checks of the local node.
 const LOOK_PERIOD: Duration = Duration::from_millis(10);
-/// Time before each question to the other servers. A cluster that was just founded has a leader sooner.
+/// Pause before each poll of the other servers. A newly bootstrapped cluster has a leader within this time,
+/// so its nodes are ready before the first poll.
 const SURVEY_PERIOD: Duration = Duration::from_millis(500);
-/// Longest wait for an election, or for the leader to record a new address.
+/// Maximum wait for an election, or for the leader to record a new address of this server.
 const UNDECIDED_MAX: Duration = Duration::from_secs(15);
-/// Time after which the reason of the wait is printed.
+/// Time after which the reason for the wait is printed. This is also the minimum time between two such
+/// messages.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// Waits until the node is ready. Returns a sentence instead if waiting would not make it so.
+/// Waits until the node is ready, and returns `None`. If waiting would not make the node ready, returns early
+/// with a sentence that explains the situation to the user.
 pub async fn wait(node: &Node, arguments: &Arguments) -> Option<&'static str> {
     tokio::select! {
         biased;
@@ -35,6 +45,7 @@ pub async fn wait(node: &Node, arguments: &Arguments) -> Option<&'static str> {
     }
 }
 
+/// Waits until the node itself says that it is ready, and meanwhile prints why it is not.
 async fn until_ready(node: &Node, arguments: &Arguments) {
     let mut told = String::new();
     let mut told_at = Instant::now();
@@ -49,6 +60,16 @@ async fn until_ready(node: &Node, arguments: &Arguments) {
     }
 }
 
+/// Polls the cluster, and returns when further waiting is pointless. Returns a sentence for the user in these
+/// cases:
+///
+/// * The node knows no leader, and either no server reports a cluster, or the other running voters are not a
+///   majority.
+/// * No leader has been elected within [`UNDECIDED_MAX`].
+/// * There is a leader, but its configuration does not contain this server.
+/// * The leader still lists this server at another address after [`UNDECIDED_MAX`].
+///
+/// Returns `None` if the leader lists this server as a spare.
 async fn until_pointless(node: &Node, arguments: &Arguments) -> Option<&'static str> {
     const NO_LEADER: &str = "It has no leader yet: stop no other node.";
     let mut undecided_since = Instant::now();
@@ -68,7 +89,7 @@ async fn until_pointless(node: &Node, arguments: &Arguments) -> Option<&'static 
         match (&found.leader, own) {
             (None, _) if is_late || !can_elect && node.leader().is_none() => return Some(NO_LEADER),
             (Some(_), None) => return Some("Its cluster does not list it."),
-            // A spare has neither data nor a vote.
+            // A spare neither replicates the log nor votes, so there is nothing to wait for.
             (Some(_), Some(own)) if own.role == Role::Spare => return None,
             (Some(_), Some(own)) if own.address == node.address() => undecided_since = Instant::now(),
             (Some(_), Some(_)) if is_late => return Some("Its cluster has it at another address."),
@@ -77,7 +98,9 @@ async fn until_pointless(node: &Node, arguments: &Arguments) -> Option<&'static 
     }
 }
 
-/// Asks all servers that the node knows or was given. Returns `None` if none has a cluster.
+/// Asks all servers that the node knows for their view of the cluster. If the node knows none yet, asks those
+/// of `--cluster` and `--join`. Returns `None` if no server reports a cluster, or if the TLS files cannot be
+/// used.
 pub async fn ask_others(node: &Node, arguments: &Arguments) -> Option<Survey> {
     let mut addresses: Vec<_> = node.servers().into_iter().map(|server| server.address).collect();
     if addresses.is_empty() {
