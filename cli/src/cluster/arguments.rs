@@ -1,4 +1,13 @@
-//! Servers of a cluster: how the commands and the shell reach them, and what they say when that fails.
+//! Defines the options with which the `dqlite` command connects to a cluster, and explains failed requests to
+//! the user.
+//!
+//! The SQL shell and most subcommands take the same options: `--servers`, `--timeout`, and `--cert` with
+//! `--key` for TLS. They include [`ClusterArguments`] in their arguments, and build their client from it.
+//!
+//! The errors of the client library say what went wrong, but know nothing about the command line. [`explain`]
+//! and its variants add advice such as "A higher --timeout gives it more time."
+//!
+//! The module also parses the server addresses and server ids that subcommands take as arguments.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -16,7 +25,8 @@ use tokio::runtime::{Builder, Runtime};
 use crate::cluster::survey::{self, CERTIFICATE_ADVICE, Survey};
 use crate::foreign_messages;
 
-/// Time limit for the answer of a single server, so that a machine that is gone does not delay the others.
+/// Timeout for one server's response when all servers are asked. It is short, so that a dead machine does not
+/// hold up the report about the other servers.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Arguments that name a cluster.
@@ -62,7 +72,7 @@ pub struct AgeArgument {
 }
 
 impl AgeArgument {
-    /// Returns where and how to read.
+    /// Returns the read mode that `--max-age` selects. Without that option, the leader serves the reads.
     pub fn mode(&self) -> ReadMode {
         self.max_age.unwrap_or_default()
     }
@@ -76,12 +86,12 @@ fn read_mode(text: &str) -> Result<ReadMode> {
 }
 
 impl TlsArguments {
-    /// Returns certificate and key.
+    /// Returns the paths of the certificate and the key, or `None` if TLS is not used.
     pub fn files(&self) -> Option<(&Path, &Path)> {
         self.certificate.as_deref().zip(self.key.as_deref())
     }
 
-    /// Returns the method of connecting to the servers.
+    /// Returns a dialer that uses TLS if a certificate was given, and plain TCP otherwise.
     pub fn dialer(&self) -> Result<Dialer> {
         match self.files() {
             Some((certificate, key)) => Ok(Dialer::tls_files(certificate, key)?),
@@ -91,53 +101,56 @@ impl TlsArguments {
 }
 
 impl ClusterArguments {
-    /// Returns the arguments for servers, certificate and key that come from elsewhere.
+    /// Builds the arguments for a subcommand that gets these values from other options. `tls` has the paths
+    /// of the certificate and the key.
     pub fn new(servers: Vec<String>, tls: Option<(PathBuf, PathBuf)>, timeout: Duration) -> ClusterArguments {
         let (certificate, key) = tls.unzip();
         ClusterArguments { servers, timeout, tls: TlsArguments { certificate, key } }
     }
 
-    /// Returns a client of the cluster. Connects later.
+    /// Returns a client for the cluster. The client connects at its first request.
     pub fn client(&self) -> Result<Client> {
         Ok(self.builder()?.build())
     }
 
-    /// Returns the settings of a client.
+    /// Returns a client builder with the addresses, the TLS files and the timeout applied.
     pub fn builder(&self) -> Result<ClientBuilder> {
         Ok(Client::builder(self.addresses()?).dialer(self.tls.dialer()?).timeout(self.timeout()))
     }
 
-    /// Returns the addresses and files as they were given.
+    /// Returns the values of `--servers` as they were given, without expanding `file://` entries.
     pub fn servers(&self) -> &[String] {
         &self.servers
     }
 
-    /// Returns certificate and key.
+    /// Returns the paths of the certificate and the key, or `None` if TLS is not used.
     pub fn tls_files(&self) -> Option<(&Path, &Path)> {
         self.tls.files()
     }
 
-    /// Returns the time limit for each answer of the cluster.
+    /// Returns the value of `--timeout`, which applies to each request.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    /// Returns a client that waits only briefly for each server.
+    /// Returns a copy of `client` whose timeout is at most [`ANSWER_TIMEOUT`].
     pub fn hasty(&self, client: &Client) -> Client {
         client.with_timeout(self.timeout().min(ANSWER_TIMEOUT))
     }
 
-    /// Asks every server what it knows.
+    /// Asks every server for its view of the cluster, with a short timeout for each.
     pub async fn survey(&self, client: &Client) -> Result<Survey> {
         survey::survey(&self.hasty(client), self.addresses()?).await
     }
 
-    /// Returns the addresses that the arguments name.
+    /// Returns the addresses of `--servers`, with each `file://` entry replaced by the addresses in that
+    /// file.
     fn addresses(&self) -> Result<Vec<String>> {
         let mut addresses = Vec::new();
         for server in &self.servers {
             match server.strip_prefix("file://") {
-                // Only read: the file belongs to the program that wrote it.
+                // The file is only read and never updated, because it belongs to the application that wrote
+                // it.
                 Some(path) => addresses.extend(read_addresses(Path::new(path))?),
                 None => addresses.push(server.clone()),
             }
@@ -145,7 +158,8 @@ impl ClusterArguments {
         Ok(addresses)
     }
 
-    /// Returns another command for the same cluster, which the user can copy.
+    /// Returns a command line for the subcommand `name` with the same `--servers` and TLS options. Messages
+    /// use it to suggest a next step that the user can copy.
     pub fn command(&self, name: &str, arguments: &str) -> String {
         let mut text = format!("{} {name} -s {}", crate::output::program_name(), self.servers.join(","));
         if let Some((certificate, key)) = self.tls.files() {
@@ -155,14 +169,16 @@ impl ClusterArguments {
     }
 }
 
-/// Reads the addresses of a `cluster.yaml`. Reports those that are none, and fails if no other is left.
+/// Reads the addresses in a `cluster.yaml`. Skips invalid addresses with a warning, and fails if no address
+/// remains.
 fn read_addresses(path: &Path) -> Result<Vec<String>> {
     let shown = path.display();
     path.metadata().with_context(|| shown.to_string())?;
     let mut addresses = Vec::new();
     for Server { address, .. } in YamlStore::new(path).load()? {
         match canonical(&address) {
-            // A node of the C API may have a numeric address without a port.
+            // An IP address without a port is accepted, because a node that was created through the C API may
+            // have one.
             Err(cause) if address.parse::<IpAddr>().is_err() => {
                 eprintln!("dqlite: {shown}: the address {address:?} is not used: {cause}");
             }
@@ -172,7 +188,8 @@ fn read_addresses(path: &Path) -> Result<Vec<String>> {
     if addresses.is_empty() { Err(anyhow!("{shown} has no servers")) } else { Ok(addresses) }
 }
 
-/// Parses the address of a server. Without a port, the library would take 8080, which nobody expects.
+/// Parses the address of a server: `HOST:PORT`, or `@NAME` for an abstract Unix socket. The port is required,
+/// because the library's default of 8080 would surprise users.
 pub fn address(text: &str) -> Result<String> {
     let text = text.trim();
     let (host, port) = text.rsplit_once(':').unwrap_or_default();
@@ -183,25 +200,26 @@ pub fn address(text: &str) -> Result<String> {
     }
 }
 
-/// Parses the address of a server, or file://PATH.
+/// Parses the address of a server, or `file://PATH`.
 pub fn address_or_file(text: &str) -> Result<String> {
     if text.starts_with("file://") { Ok(text.to_owned()) } else { address(text) }
 }
 
-/// Returns the parser of a number that must not be zero.
+/// Returns a clap parser for integers of at least 1.
 pub fn positive() -> impl TypedValueParser<Value = u64> {
     clap::value_parser!(u64).range(1..)
 }
 
-/// Returns the runtime for calls of the client. It lasts as long as the process.
+/// Creates a tokio runtime for the client. The runtime is leaked, so that it lasts as long as the process.
 pub fn runtime() -> Result<&'static Runtime> {
-    // A thread of its own notices connections that are closed while the shell waits for input.
+    // The worker thread notices connections that are closed while the shell's main thread waits for input.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.context("cannot start a thread")?;
     Ok(Box::leak(Box::new(runtime)))
 }
 
-/// Returns the text of an error, with what to do next if the error does not say it.
+/// Returns the message for an error of the client, with advice on what to do next where the error itself
+/// gives none.
 pub fn explain(error: &Error) -> String {
     match (error, advice(error)) {
         (Error::Sql(refusal), _) => refusal.message.clone(),
@@ -211,7 +229,8 @@ pub fn explain(error: &Error) -> String {
     }
 }
 
-/// Returns the same for a command that changes nothing in the cluster, and so need not say that.
+/// Like [`explain`], but for a subcommand that only reads. Leaves out the statement that nothing was
+/// committed, which would be confusing there.
 pub fn explain_read(error: &Error) -> String {
     match (error, advice(error)) {
         (Error::NotCommitted(cause), Some(advice)) => format!("{cause}. {advice}"),
@@ -220,7 +239,7 @@ pub fn explain_read(error: &Error) -> String {
     }
 }
 
-/// Error of the client, whose message is that of [`explain`] or [`explain_read`].
+/// An error of the client that is displayed with [`explain`] or [`explain_read`].
 #[derive(Debug, thiserror::Error)]
 enum Explained {
     #[error("{}", explain(.0))]
@@ -229,19 +248,24 @@ enum Explained {
     Read(Error),
 }
 
-/// Returns an error with the message of [`explain`].
+/// Wraps an error of the client so that its message is that of [`explain`].
 pub fn explained(error: Error) -> anyhow::Error {
     Explained::Write(error).into()
 }
 
-/// Returns an error with the message of [`explain_read`].
+/// Wraps an error of the client so that its message is that of [`explain_read`].
 pub fn explained_read(error: Error) -> anyhow::Error {
     Explained::Read(error).into()
 }
 
-/// Makes a refusal name the right that the whole command needs. A node knows only the request that it has
-/// refused, and a command that writes begins by reading. The refusal must come from [`explained`] or
-/// [`explained_read`], and may have contexts. Any other error is returned unchanged.
+/// If `error` is a refusal for lack of rights, makes its message name `right`, which the whole subcommand
+/// needs.
+///
+/// A node names only the right for the request that it has refused. A subcommand that writes usually reads
+/// first, so the user would be told to get `read-only`, and would then be refused again.
+///
+/// The refusal must come from [`explained`] or [`explained_read`], and may have contexts. Any other error is
+/// returned unchanged.
 pub fn needing(right: Right, mut error: anyhow::Error) -> anyhow::Error {
     if let Some(Explained::Write(cause) | Explained::Read(cause)) = error.downcast_mut() {
         name_needed_right(cause, right);
@@ -249,7 +273,7 @@ pub fn needing(right: Right, mut error: anyhow::Error) -> anyhow::Error {
     error
 }
 
-/// Does the same as [`needing`] for a plain error of the client.
+/// Like [`needing`], but for an error of the client that has not been wrapped.
 pub fn name_needed_right(error: &mut Error, right: Right) {
     if let Error::Sql(refusal) | Error::NotCommitted(Cause::Refused(refusal)) = error
         && refusal.code == AUTH
@@ -277,13 +301,13 @@ fn advice(error: &Error) -> Option<&'static str> {
     }
 }
 
-/// Returns the name of a role, as the commands and go-dqlite write it.
+/// Returns the name of a role as the `dqlite` command and go-dqlite print it, such as "stand-by".
 pub fn role_name(role: Role) -> &'static str {
     dqlite::tooling::data_directory::Role::from(role).name()
 }
 
-/// Returns the server with this address or id. The shell prints ids as hexadecimal numbers, as go-dqlite
-/// does, which are accepted too.
+/// Returns the server that `wanted` names by its address or its id. The id may be decimal or hexadecimal,
+/// because the SQL shell prints ids in hexadecimal, as go-dqlite does. Fails if the number is ambiguous.
 pub fn find<'a>(servers: &'a [Server], wanted: &str) -> Result<&'a Server> {
     let by = |name: fn(&Server) -> String| servers.iter().find(|server| name(server) == wanted);
     if let Some(found) = by(|server| server.address.clone()) {
@@ -293,7 +317,8 @@ pub fn find<'a>(servers: &'a [Server], wanted: &str) -> Result<&'a Server> {
     match (by(|server| server.id.to_string()), hexadecimal) {
         (Some(found), None) => Ok(found),
         (Some(found), Some(other)) if found.id == other.id => Ok(found),
-        // Without a letter it may be meant as a decimal id, for instance that of a server that has left.
+        // Accept a hexadecimal id only if it has a letter. Digits alone may be meant as a decimal id, for
+        // example that of a server that has left the cluster.
         (None, Some(found)) if wanted.contains(char::is_alphabetic) => Ok(found),
         (_, Some(other)) => Err(anyhow!(
             "{wanted} may also mean {}, whose id the shell prints as a hexadecimal number. Use the address",

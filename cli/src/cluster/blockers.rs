@@ -1,5 +1,12 @@
-//! Transactions that keep other writers out: how the program finds and describes them, and
-//! `dqlite end-transaction`.
+//! Finds transactions that block other writers, and implements `dqlite end-transaction`, which rolls such a
+//! transaction back.
+//!
+//! A database has only one writer at a time. So a client that leaves a write transaction open blocks all
+//! other writers of that database. The leader lists these transactions in its status table `dqlite_blockers`.
+//!
+//! This module reads that table, and describes each transaction and its client for `dqlite status` and the
+//! SQL shell. The description includes the transaction's id. An operator passes that id to
+//! `dqlite end-transaction`, which asks the leader to roll the transaction back.
 
 use std::fmt;
 
@@ -28,7 +35,7 @@ pub struct EndTransaction {
     json: bool,
 }
 
-/// Row of the table `dqlite_blockers`.
+/// A transaction that blocks other writers, from a row of the leader's table `dqlite_blockers`.
 #[derive(Serialize)]
 pub struct Blocker {
     id: String,
@@ -43,6 +50,7 @@ pub struct Blocker {
     pid: Option<u32>,
 }
 
+/// The `--json` output of `dqlite end-transaction`.
 #[derive(Serialize)]
 struct Ended<'a> {
     result: &'static str,
@@ -56,7 +64,8 @@ fn transaction_id(text: &str) -> Result<u64> {
     }
 }
 
-/// Returns the blockers of the leader with this address. A server without their table gives [`Error::Sql`].
+/// Returns the blocking transactions on the leader at the address `leader`. Fails with [`Error::Sql`] if that
+/// server has no table `dqlite_blockers`.
 pub async fn blockers_of(client: &Client, leader: &str) -> Result<Vec<Blocker>, Error> {
     let rows = client.status_of(leader, "dqlite_blockers").await?;
     rows.iter().map(|row| Blocker::read(leader, row)).collect()
@@ -78,14 +87,16 @@ impl Blocker {
         })
     }
 
-    /// Whether the transaction seems to be one of this process. Containers often have the same process ids.
+    /// Returns whether the transaction seems to belong to this process, judging by process ID and program
+    /// name. That is not certain, because processes in different containers often have the same ID.
     pub fn is_this_process(&self) -> bool {
         let program =
             self.pid.zip(self.program.as_ref()).map(|(pid, name)| Program::new(pid, name.as_bytes()));
         program == Some(Program::current())
     }
 
-    /// Says who blocks which database, and how to end that.
+    /// Returns a message that says which client blocks which database, with the command that rolls the
+    /// transaction back.
     pub fn problem(&self, cluster: &ClusterArguments) -> String {
         let command = cluster.command("end-transaction", &self.id);
         let seconds = self.blocking_ms / 1000;
@@ -94,7 +105,8 @@ impl Blocker {
 }
 
 impl fmt::Display for Blocker {
-    /// Quotes what clients have chosen, so that it cannot pass for advice.
+    /// Names that a client has chosen are quoted, so that they cannot be mistaken for advice from the
+    /// `dqlite` command.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = if self.idle { "idle" } else { "executing" };
         write!(f, "a transaction on {:?} ({} s old, {state}) of ", self.database, self.age_ms / 1000)?;
@@ -114,6 +126,7 @@ impl fmt::Display for Blocker {
 }
 
 impl EndTransaction {
+    /// Asks the leader to roll the transaction back, and prints the result.
     pub fn run(&self) -> Outcome {
         match self.cluster.client().and_then(|client| runtime()?.block_on(self.end(&client))) {
             Ok(blocker) if self.json => print_json(&Ended { result: "ended", transaction: &blocker }),

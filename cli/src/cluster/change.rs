@@ -1,5 +1,18 @@
-//! Changes of a running cluster: what the commands for servers and roles have in common. Each command first
-//! asks every server, and refuses what would stop the cluster.
+//! Provides the common steps of the subcommands that change a cluster's servers or roles, such as
+//! `dqlite add`, `remove`, `assign` and `drain`.
+//!
+//! Such a change is risky in two ways. It can leave the cluster without a quorum. And its request can fail
+//! with an unknown outcome, for example when the leader changes. So each of these subcommands runs inside
+//! [`run`], and uses the [`Change`] that it gets to follow one pattern:
+//!
+//! 1. Ask every server for its state ([`Change::survey`]), and refuse the change if too few running voters
+//!    would remain.
+//! 2. Send the requests. If a request fails, read the list of servers again, because the request may have
+//!    taken effect anyway ([`Change::settle`]).
+//! 3. Report each completed step ([`Change::tell`]), as a line of text or as part of one final JSON object.
+//!
+//! [`Change`] also implements the two operations that several subcommands need: assigning a role to a server,
+//! and transferring the leadership.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -21,13 +34,14 @@ use crate::foreign_messages;
 use crate::halfway::Leftover;
 use crate::output::{Outcome, failed, print_json, printable};
 
-/// Time after which a command says why it still waits.
+/// Time after which a subcommand prints why it is still waiting.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Longest wait for an election, and the time between two looks at the cluster meanwhile.
+/// Maximum time to wait for a leader to be elected.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time between two polls of the cluster while a subcommand waits.
 const LOOK_PERIOD: Duration = Duration::from_millis(200);
-/// Part of the time limit that each further call gets once a call has used up all of it. These calls only
-/// find out what has happened, or undo it.
+/// After one request has timed out, each further request gets `--timeout` divided by this number. Those
+/// requests only find out what has happened or undo it, and should not multiply the user's wait.
 const LATE_SHARE: u32 = 8;
 
 /// Arguments of all commands that change a cluster.
@@ -40,16 +54,19 @@ pub struct ChangeArguments {
     pub json: bool,
 }
 
-/// Command while it works on a cluster.
+/// The context of a subcommand while it changes a cluster.
 pub struct Change<'a> {
     arguments: &'a ChangeArguments,
+    /// Client with the full `--timeout`. See also [`Change::limited_client`].
     pub client: Client,
-    /// Everything that the command has done so far, in sentences.
+    /// One sentence for each step that has been completed.
     done: RefCell<Vec<String>>,
-    /// Whether a step has failed at its time limit, or because there is no leader.
+    /// Whether a request has timed out or has found no leader. Further requests then get a shorter timeout;
+    /// see [`LATE_SHARE`].
     is_late: Cell<bool>,
 }
 
+/// The `--json` output. `servers` is the list of servers after the change, or `None` if it cannot be read.
 #[derive(Serialize)]
 struct ChangeJson<'a> {
     result: &'static str,
@@ -58,7 +75,8 @@ struct ChangeJson<'a> {
     servers: Option<Vec<ServerJson<'a>>>,
 }
 
-/// Executes a command. Its error must say what to do next.
+/// Runs the body `work` of a subcommand, and prints its error or its JSON result. An error of `work` must
+/// tell the user what to do next.
 pub fn run(arguments: &ChangeArguments, work: impl AsyncFnOnce(&Change<'_>) -> Result<()>) -> Outcome {
     let prepared = arguments.cluster.client().and_then(|client| Ok((client, runtime()?)));
     let (client, runtime) = match prepared {
@@ -86,7 +104,8 @@ pub fn run(arguments: &ChangeArguments, work: impl AsyncFnOnce(&Change<'_>) -> R
 }
 
 impl Change<'_> {
-    /// Tells what was done.
+    /// Reports a completed step. The sentence is printed at once, or with `--json` becomes part of the final
+    /// object.
     pub fn tell(&self, text: String) {
         if !self.arguments.json {
             println!("{}", printable(&text));
@@ -94,18 +113,19 @@ impl Change<'_> {
         self.done.borrow_mut().push(text);
     }
 
-    /// Returns another command for the same cluster, which the user can copy.
+    /// Returns a command line for the subcommand `name` on the same cluster, which a message can suggest to
+    /// the user.
     pub fn command(&self, name: &str, arguments: &str) -> String {
         self.arguments.cluster.command(name, arguments)
     }
 
-    /// Returns a client with the time that is left for the next call.
+    /// Returns the client for the next request. Its timeout is shortened if an earlier request has timed out.
     pub fn limited_client(&self) -> Client {
         let share = if self.is_late.get() { LATE_SHARE } else { 1 };
         self.client.with_timeout(self.arguments.cluster.timeout() / share)
     }
 
-    /// Returns the result of a call, and notes whether it has used up its time.
+    /// Passes `result` through, and sets `is_late` if the request has timed out or was not committed.
     fn noted<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         if matches!(result, Err(Error::NotCommitted(_) | Error::Unknown(Cause::Timeout))) {
             self.is_late.set(true);
@@ -117,7 +137,8 @@ impl Change<'_> {
         self.noted(self.limited_client().servers().await)
     }
 
-    /// Asks every server. Fails if it is not clear which cluster is meant.
+    /// Asks every server for its state, and succeeds even if there is no leader. Fails if the addresses in
+    /// `--servers` lead to two clusters, and neither is clearly the intended one.
     pub async fn survey_without_leader(&self) -> Result<Survey> {
         let survey = self.arguments.cluster.survey(&self.client).await;
         let survey = survey.inspect_err(|_| self.is_late.set(true))?;
@@ -129,7 +150,9 @@ impl Change<'_> {
         }
     }
 
-    /// Asks every server. Fails if there is no leader, because then nothing can be changed.
+    /// Asks every server for its state, and returns the result together with the leader. If there is no
+    /// leader but a majority of the voters responds, waits up to [`ELECTION_TIMEOUT`] for an election. Fails
+    /// if there is still no leader, because nothing can be changed then.
     pub async fn survey(&self) -> Result<(Survey, Server)> {
         let begun = Instant::now();
         let limit = self.arguments.cluster.timeout().min(ELECTION_TIMEOUT);
@@ -139,7 +162,8 @@ impl Change<'_> {
             if let Some(leader) = survey.leader.clone() {
                 return Ok((survey, leader));
             }
-            // Without enough voters nobody can be elected.
+            // Give up if another survey would exceed the limit, or if too few voters respond to elect a
+            // leader.
             if begun.elapsed() + LOOK_PERIOD + asked.elapsed() > limit || !has_majority(survey.members.iter())
             {
                 break;
@@ -153,7 +177,8 @@ impl Change<'_> {
         ))
     }
 
-    /// Does a change. If its result is not known, looks at the cluster.
+    /// Awaits the request `change`. If the request fails, it may have taken effect anyway. So this reads the
+    /// list of servers, and reports success if `is_done` accepts that list.
     pub async fn settle(
         &self,
         change: impl Future<Output = Result<(), Error>>,
@@ -166,7 +191,8 @@ impl Change<'_> {
         }
     }
 
-    /// Returns the text for a change that has failed. One whose outcome is unknown may still take effect.
+    /// Returns the error for a failed change, such as "10.0.0.4:9001 was not added", where `participle` is
+    /// "added". If the outcome is unknown, the message says that the change may still take effect.
     pub fn failure(&self, subject: &str, participle: &str, error: &Error) -> anyhow::Error {
         let Error::Unknown(cause) = error else {
             return anyhow!("{subject} was not {participle}: {}", reason(error));
@@ -178,8 +204,9 @@ impl Change<'_> {
         )
     }
 
-    /// Gives a server another role, or leaves it the one that it has. Without `is_reachable`, this machine
-    /// cannot ask the server itself.
+    /// Gives `server` the new `role`. If that fails, tries to restore the server's old role. `is_reachable`
+    /// is whether this machine can connect to the server itself, which is needed to watch the server catch
+    /// up.
     pub async fn assign(&self, server: &Server, role: Role, is_reachable: bool) -> Result<()> {
         let command = |role| self.command("assign", &format!("{} {}", server.id, role_name(role)));
         let _left = Leftover::new(format!(
@@ -202,8 +229,11 @@ impl Change<'_> {
         }
     }
 
-    /// Assigns a role. A server without data becomes a stand-by first, which receives them while the cluster
-    /// can still be changed.
+    /// Assigns a role, without restoring the old role after a failure.
+    ///
+    /// A spare has no data, so it is first made a stand-by, and gets its final role only when it has caught
+    /// up. The data is then transferred while no membership change is pending, so other changes remain
+    /// possible during a long transfer.
     async fn try_to_assign(&self, server: &Server, role: Role, is_reachable: bool) -> Result<()> {
         if role != Role::Spare && server.role != Role::Voter && is_reachable {
             if server.role == Role::Spare {
@@ -214,6 +244,7 @@ impl Change<'_> {
         self.change_role(server, role).await.map_err(|error| anyhow!(reason(&error)))
     }
 
+    /// Sends one request for a role change, unless the server has that role already.
     async fn change_role(&self, server: &Server, role: Role) -> Result<(), Error> {
         let has_role =
             |servers: &[Server]| servers.iter().any(|other| other.id == server.id && other.role == role);
@@ -223,7 +254,8 @@ impl Change<'_> {
         self.settle(self.limited_client().assign(server.id, role), has_role).await
     }
 
-    /// Waits until a server knows the newest list of servers, which follows all older data.
+    /// Waits until `server` reports the same list of servers as the leader. That list is the latest
+    /// configuration entry in the Raft log, so the server then also has all earlier entries.
     async fn wait_for_data(&self, server: &Server) -> Result<()> {
         let begun = Instant::now();
         let limit = self.arguments.cluster.timeout();
@@ -231,7 +263,8 @@ impl Change<'_> {
         while begun.elapsed() < limit {
             let servers = self.servers().await.map_err(|error| anyhow!(reason(&error)))?;
             let view = self.client.view_of(&server.address).await.map_err(|error| anyhow!(reason(&error)))?;
-            // A leader that manages roles may want no stand-by. It sends the data for the promotion, too.
+            // A leader with automatic role management may want no stand-by, and may have made the server a
+            // spare again. Stop waiting then: the leader also sends the data as part of the promotion.
             let is_spare = servers.iter().any(|other| other.id == server.id && other.role == Role::Spare);
             if view.servers == servers || is_spare {
                 return Ok(());
@@ -250,7 +283,8 @@ impl Change<'_> {
         ))
     }
 
-    /// Moves the leadership from a server to one of the others that answer and vote.
+    /// Transfers the leadership from the server `from` to another voter. Tries the responding voters in turn,
+    /// and succeeds as soon as any other server leads.
     pub async fn lead_elsewhere(&self, survey: &Survey, from: &Server) -> Result<()> {
         let others = survey.members.iter().filter(|member| member.server.id != from.id && member.is_voter());
         let mut problem = anyhow!("no other voter answers. Start or add one first");
@@ -272,7 +306,7 @@ impl Change<'_> {
         Err(problem.context(format!("{} still leads", from.address)))
     }
 
-    /// Makes a voter the leader.
+    /// Transfers the leadership to `server`, which must be a voter, and checks that it has become the leader.
     pub async fn lead(&self, server: &Server) -> Result<()> {
         let transferred = self.noted(self.client.transfer(Some(server.id)).await);
         let why = match (self.noted(self.limited_client().leader().await), transferred) {
@@ -288,7 +322,7 @@ impl Change<'_> {
     }
 }
 
-/// Returns the text of an error, as a part of a sentence.
+/// Returns the message for an error of the client without a final full stop, for use inside a sentence.
 pub fn reason(error: &Error) -> String {
     match error.sql() {
         Some(refusal) if foreign_messages::is_change_in_progress(&refusal.message) => {
@@ -298,13 +332,13 @@ pub fn reason(error: &Error) -> String {
     }
 }
 
-/// Whether enough voters answer to elect a leader.
+/// Returns whether a majority of the voters among `members` responds, so that they could elect a leader.
 pub fn has_majority<'a>(members: impl Iterator<Item = &'a Member>) -> bool {
     let (online, all) = voters(members);
     online > all / 2
 }
 
-/// Refuses an address at which other servers cannot reach a node.
+/// Fails if `address` is a wildcard such as `0.0.0.0:9001`, to which other servers cannot connect.
 pub fn refuse_wildcard(address: &str) -> Result<()> {
     if is_wildcard(address) {
         bail!(
@@ -315,14 +349,15 @@ pub fn refuse_wildcard(address: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns the member with this id or address.
+/// Returns the member that `wanted` names by its id or its address.
 pub fn member<'a>(survey: &'a Survey, wanted: &str) -> Result<&'a Member> {
     let servers: Vec<Server> = survey.members.iter().map(|member| member.server.clone()).collect();
     let id = find(&servers, wanted)?.id;
     survey.members.iter().find(|member| member.server.id == id).with_context(|| format!("no server {id}"))
 }
 
-/// Returns the members as the rules of role management see them.
+/// Converts the members to the input of the library's rules for role management, which decide which servers
+/// should be voters and stand-bys.
 pub fn for_role_management(survey: &Survey) -> Vec<roles::Member> {
     let member = |member: &Member| roles::Member {
         id: ServerId(member.server.id),

@@ -1,4 +1,12 @@
-//! Comparison of the data of all servers, for `dqlite status`.
+//! Checks for `dqlite status` that all servers have the same data.
+//!
+//! Raft keeps the logs equal, but a bug or faulty memory can still make a server's databases differ. So each
+//! server keeps a *digest* of each database, which is a checksum of its content. The server reports its
+//! recent digests, each with the range of log indexes for which it was valid. This module fetches the digests
+//! from all servers, and passes them to [`compare_all`], which compares them at equal log indexes.
+//!
+//! Each server also verifies checksums of its own pages in memory. This module adds any corrupt page that a
+//! server has reported to the list of problems.
 
 pub use dqlite::tooling::digests::Comparison;
 use dqlite::tooling::digests::{Period, Periods, compare_all};
@@ -6,7 +14,8 @@ use dqlite::{Client, Row};
 
 use crate::cluster::reports::{self, Report};
 
-/// Asks these servers for their digests, and compares them.
+/// Fetches the digests of the servers at `addresses`, and compares them. The problems in the result include
+/// corrupt pages that the servers have found themselves.
 pub async fn compare(client: &Client, addresses: Vec<String>) -> Comparison {
     let digests = reports::collect(client, addresses.clone(), "digests").await;
     let mut comparison = compare_all(&by_database(&digests));
@@ -15,7 +24,7 @@ pub async fn compare(client: &Client, addresses: Vec<String>) -> Comparison {
     comparison
 }
 
-/// Returns what each server knows about each database.
+/// Groups the rows of the servers' `dqlite_digests` tables by database, and then by server address.
 fn by_database(reports: &[Report]) -> Periods<'_> {
     let mut databases = Periods::new();
     for Report { address, rows } in reports {
@@ -35,7 +44,8 @@ fn period(row: &Row) -> Option<(String, Period)> {
     Some((row.get("database").ok()?, period))
 }
 
-/// Returns which servers have found that their memory was changed.
+/// Returns a problem for each database in which a server has found a corrupt page in memory. `reports` are
+/// the servers' `dqlite_databases` tables.
 fn damage(reports: &[Report]) -> Vec<String> {
     let describe = |address: &str, row: &Row| {
         let (page, database): (i64, String) = (row.get("damaged_page").ok()?, row.get("name").ok()?);

@@ -1,4 +1,30 @@
-//! `dqlite transfer`, `drain`, `weight` and `describe`: the duties of single servers.
+//! Implements four subcommands that act on one server of a running cluster: `dqlite drain`, `transfer`,
+//! `weight` and `describe`.
+//!
+//! * `drain` prepares a server for maintenance, and says whether it can be stopped safely.
+//! * `transfer` moves the leadership to another voter.
+//! * `weight` sets a server's *weight*. A leader that assigns roles automatically prefers servers with lower
+//!   weights as voters.
+//! * `describe` prints a server's settings and its view of the cluster.
+//!
+//! # Draining
+//!
+//! Simply stopping a voter leaves the cluster with less fault tolerance, and stopping the leader also
+//! interrupts writes. So `drain` first moves both duties to other servers. For example, S1, S2 and S3 are
+//! voters, S1 leads, and S4 is a stand-by, which replicates the log but does not vote. Draining S1 takes
+//! these steps:
+//!
+//! 1. Check that S2 and S3 have caught up and are able to vote.
+//! 2. Give S1 the highest weight. Otherwise a leader that assigns roles automatically could see four voters
+//!    after step 4, and demote the wrong one.
+//! 3. Transfer the leadership to S2.
+//! 4. Promote S4 to voter, and then demote S1 to stand-by.
+//! 5. Wait briefly and read the roles again, because the leader may have undone these changes. Report whether
+//!    S1 can be stopped.
+//! 6. Restore the weight of S1.
+//!
+//! If no server can take over the vote, the drained server may stay a voter. `drain` then succeeds only if
+//! the other responding voters are a majority.
 
 use std::time::Duration;
 
@@ -21,7 +47,8 @@ use crate::halfway::Leftover;
 use crate::output::table::aligned;
 use crate::output::{Outcome, failed, print_json, print_warning, printable};
 
-/// Time after which a leader that manages roles has looked at a change. It does so every second.
+/// Time after which a leader with automatic role management has reacted to a change of roles. Such a leader
+/// checks the roles every second.
 pub const ROLE_PERIOD: Duration = Duration::from_millis(1500);
 
 /// Transfers the leadership
@@ -118,8 +145,9 @@ impl Drain {
             "{address} may have the highest weight until it stops. To give it its old one back: {command}"
         ));
         let drain = async {
-            // A leader that manages roles sees one voter too many, or too few, for a moment. The weight makes
-            // it choose as this command does.
+            // While the roles change, a leader with automatic role management briefly sees one voter too many
+            // or too few, and corrects that. The highest weight makes that leader pick this server as the
+            // non-voter, as this subcommand does.
             if let Err(error) = change.limited_client().set_weight(address, u64::MAX).await {
                 eprintln!("{}", printable(&format!("{address} keeps its weight: {}", reason(&error))));
             }
@@ -134,7 +162,8 @@ impl Drain {
     }
 }
 
-/// Takes leadership and vote from a voter, as far as that is useful, and says whether it can be stopped.
+/// Moves the leadership and, where that helps, the vote away from the voter `server`. Then reports whether
+/// the server can be stopped. `leads` is whether the server is the leader.
 async fn take_duties(change: &Change<'_>, survey: &Survey, server: &Server, leads: bool) -> Result<()> {
     if leads && others(survey, server).any(|other| other.is_voter() && other.view().is_some()) {
         change.lead_elsewhere(survey, server).await?;
@@ -150,14 +179,16 @@ async fn take_duties(change: &Change<'_>, survey: &Survey, server: &Server, lead
     if leader.id == server.id {
         change.lead_elsewhere(&survey, server).await.map_err(halfway)?;
     }
-    // An odd number of voters survives no more failures without one of them.
+    // Without a successor, demote the server only if the number of voters is even. With four voters, that
+    // lowers the quorum from three to two. With three voters, the quorum would stay at two, so the demotion
+    // would gain nothing.
     let is_useful = successor.is_some() || voters(survey.members.iter()).1 % 2 == 0;
     let is_demoted = is_useful && has_vote(&survey, server) && has_majority(others(&survey, server));
     if is_demoted {
         change.assign(server, Role::Standby, true).await.map_err(halfway)?;
     }
-    // The program of the leader may manage roles, and undo both changes, so only their result is told. A
-    // silent server delays that.
+    // A leader with automatic role management may undo the promotion and the demotion. So wait, and report
+    // only the final roles. The leader reacts later if some server does not respond.
     let do_all_answer = survey.members.iter().all(|member| member.answer.is_ok());
     sleep(if do_all_answer { ROLE_PERIOD } else { 2 * ROLE_PERIOD }).await;
     let (survey, _) = change.survey().await.map_err(halfway)?;
@@ -167,7 +198,7 @@ async fn take_duties(change: &Change<'_>, survey: &Survey, server: &Server, lead
     judge(change, &survey, server, is_demoted)
 }
 
-/// Returns all members but one server.
+/// Returns all members except `server`.
 fn others<'a>(survey: &'a Survey, server: &Server) -> impl Iterator<Item = &'a Member> {
     let id = server.id;
     survey.members.iter().filter(move |member| member.server.id != id)
@@ -177,7 +208,9 @@ fn has_vote(survey: &Survey, server: &Server) -> bool {
     survey.members.iter().any(|member| member.server.id == server.id && member.is_voter())
 }
 
-/// Refuses to drain a voter, before anything is changed, if the other servers cannot do without it.
+/// Checks, before anything is changed, that the cluster can do without the voter `server`. Fails if another
+/// responding voter is not ready. Also fails if the other responding voters are not a majority and no server
+/// could take over the vote.
 async fn check_others(change: &Change<'_>, survey: &Survey, server: &Server) -> Result<()> {
     let unready = unready_voters(&change.limited_client(), survey).await;
     if let Some(other) = unready.iter().find(|other| other.address != server.address) {
@@ -192,7 +225,7 @@ async fn check_others(change: &Change<'_>, survey: &Survey, server: &Server) -> 
     if has_successor || has_majority(others(survey, server)) { Ok(()) } else { Err(too_few(survey, server)) }
 }
 
-/// Says that the cluster has no majority without a voter.
+/// Returns the error that the cluster would have no quorum without the voter `server`.
 fn too_few(survey: &Survey, server: &Server) -> anyhow::Error {
     let (_, all) = voters(survey.members.iter());
     let (online, _) = voters(others(survey, server));
@@ -204,21 +237,23 @@ fn too_few(survey: &Survey, server: &Server) -> anyhow::Error {
     )
 }
 
-/// Gives another server a vote, if there is one that can take it, and returns that server.
+/// Promotes a server to voter in place of `server`, and returns it. Tries the candidates in the order that
+/// automatic role management prefers. Returns `None` if no promotion succeeds.
 async fn promote_successor(change: &Change<'_>, survey: &Survey, server: &Server) -> Option<Server> {
     let members = for_role_management(survey);
     for id in successors(&members, ServerId(server.id), Role::Voter.into()) {
         let Some(other) = survey.members.iter().find(|member| member.server.id == id.0) else { continue };
         match change.assign(&other.server, Role::Voter, true).await {
             Ok(()) => return Some(other.server.clone()),
-            // The next one may be able to.
+            // Print the error, and try the next candidate.
             Err(why) => eprintln!("{}", printable(&render(&why))),
         }
     }
     None
 }
 
-/// Says whether the server can be stopped. `was_demoted` is whether this command has taken its vote.
+/// Reports that `server` can be stopped, or fails with the reason why it must not be. `was_demoted` is
+/// whether this subcommand has demoted the server, which the leader may have undone since.
 fn judge(change: &Change<'_>, survey: &Survey, server: &Server, was_demoted: bool) -> Result<()> {
     let address = &server.address;
     if !has_vote(survey, server) {

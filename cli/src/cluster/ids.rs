@@ -1,20 +1,30 @@
-//! Ids of clusters that servers have in their tables `status`.
+//! Collects the cluster id that each server reports, for the output of `dqlite status`.
+//!
+//! A cluster id is a random number that identifies a cluster, so that servers and clients notice when an
+//! address leads to the wrong cluster. A leader first proposes the id. The id is *settled*, which means
+//! final, once a majority of the voters has stored it. Each server reports its id, and whether the id is
+//! settled, in its table `dqlite_status`.
+//!
+//! `dqlite status` shows one id for the whole cluster. That is the leader's id, or without a leader the
+//! settled id that most servers report.
 
 use std::collections::BTreeMap;
 
 use crate::cluster::reports::{Report, text_of};
 
-/// Ids that servers have told, by their addresses.
+/// The cluster ids that servers have reported, by server address.
 #[derive(Default)]
 pub struct ClusterIds(BTreeMap<String, Told>);
 
+/// The cluster id that one server has reported, and whether that id is final.
 struct Told {
     id: String,
     is_settled: bool,
 }
 
 impl ClusterIds {
-    /// Collects the ids. Servers of C and of 0.1.0 tell none.
+    /// Collects the ids from the servers' `dqlite_status` tables. Servers that run C dqlite or release 0.1.0
+    /// report none.
     pub fn of(reports: &[Report]) -> ClusterIds {
         let told = |report: &Report| {
             let is_settled = text_of(report, "cluster_id_state")? == "settled";
@@ -23,7 +33,7 @@ impl ClusterIds {
         ClusterIds(reports.iter().filter_map(told).collect())
     }
 
-    /// Returns the id that the server at an address has told.
+    /// Returns the id that the server at `address` has reported.
     pub fn at(&self, address: &str) -> Option<&str> {
         self.0.get(address).map(|told| told.id.as_str())
     }
@@ -32,7 +42,8 @@ impl ClusterIds {
         self.0.iter().filter(|(_, told)| told.is_settled).map(|(address, told)| (address, told.id.as_str()))
     }
 
-    /// Returns the id of the cluster: that of its leader, or else the settled one of most servers.
+    /// Returns the id of the cluster as a whole. That is the id of the server at the address `leader`, or
+    /// else the settled id that most servers have reported.
     pub fn common(&self, leader: Option<&str>) -> Option<&str> {
         let holders = |id: &&str| self.settled().filter(|(_, other)| other == id).count();
         leader

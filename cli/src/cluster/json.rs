@@ -1,28 +1,34 @@
-//! Servers in the output for scripts.
+//! Defines how servers appear in the `--json` output of subcommands such as `dqlite status`, `describe` and
+//! `add`.
+//!
+//! [`ServerJson`] is an entry in a list of servers, with id, address and role. [`MemberJson`] adds what that
+//! server has reported when it was asked, or the reason why it did not respond. Scripts parse this output, so
+//! the field names must not change.
 
 use dqlite::{Role, Server, ServerView};
 use serde::Serialize;
 
 use crate::cluster::arguments::role_name;
 
-/// Server of a list.
+/// An entry in a list of servers.
 #[derive(Serialize)]
 pub struct ServerJson<'a> {
     id: u64,
-    /// Id as a string, for readers that round numbers to 53 bits.
+    /// The id as a string, for JSON parsers that round numbers to 53 bits.
     id_text: String,
     address: &'a str,
     role: &'static str,
 }
 
 impl<'a> ServerJson<'a> {
-    /// Returns the server with this id, address and role.
+    /// Creates the entry for a server.
     pub fn new(id: u64, address: &'a str, role: Role) -> ServerJson<'a> {
         ServerJson { id, id_text: id.to_string(), address, role: role_name(role) }
     }
 }
 
-/// Server and what it knows, or why it does not answer.
+/// A server together with its own view of the cluster. If the server has not responded, `error` has the
+/// reason, and the fields after it are null.
 #[derive(Serialize)]
 pub struct MemberJson<'a> {
     #[serde(flatten)]
@@ -38,12 +44,12 @@ fn server_json(server: &Server) -> ServerJson<'_> {
     ServerJson::new(server.id, &server.address, server.role)
 }
 
-/// Converts the servers of a cluster.
+/// Converts a list of servers for JSON output.
 pub fn list_json(servers: &[Server]) -> Vec<ServerJson<'_>> {
     servers.iter().map(server_json).collect()
 }
 
-/// Converts a server and what it knows.
+/// Converts a server for JSON output. `view` is the server's response, or the reason why there was none.
 pub fn member_json<'a>(server: &'a Server, view: Result<&'a ServerView, &'a str>) -> MemberJson<'a> {
     let known = view.ok();
     MemberJson {

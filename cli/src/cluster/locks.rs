@@ -1,7 +1,13 @@
-//! Locks of `dqlite run --lock` as the cluster stores them, and as `status` shows them.
+//! Reads the locks of `dqlite run --lock` from a cluster, so that `dqlite status` can show who holds each
+//! lock and who waits for it.
 //!
-//! Each lock is a small database, so that every leader keeps it. Times of day are those of the leader. They
-//! serve only to show who is still there, and never decide who may run.
+//! `dqlite run --lock DATABASE` is started on several machines, and runs an application only on the machine
+//! that holds the lock. Each lock is stored in a small replicated database of its own, so it survives a
+//! change of leader. The holder and each waiting process have a row there, which they refresh regularly.
+//!
+//! Each row records the leader's wall-clock time at the last refresh. If a row is older than the process's
+//! `--lock-timeout`, its lock is shown as expired, or its waiting process is left out. These timestamps never
+//! decide who may run the application, so a wrong wall clock cannot make it run twice.
 
 use std::fmt;
 
@@ -12,30 +18,34 @@ use serde::{Deserialize, Serialize};
 use super::arguments::explain_read;
 use crate::foreign_messages;
 
-/// Condition for a row whose process has been silent for longer than its timeout.
+/// SQL condition for a stale row of `holder` or `waiters`: its process has not refreshed the row for longer
+/// than the process's timeout. The extra second allows for rounding.
 pub const IS_SILENT: &str = "strftime('%s') - seen_s > timeout_ms / 1000 + 1";
 
-/// Process of `dqlite run` that holds a lock or waits for it.
+/// Describes a `dqlite run` process that holds a lock or waits for it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Instance {
     pub host: String,
     pub pid: u32,
+    /// File name of the application that the process runs.
     pub program: String,
 }
 
 impl fmt::Display for Instance {
-    /// Quotes what clients have chosen, so that it cannot pass for advice.
+    /// Names that a client has chosen are quoted, so that they cannot be mistaken for advice from the
+    /// `dqlite` command.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} on {:?} (process {})", self.program, self.host, self.pid)
     }
 }
 
-/// Lock of one database.
+/// The state of the lock for one database.
 #[derive(Serialize)]
 pub struct Lock {
     database: String,
     holder: Option<Instance>,
-    /// Whether the holder has failed to renew the lock, so that its program no longer runs.
+    /// Whether the holder has not renewed the lock within its timeout, so that its application should no
+    /// longer be running.
     expired: bool,
     waiters: Vec<Instance>,
 }
@@ -56,7 +66,8 @@ impl fmt::Display for Lock {
     }
 }
 
-/// Returns the rows of a query about a lock. One that nobody has taken yet has no tables, and no rows.
+/// Runs a query on the lock database `lock`. A lock that nobody has taken yet has no tables, so a missing
+/// table gives an empty result.
 pub async fn rows_of(lock: &Database, sql: &str) -> Result<Vec<dqlite::Row>, Error> {
     match lock.query(sql, params![]).await {
         Err(Error::Sql(refusal)) if foreign_messages::is_missing_table(&refusal.message) => Ok(Vec::new()),
@@ -64,11 +75,12 @@ pub async fn rows_of(lock: &Database, sql: &str) -> Result<Vec<dqlite::Row>, Err
     }
 }
 
-/// Returns the locks that are in use, and a warning for each that cannot be read.
+/// Returns the locks that have a holder or a waiter, sorted by database, and warnings about locks that cannot
+/// be read. `leader` is the address of the leader.
 pub async fn locks_of(client: &Client, leader: &str) -> (Vec<Lock>, Vec<String>) {
     let mut locks = Vec::new();
     let mut warnings = Vec::new();
-    // A leader that runs C dqlite lists no databases.
+    // A leader that runs C dqlite has no such table, so no locks are shown then.
     for row in client.status_of(leader, "dqlite_databases").await.unwrap_or_default() {
         let Ok(name) = row.get::<String>("name") else { continue };
         let Some(database) = locked_database(name.as_bytes()).map(String::from_utf8_lossy) else { continue };

@@ -1,4 +1,20 @@
-//! `dqlite add`, `remove`, `assign` and `reconfigure`: the servers of a cluster and their roles.
+//! Implements the subcommands that change which servers a cluster has and which roles they have:
+//! `dqlite add`, `remove`, `assign` and `reconfigure`.
+//!
+//! A server has one of three roles. A *voter* replicates the log and votes. A *stand-by* replicates the log
+//! without voting. A *spare* does neither.
+//!
+//! The leader would accept some changes that stop the cluster, so these subcommands first ask every server
+//! for its state. For example, S1, S2 and S3 are voters, and S3 is down. Removing S2 would leave the voters
+//! S1 and S3, which have no quorum while S3 is down. So `remove` refuses that, and suggests starting or
+//! removing S3 first.
+//!
+//! * `add` checks that a node responds at the address and belongs to no other cluster. It adds the node as a
+//!   spare, and then assigns the requested role. If the assignment fails, it removes the node again.
+//! * `remove` and `assign` change one server. If the leader is to lose its vote, they first transfer the
+//!   leadership.
+//! * `reconfigure` computes new roles for all servers, so that responding servers replace those that are
+//!   down. It shows the plan, and carries it out after confirmation.
 
 use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::role_management::{RoleChange, Targets, next_change};
@@ -87,7 +103,7 @@ fn parse_id(text: &str) -> Result<u64> {
     id.context("expected the number with which the node was created, and then its address")
 }
 
-/// Parses a role.
+/// Parses the name of a role, such as `voter`, `stand-by` or `spare`.
 pub fn parse_role(text: &str) -> Result<Role> {
     let role = Role::ALL.into_iter().find(|role| role_name(*role) == text || role.name() == text);
     role.context("it is not voter, stand-by or spare")
@@ -214,7 +230,8 @@ impl Assign {
             role_name(role),
             change.command("status", "")
         ));
-        // The program of the leader may manage roles, and take this one back. A silent server delays it.
+        // A leader with automatic role management may undo the assignment, so wait and then check the role.
+        // The leader reacts later if some server does not respond.
         sleep(self.common.cluster.timeout().clamp(ROLE_PERIOD, 2 * ROLE_PERIOD)).await;
         let servers = change.client.servers().await.map_err(|error| left.after(anyhow!(reason(&error))))?;
         if let Some(now) = servers.iter().find(|other| other.id == server.id && other.role != role) {
@@ -232,7 +249,8 @@ impl Assign {
     }
 }
 
-/// Refuses a change after which the cluster could not elect a leader, because it has one voter less.
+/// Fails if the cluster could not elect a leader once `server` has no vote. With `force`, the other voters
+/// need not respond, but at least one other voter must exist.
 pub fn check_without(change: &Change<'_>, survey: &Survey, server: &Server, force: bool) -> Result<()> {
     let others = || survey.members.iter().filter(|member| member.server.id != server.id);
     let (online, left) = voters(others());
@@ -261,12 +279,14 @@ impl Reconfigure {
     }
 }
 
+/// Plans the role changes with the rules of automatic role management, asks for confirmation, and carries the
+/// changes out one at a time.
 async fn reconfigure(change: &Change<'_>, targets: Targets, consent: &Consent) -> Result<()> {
     let (survey, leader) = change.survey().await?;
     let leader = dqlite::tooling::data_directory::ServerId(leader.id);
     let mut members = for_role_management(&survey);
     let mut plan = Vec::new();
-    // Each server changes its role once, or twice on the way.
+    // Each server changes its role at most twice, which bounds the length of the plan.
     while plan.len() < 2 * members.len()
         && let Some(next) = next_change(&members, targets, leader)
     {

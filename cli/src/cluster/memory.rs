@@ -1,4 +1,17 @@
-//! Findings of `dqlite status` about the memory of clients, and about databases near their size limits.
+//! Warns in `dqlite status` when clients use too much of a server's memory, or when a database is near its
+//! size limit.
+//!
+//! A server limits the memory that the work of its clients may take. It counts that memory in two pools: one
+//! for SQLite's heap, and one for buffers of large requests and results. When a pool is full, the server
+//! refuses requests, and may disconnect the client that uses the most. Operators should learn of that in
+//! advance.
+//!
+//! So this module reads the usage and the limit of each pool from every server. From 80% of the limit on it
+//! produces a warning, which names the database and the connection that use the most. Above the limit, it
+//! reports a problem instead, which makes `dqlite status` exit with code 1.
+//!
+//! A database can have a size limit too. [`full_databases`] warns about databases that have reached 80% of
+//! theirs.
 
 use std::collections::BTreeMap;
 
@@ -7,22 +20,24 @@ use dqlite::{Client, Row};
 use super::reports::Report;
 use crate::output::program_name;
 
-/// Pools of a server: the beginning of their columns, and what they hold.
+/// The memory pools of a server. Each has the prefix of its columns in the status tables, and a description
+/// of its content for messages.
 const POOLS: [(&str, &str); 2] = [
     ("heap", "temporary tables, statements and sorting"),
     ("buffers", "large requests, rows and transactions"),
 ];
-/// Share of a limit from which it is mentioned.
+/// Percentage of a limit at which a warning is given.
 const NEARLY_FULL_PERCENT: u64 = 80;
-/// Number of databases that a warning names.
+/// Maximum number of databases that a warning names.
 const NAMED_MAX: usize = 5;
 
-/// Sentences about the memory of the servers.
+/// Messages about the memory that clients use on the servers.
 #[derive(Default)]
 pub struct Findings {
-    /// Pools beyond their limits, in which any client may be refused.
+    /// Pools that are over their limits. Requests of any client may be refused there.
     pub problems: Vec<String>,
-    /// Pools in which only the largest holder is refused, and evictions.
+    /// Pools that are nearly full, where only the client with the most memory is refused. Also servers that
+    /// have disconnected clients to free memory.
     pub warnings: Vec<String>,
 }
 
@@ -30,7 +45,8 @@ fn is_nearly_full(size: u64, limit: u64) -> bool {
     size >= limit / 100 * NEARLY_FULL_PERCENT
 }
 
-/// Returns the findings in the tables `status`. Servers before 0.1.2 lack the columns.
+/// Checks the memory pools in the servers' `dqlite_status` tables. For a nearly full pool, also fetches that
+/// server's connections. Releases before 0.1.2 lack the columns, and are skipped.
 pub async fn findings(client: &Client, reports: &[Report]) -> Findings {
     let mut found = Findings::default();
     for Report { address, rows } in reports {
@@ -63,8 +79,9 @@ pub async fn findings(client: &Client, reports: &[Report]) -> Findings {
     found
 }
 
-/// Describes the database whose connections have the largest sum in a column, and the largest of them.
-/// Quotes what clients have chosen, so that it cannot pass for advice.
+/// Returns a sentence that names the database whose connections use the most memory according to `column`,
+/// and the largest of those connections. Names that a client has chosen are quoted, so that they cannot be
+/// mistaken for advice from the `dqlite` command.
 fn largest_holder(connections: &[Row], column: &str) -> Option<String> {
     let size = |row: &&Row| row.get::<u64>(column).unwrap_or(0);
     let mut databases = BTreeMap::<String, Vec<&Row>>::new();
@@ -84,7 +101,8 @@ fn largest_holder(connections: &[Row], column: &str) -> Option<String> {
     ))
 }
 
-/// Returns a warning if databases of the leader with this address are near their size limits.
+/// Returns a warning if any databases are near or over their size limits. `leader` is the address of the
+/// leader.
 pub async fn full_databases(client: &Client, leader: &str) -> Option<String> {
     let describe = |row: &Row| {
         let name: String = row.get("name").ok()?;

@@ -1,4 +1,19 @@
-//! `dqlite move`: another address for a server.
+//! Implements `dqlite move`, which changes the address that a cluster's configuration has for a server.
+//!
+//! A node that restarts at a new address normally tells its cluster by itself. This subcommand is for the
+//! remaining cases, such as a node that runs C dqlite (Canonical's original implementation), which cannot do
+//! that.
+//!
+//! The danger is that the node at the new address was started from a copy of the data directory, while the
+//! original still runs. Two nodes with the same id could vote twice in one term. So unless `--force` is
+//! given, the subcommand first checks both addresses. The new address must respond as this server, and no
+//! other node with the same id may respond at the old address. Then the subcommand asks the leader to commit
+//! the new address.
+//!
+//! If a majority of the voters have new addresses, they cannot reach one another, so there is no leader to
+//! ask. With `--force`, the subcommand then tells each reachable node directly to accept the server at its
+//! new address. Once enough voters have been moved in this way, they elect a leader, which can commit the
+//! address.
 
 use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::census::{entries, guess};
@@ -32,14 +47,16 @@ pub struct Move {
     force: bool,
 }
 
-/// Returns the id and the address with which a node runs. Nodes of C do not tell them.
+/// Asks the node at `address` for the id and the address that it was started with. Returns `None` if the node
+/// does not respond, or runs C dqlite, which does not report them.
 async fn identity(client: &Client, address: &str) -> Option<(u64, String)> {
     let rows = client.status_of(address, "dqlite_status").await.ok()?;
     let row = rows.first()?;
     Some((row.get::<i64>("id").ok()?.cast_unsigned(), row.get("address").ok()?))
 }
 
-/// Whether a node may have this server in the surveyed cluster.
+/// Returns whether the node that reported `view` could be `server` of the surveyed cluster, judging by the
+/// node's list of servers.
 fn belongs(view: &ServerView, server: &Server, survey: &Survey) -> bool {
     let cluster = survey.members.iter().map(|member| (member.server.id, &*member.server.address));
     guess::is_moved_server(server.id, cluster, entries(&view.servers))
@@ -77,8 +94,8 @@ impl Move {
         self.record(change, &server).await
     }
 
-    /// Refuses the move unless the server runs at the new address, and no other node with its id at the old
-    /// one.
+    /// Fails unless `server` runs at the new address, and no second node with its id runs at the old address.
+    /// Both addresses may lead to the same node, because a machine can have several names.
     async fn check(&self, change: &Change<'_>, survey: &Survey, server: &Server) -> Result<()> {
         let client = &change.client;
         let address = &self.address;
@@ -110,7 +127,7 @@ impl Move {
         }
     }
 
-    /// Has the leader change the configuration.
+    /// Asks the leader to commit a configuration with the new address.
     async fn record(&self, change: &Change<'_>, server: &Server) -> Result<()> {
         let id = server.id;
         let address = &self.address;
@@ -136,7 +153,8 @@ impl Move {
         Ok(())
     }
 
-    /// Makes all nodes that answer accept the server at its new address, so that they can elect a leader.
+    /// Handles a move while there is no leader. Tells every responding node to accept `server` at its new
+    /// address. If the nodes then elect a leader, commits the address too.
     async fn admit(&self, change: &Change<'_>, survey: &Survey, server: &Server) -> Result<()> {
         let members = survey.members.iter().filter(|member| member.view().is_some());
         let mut nodes: Vec<&String> = members.map(|member| &member.server.address).collect();

@@ -1,4 +1,16 @@
-//! Voters that answer, but that the cluster cannot count on: they lack data, or give no votes.
+//! Finds voters that respond to requests, but on which the cluster cannot rely for its quorum.
+//!
+//! Before an operator stops a server, the remaining voters must be able to commit and to elect a leader. That
+//! a voter responds does not prove this. The voter may be far behind the leader's log. Or it may have lost
+//! its data directory. Such a voter has forgotten its earlier votes, and refuses to vote until it has caught
+//! up.
+//!
+//! [`unready_voters`] finds both kinds of voter, from each voter's own status and from the replication lag
+//! that the leader reports. `dqlite status` lists them as problems, and `dqlite drain` refuses to prepare
+//! another server for shutdown while there are any.
+//!
+//! [`lost_majority`] detects the worse case in which so many voters have lost their data that the intact
+//! voters are not a majority.
 
 use std::time::{Duration, Instant};
 
@@ -9,22 +21,23 @@ use crate::cluster::reports::{self, Report};
 use crate::cluster::survey::{Member, Survey};
 use crate::foreign_messages;
 
-/// Age of the oldest committed entry that a voter may lack, in milliseconds.
+/// A voter is not ready if the oldest committed entry that it lacks is older than this many milliseconds.
 const LAG_MS_MAX: i64 = 2000;
-/// Time for which the servers are asked again. A voter is not ready for a moment after an election or its
-/// promotion, and the tables are up to half a second old.
+/// Time for which the check is repeated before a voter is reported. A voter is briefly not ready after an
+/// election or its promotion, and the status tables can be half a second old.
 const MAX_WAIT: Duration = Duration::from_millis(1000);
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
 
-/// Voter that answers and is not ready.
+/// A voter that responds, but is not ready.
 pub struct Unready {
     /// Address of the voter.
     pub address: String,
-    /// Address and reason, as a sentence without its full stop.
+    /// A sentence with the address and the reason, without a final full stop.
     pub text: String,
 }
 
-/// Returns the voters that are not ready. Without a leader none is, and none is returned.
+/// Returns the responding voters that are not ready. Returns nothing if the cluster has no leader, because no
+/// voter can be ready then, and callers report the missing leader instead.
 pub async fn unready_voters(client: &Client, survey: &Survey) -> Vec<Unready> {
     let Some(leader) = &survey.leader else { return Vec::new() };
     let voters = survey.members.iter().filter(|member| member.is_voter() && member.view().is_some());
@@ -41,8 +54,11 @@ pub async fn unready_voters(client: &Client, survey: &Survey) -> Vec<Unready> {
     }
 }
 
-/// Judges a voter by its table `status`, and by the table `servers` of the leader. Only the latter shows a
-/// slow link, and servers of C and of 0.1.0.
+/// Returns why a voter is not ready, or `None` if it is ready. `status` is the voter's own `dqlite_status`
+/// table, and `servers` has the leader's `dqlite_servers` table.
+///
+/// The leader's table is needed in two cases. A voter behind a slow network link may not know how far behind
+/// it is. And servers that run C dqlite or release 0.1.0 do not report their own readiness.
 fn judge(status: &Report, servers: &[Report]) -> Option<Unready> {
     let address = &status.address;
     let is_own = |row: &&Row| row.get::<String>("address").is_ok_and(|listed| listed == *address);
@@ -51,6 +67,8 @@ fn judge(status: &Report, servers: &[Report]) -> Option<Unready> {
     Some(Unready { address: address.clone(), text: format!("{address} is not ready: {reason}") })
 }
 
+/// Describes the lag in a row of the leader's `dqlite_servers` table, if it matters. That is the case if the
+/// missing entries are old, or if the leader is sending the server a snapshot or entries from its disk.
 fn lag(row: &Row) -> Option<String> {
     let entries = row.get::<i64>("lag").ok()?;
     let is_old = row.get::<i64>("lag_ms").is_ok_and(|ms| ms > LAG_MS_MAX);
@@ -58,22 +76,27 @@ fn lag(row: &Row) -> Option<String> {
     (entries > 0 && (is_old || is_catching_up)).then(|| format!("it lacks {entries} entries"))
 }
 
-/// Returns a problem if so many voters have new directories that the others are no majority, from the tables
-/// `status`. Waiting does not end that: a new directory gives votes only after a commit without it.
+/// Returns a problem if so many voters have new or damaged data directories that the other voters are not a
+/// majority. `tables` are the servers' `dqlite_status` tables.
+///
+/// Such a voter normally votes again only after the other voters have committed an entry without it, which
+/// they cannot do here. The message therefore recommends `dqlite recover`.
 pub fn lost_majority(survey: &Survey, tables: &[Report]) -> Option<String> {
     let says_so = |report: &Report| {
         let texts = ["not_ready", "asked"].map(|column| reports::text_of(report, column));
-        // Older releases send only these texts.
+        // Releases without the column `amnesia` mention a new directory only in these two texts.
         let by_text = || texts.iter().flatten().any(|text| foreign_messages::has_new_directory(text));
         reports::is_set(report, "amnesia").unwrap_or_else(by_text)
     };
     let is_new = |member: &&Member| match &member.answer {
         Ok(_) => tables.iter().any(|report| report.address == member.server.address && says_so(report)),
-        // A server that waits has no tables. Its refusal is a fixed text of the protocol.
+        // A server with a new directory that is still waiting for its cluster serves no tables. It is
+        // recognised by its refusal, whose text the protocol fixes.
         Err(reason) => foreign_messages::is_waiting_for_cluster(&reason.0),
     };
     let (new, kept): (Vec<_>, Vec<_>) = survey.members.iter().filter(|m| m.is_voter()).partition(is_new);
-    // A leader brings its only companion up to date without a commit.
+    // With two voters, no commit is needed: if one of them still leads, the other may vote again as soon as
+    // it has caught up.
     let is_mending = survey.leader.is_some() && new.len() == 1;
     if kept.len() > new.len() || new.is_empty() || is_mending {
         return None;

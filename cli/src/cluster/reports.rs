@@ -1,4 +1,13 @@
-//! Tables that servers have about themselves, for `dqlite status --table`. Needs no leader.
+//! Fetches the status tables of servers, prints them, and extracts diagnoses from them for `dqlite status`.
+//!
+//! Each server describes its own state in read-only SQL tables, such as `dqlite_status` (one row about the
+//! server) and `dqlite_connections` (one row for each client). A server answers queries for these tables by
+//! itself, so they are available even while the cluster has no leader.
+//!
+//! [`collect`] fetches one table from several servers in parallel. If a server does not respond, or its
+//! release lacks the table, the result for that server is the reason, and the other servers are not affected.
+//! [`print()`] shows the results unchanged, for `dqlite status --table`. Most other functions turn particular
+//! columns into messages for the normal output of `dqlite status`, for example about damaged files.
 
 use std::collections::HashMap;
 
@@ -10,7 +19,7 @@ use crate::cluster::survey::NoAnswer;
 use crate::output::table::aligned;
 use crate::output::{Outcome, print_json, printable};
 
-/// Names of the tables as arguments, without the prefix that they have in SQL.
+/// The status tables, as `--table` names them. Their SQL names have the prefix `dqlite_`.
 pub const TABLES: [&str; 10] = [
     "status",
     "servers",
@@ -24,27 +33,28 @@ pub const TABLES: [&str; 10] = [
     "totals",
 ];
 
-/// Number of servers that are asked at the same time.
+/// Maximum number of servers that are queried at the same time.
 const ASKED_AT_ONCE: usize = 16;
 
-/// Table of one server, or the reason why it does not send it.
+/// One status table of one server.
 pub struct Report {
     /// Address of the server.
     pub address: String,
-    /// Content of the table.
+    /// The rows of the table, or the reason why the server has not sent them.
     pub rows: Result<Vec<Row>, NoAnswer>,
 }
 
-/// Reason that a server gives why there is no leader.
+/// One server's explanation of why the cluster has no leader.
 #[derive(Serialize)]
 pub struct Explanation {
     /// Address of the server.
     pub address: String,
-    /// Its sentences.
+    /// The explanation, as complete sentences.
     pub text: String,
 }
 
-/// Asks servers for one of [`TABLES`].
+/// Fetches `table`, which is one of [`TABLES`], from each of the servers. The reports are in the order of
+/// `addresses`.
 pub async fn collect(client: &Client, addresses: Vec<String>, table: &str) -> Vec<Report> {
     let mut reports = Vec::new();
     for some in addresses.chunks(ASKED_AT_ONCE) {
@@ -72,7 +82,8 @@ fn cells(row: &Row) -> impl Iterator<Item = (String, Value)> {
     row.columns().enumerate().map(move |(column, name)| (name.into_owned(), value(column)))
 }
 
-/// Returns the cells for people, who need each id only once.
+/// Returns the column names and values of a row as text for people. Leaves out the `id_text` columns, which
+/// only repeat ids for scripts.
 fn shown_cells(row: &Row) -> impl Iterator<Item = (String, String)> {
     let cells = cells(row).filter(|(name, _)| !name.ends_with("id_text"));
     cells.map(|(name, value)| (printable(&name), shown(&value)))
@@ -80,14 +91,15 @@ fn shown_cells(row: &Row) -> impl Iterator<Item = (String, String)> {
 
 fn shown(value: &Value) -> String {
     match value {
-        // Only ids can exceed the range of SQLite's integers.
+        // A negative value is a server id above `i64::MAX`, because no other column can exceed the range of
+        // SQLite's integers.
         Value::Integer(number) => number.cast_unsigned().to_string(),
         Value::Text(text) => printable(text),
         _ => "-".into(),
     }
 }
 
-/// Prints the tables. Fails if a server has sent none.
+/// Prints the tables as text or as JSON. Returns [`Outcome::Bad`] if any server has not sent its table.
 pub fn print(reports: &[Report], is_json: bool) -> Outcome {
     match is_json {
         true => print_json(&reports.iter().map(json).collect::<Vec<_>>()),
@@ -96,23 +108,26 @@ pub fn print(reports: &[Report], is_json: bool) -> Outcome {
     if reports.iter().all(|report| report.rows.is_ok()) { Outcome::Good } else { Outcome::Bad }
 }
 
-/// Returns a column of the tables `status`, by the addresses of their servers.
+/// Returns the text in `column` of each server's `dqlite_status` table, by server address.
 pub fn texts_of(reports: &[Report], column: &str) -> HashMap<String, String> {
     let text = |report: &Report| Some((report.address.clone(), text_of(report, column)?));
     reports.iter().filter_map(text).collect()
 }
 
-/// Returns a text of a table `status`, unless it is NULL or the release of the server lacks the column.
+/// Returns the text in `column` of a `dqlite_status` table. Returns `None` if the value is NULL, the server's
+/// release lacks the column, or the server has not responded.
 pub fn text_of(report: &Report, column: &str) -> Option<String> {
     report.rows.as_ref().ok()?.first()?.get(column).ok()
 }
 
-/// Whether a number of a table `status` is not zero, unless the release of the server lacks the column.
+/// Returns whether the number in `column` of a `dqlite_status` table is not zero. Returns `None` in the same
+/// cases as [`text_of`].
 pub fn is_set(report: &Report, column: &str) -> Option<bool> {
     report.rows.as_ref().ok()?.first()?.get::<i64>(column).ok().map(|number| number != 0)
 }
 
-/// Returns a problem for each server that keeps commits which the cluster has lost, from the tables `status`.
+/// Returns a problem for each server that has set aside committed log entries because a later leader lacked
+/// them. `reports` are the `dqlite_status` tables.
 pub fn lost_commits(reports: &[Report]) -> Vec<String> {
     let problem = |report: &Report| {
         let directories = text_of(report, "lost_commits")?;
@@ -126,14 +141,14 @@ pub fn lost_commits(reports: &[Report]) -> Vec<String> {
     reports.iter().filter_map(problem).collect()
 }
 
-/// Returns the problems and the warnings about damaged files, from the tables `status`. A file that is
-/// replaced is no problem any more.
+/// Returns the problems and the warnings about damaged files in the servers' data directories. Damage is only
+/// a warning once the server has replaced the files. `reports` are the `dqlite_status` tables.
 pub fn damaged_files(reports: &[Report]) -> (Vec<String>, Vec<String>) {
     let mut problems = Vec::new();
     let mut warnings = Vec::new();
     for report in reports {
         let Some(damage) = text_of(report, "last_damage") else { continue };
-        // Older releases send only the text.
+        // Releases without the column `unreplaced_files` say only in the text whether the file was replaced.
         let is_open = is_set(report, "unreplaced_files").unwrap_or_else(|| !damage.starts_with("replaced: "));
         let text = format!("{} has found damage, so check its disk. The file is {damage}.", report.address);
         if is_open { problems.push(text) } else { warnings.push(text) }
@@ -141,8 +156,8 @@ pub fn damaged_files(reports: &[Report]) -> (Vec<String>, Vec<String>) {
     (problems, warnings)
 }
 
-/// Returns a problem for each server that refuses a changed certificate, key or file of rights, from the
-/// tables `status`.
+/// Returns a problem for each server whose certificate, key or rights file was changed to something that the
+/// server cannot use. `reports` are the `dqlite_status` tables.
 pub fn unusable_files(reports: &[Report]) -> Vec<String> {
     let problem = |report: &Report| {
         let reason = text_of(report, "unusable_file")?;
@@ -155,8 +170,9 @@ pub fn unusable_files(reports: &[Report]) -> Vec<String> {
     reports.iter().filter_map(problem).collect()
 }
 
-/// Returns a warning if the servers have different SQLite extensions, from their tables `status`. It is no
-/// problem of the cluster, because a rolling restart that adds one passes through this state.
+/// Returns a warning if the servers have loaded different SQLite extensions. This is not counted as a
+/// problem, because a rolling restart that adds an extension passes through this state. `reports` are the
+/// `dqlite_status` tables.
 pub fn different_extensions(reports: &[Report]) -> Option<String> {
     let names = |report: &Report| text_of(report, "extensions");
     let known: Vec<_> = reports.iter().filter_map(|report| Some((&report.address, names(report)?))).collect();
@@ -170,7 +186,8 @@ pub fn different_extensions(reports: &[Report]) -> Option<String> {
     })
 }
 
-/// Returns how many entries servers lack, by their ids, from the table `servers` of the leader.
+/// Returns how many log entries each server lacks, by server id. `reports` has the leader's `dqlite_servers`
+/// table.
 pub fn lags(reports: &[Report]) -> HashMap<u64, u64> {
     let lag = |row: &Row| {
         let [id, lag] = ["id", "lag"].map(|name| row.get::<i64>(name).ok().map(i64::cast_unsigned));
@@ -179,7 +196,8 @@ pub fn lags(reports: &[Report]) -> HashMap<u64, u64> {
     reports.iter().filter_map(|report| report.rows.as_ref().ok()).flatten().filter_map(lag).collect()
 }
 
-/// Returns what servers say about their leader, by the tables `status`.
+/// Returns what each server says about the missing leader, such as whom it has asked for votes and what they
+/// replied. `reports` are the `dqlite_status` tables.
 pub fn explanations(reports: &[Report]) -> Vec<Explanation> {
     let explain = |report: &Report| {
         let sentences =
@@ -190,7 +208,7 @@ pub fn explanations(reports: &[Report]) -> Vec<Explanation> {
     reports.iter().filter_map(explain).collect()
 }
 
-/// Returns the tables as text. One with a single row has a line for each column.
+/// Formats the tables as text. A table with a single row is printed with one line for each column.
 fn text(reports: &[Report]) -> String {
     let one = |Report { address, rows }: &Report| {
         let address = printable(address);
@@ -220,7 +238,7 @@ struct ReportJson<'a> {
     rows: Option<Vec<RowJson<'a>>>,
 }
 
-/// Row as an object whose members are the columns of the server, in their order.
+/// Serializes a row as a JSON object, with the columns in the order in which the server has sent them.
 struct RowJson<'a>(&'a Row);
 
 impl Serialize for RowJson<'_> {

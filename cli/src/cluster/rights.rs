@@ -1,4 +1,14 @@
-//! Findings of `dqlite status` about the rights of clients, from the tables `status` of all servers.
+//! Checks for `dqlite status` that all servers give clients the same access rights.
+//!
+//! In a cluster with TLS, the name in a client's certificate determines which databases the client may read
+//! or write. Each server takes these rights from its own `--allow` options and from its own *rights file*,
+//! which lies next to its certificate. The rights are not replicated. So if the servers' settings differ, a
+//! client gains or loses access whenever the leader changes.
+//!
+//! Each server reports a checksum of its rights file and a checksum of its `--allow` options, and this module
+//! compares the checksums. It also passes on any mistakes that a server has found in its own rights. Finally,
+//! it warns if the local machine has a rights file that no server uses, because the operator has probably
+//! edited the file and forgotten to copy it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,7 +17,8 @@ use dqlite::tooling::rights::{read_rights, rights_digest, rights_path};
 
 use crate::cluster::reports::{Report, text_of};
 
-/// Returns what changes the exit code: rights that depend on the leader, and the problems of each server.
+/// Returns the findings that make `dqlite status` fail: rights that differ between servers, and the problems
+/// that each server reports itself. `reports` are the `dqlite_status` tables.
 pub fn problems(reports: &[Report]) -> Vec<String> {
     let files = differences(reports, "rights_digest").map(|places| {
         format!(
@@ -22,17 +33,20 @@ pub fn problems(reports: &[Report]) -> Vec<String> {
              needs no restart. One set is at {places}."
         )
     });
-    // A file overrides options, so different files can make equal options differ in their effect.
+    // The checksum of the options leaves out rights that the file overrides. So different files can make
+    // equal options look different, and the options are reported only if the files agree.
     files.or(options).into_iter().chain(findings(reports, "rights_problem")).collect()
 }
 
-/// Returns likely mistakes. `certificate` is that of this command.
+/// Returns warnings about likely mistakes. `certificate` is the value of `--cert`, next to which a local
+/// rights file is looked for.
 pub fn warnings(reports: &[Report], certificate: Option<&Path>) -> Vec<String> {
     let uncopied = certificate.and_then(|certificate| uncopied_file(reports, &rights_path(certificate)));
     findings(reports, "rights_warning").chain(uncopied).collect()
 }
 
-/// Returns a warning if a file on this machine has rights that no server has.
+/// Returns a warning if the local rights file at `path` is not empty, and differs from the rights file of
+/// every server.
 fn uncopied_file(reports: &[Report], path: &Path) -> Option<String> {
     let listed = read_rights(path).ok().filter(|listed| !listed.is_empty())?;
     let is_in_use = servers_by(reports, "rights_digest").contains_key(&rights_digest(listed.iter()));
@@ -45,7 +59,7 @@ fn uncopied_file(reports: &[Report], path: &Path) -> Option<String> {
     })
 }
 
-/// Returns the addresses of the servers for each text that they have in a column.
+/// Groups the addresses of the servers by their text in `column`.
 fn servers_by<'a>(reports: &'a [Report], column: &str) -> BTreeMap<String, Vec<&'a str>> {
     let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for report in reports {
@@ -56,12 +70,14 @@ fn servers_by<'a>(reports: &'a [Report], column: &str) -> BTreeMap<String, Vec<&
     groups
 }
 
-/// Lists the groups of servers, unless all have the same text in a column.
+/// Returns `None` if all servers have the same text in `column`. Otherwise lists the groups of servers that
+/// agree, as part of a sentence.
 fn differences(reports: &[Report], column: &str) -> Option<String> {
     let groups: Vec<_> = servers_by(reports, column).values().map(|addresses| addresses.join(", ")).collect();
     (groups.len() > 1).then(|| groups.join("; another at "))
 }
 
+/// Returns one message for each distinct text in `column`, with the servers that have reported that text.
 fn findings(reports: &[Report], column: &str) -> impl Iterator<Item = String> {
     let groups = servers_by(reports, column).into_iter();
     groups.map(|(text, addresses)| format!("Rights at {}: {text}.", addresses.join(", ")))

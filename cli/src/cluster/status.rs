@@ -1,4 +1,19 @@
-//! `dqlite status`: the servers of a cluster, what each of them believes, and what is wrong. Needs no leader.
+//! Implements `dqlite status`, which shows the servers of a cluster and diagnoses what is wrong with it.
+//!
+//! Operators need this command most when the cluster has no leader, so it does not depend on one. It works in
+//! three steps:
+//!
+//! 1. Ask every server directly for its leader and its list of servers. This shows which servers are down,
+//!    and which disagree with the rest.
+//! 2. Fetch the SQL tables in which the responding servers describe their own state. The neighbouring modules
+//!    check these tables for replication lag, differing data, damaged files, memory use and access rights.
+//! 3. Print one row for each server and then the findings, as text or as JSON. Most findings also say what to
+//!    do.
+//!
+//! A finding is either a *problem* or a *warning*. A problem, such as a server that is down, makes the exit
+//! code 1, so scripts can use the command as a health check. A warning does not change the exit code.
+//!
+//! With `--table`, the command skips the diagnosis and prints one status table of every server.
 
 use std::collections::HashMap;
 
@@ -40,27 +55,30 @@ pub struct Arguments {
     json: bool,
 }
 
-/// Knowledge that only servers of this library have about themselves.
+/// Information from the servers' status tables. Servers that run C dqlite have no such tables, and contribute
+/// nothing.
 #[derive(Default)]
 struct Details {
+    /// Release of each server, by its address.
     versions: HashMap<String, String>,
+    /// Build id of each server, by its address.
     builds: HashMap<String, String>,
     ids: ClusterIds,
-    /// Number of entries that a server lacks, by its id.
+    /// Number of log entries that each server lacks, by its id.
     lags: HashMap<u64, u64>,
-    /// Reasons why there is no leader.
+    /// The servers' explanations of why there is no leader. Empty if there is a leader.
     explanations: Vec<Explanation>,
     /// Whether the servers have the same data.
     comparison: Comparison,
-    /// Transactions that keep other writers out.
+    /// Transactions that block other writers.
     blockers: Vec<Blocker>,
-    /// Locks of `dqlite run` that are in use.
+    /// Locks of `dqlite run --lock` that have a holder or a waiter.
     locks: Vec<Lock>,
     /// Findings that do not change the exit code.
     warnings: Vec<String>,
 }
 
-/// Executes the command.
+/// Prints the status of the cluster. The outcome is good only if no problem was found.
 pub fn run(arguments: &Arguments) -> Outcome {
     let done = arguments.cluster.client().and_then(|client| runtime()?.block_on(report(arguments, &client)));
     done.unwrap_or_else(|problem| failed(arguments.json, &printable(&render(&problem))))
@@ -69,7 +87,8 @@ pub fn run(arguments: &Arguments) -> Outcome {
 async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome> {
     let survey = arguments.cluster.survey(client).await?;
     let client = &arguments.cluster.hasty(client);
-    // Without a leader, a server that has moved may know the cause.
+    // Without a leader, also query responding addresses that the configuration does not list. A server whose
+    // address has changed may know why there is no leader.
     let unlisted = if survey.leader.is_none() { &survey.unlisted[..] } else { &[] };
     let addresses = |members: &mut dyn Iterator<Item = &Member>| {
         members.map(|member| member.server.address.clone()).chain(unlisted.iter().cloned()).collect()
@@ -95,7 +114,7 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome> {
             details.warnings.extend(memory::full_databases(client, &leader.address).await);
             let tables = reports::collect(client, vec![leader.address.clone()], "servers").await;
             details.lags = reports::lags(&tables);
-            // C dqlite and 0.1.0 have no such table.
+            // C dqlite and release 0.1.0 have no table of blocking transactions.
             details.blockers = blockers_of(client, &leader.address).await.unwrap_or_default();
             let (locks, unreadable) = locks_of(client, &leader.address).await;
             details.locks = locks;
@@ -106,7 +125,8 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome> {
         }
         None => details.explanations = reports::explanations(&tables),
     }
-    // Servers with C dqlite have no such tables.
+    // Compare only the servers that have sent a status table. Servers that run C dqlite have no digests
+    // either.
     let comparable = tables.iter().filter(|table| table.rows.is_ok()).map(|table| table.address.clone());
     details.comparison = digests::compare(client, comparable.collect()).await;
     let mut problems = problems(&survey, lost_majority(&survey, &tables));
@@ -115,7 +135,7 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome> {
         survey.members.iter().filter(|member| problem(member, survey.leader.as_ref(), &list).is_some());
     let troubled: Vec<&String> = troubled.map(|member| &member.server.address).collect();
     for voter in unready {
-        // One cause is enough for each server.
+        // Report only one problem for each server.
         if !troubled.contains(&&voter.address) {
             problems.push(format!("{}.", voter.text));
         }
@@ -137,7 +157,9 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome> {
     Ok(if problems.is_empty() { Outcome::Good } else { Outcome::Bad })
 }
 
-/// Prints the tables of the servers that answer. The others have used up their time in the survey.
+/// Prints the output of `--table`. `tables` has the tables of the responding servers. The other servers were
+/// not asked again, because they have already timed out in the survey, so the reason from the survey is shown
+/// for them.
 fn print_tables(survey: &Survey, mut tables: Vec<Report>, is_json: bool) -> Outcome {
     for (position, Member { server, answer, .. }) in survey.members.iter().enumerate() {
         if let Err(reason) = answer {
@@ -202,13 +224,15 @@ fn row(member: &Member, details: &Details) -> Vec<String> {
     vec![printable(address), id.to_string(), role, answer, leader, lag, data, version]
 }
 
-/// Returns the number of voters that answer, and of all voters.
+/// Counts the voters among `members`. Returns the number that respond for this cluster, and the total number.
 pub fn voters<'a>(members: impl Iterator<Item = &'a Member>) -> (usize, usize) {
     let voters: Vec<_> = members.filter(|member| member.is_voter()).collect();
     (voters.iter().filter(|voter| voter.view().is_some()).count(), voters.len())
 }
 
-/// Returns everything that is wrong, in sentences. A lost majority is also the reason for a missing leader.
+/// Returns the problems that follow from the survey alone: several clusters, a missing leader, servers that
+/// are down or disagree, and addresses that are not in the cluster. `lost_majority` is the message of
+/// [`lost_majority()`]. It replaces the message about a missing leader, because it names the cause.
 fn problems(survey: &Survey, lost_majority: Option<String>) -> Vec<String> {
     let mut problems =
         Vec::from_iter(survey.split().map(|split| format!("{split} {}", split_advice(survey))));
@@ -255,7 +279,7 @@ fn problems(survey: &Survey, lost_majority: Option<String>) -> Vec<String> {
     problems
 }
 
-/// Says what follows from several clusters, and what to do.
+/// Returns the consequences and the advice for a survey that has found several clusters.
 fn split_advice(survey: &Survey) -> String {
     if survey.clusters[1..].iter().all(|cluster| cluster.is_left_out) {
         return "Clients follow the first one if they reach it, and it lacks what was written to the \
@@ -272,6 +296,8 @@ fn split_advice(survey: &Survey) -> String {
     )
 }
 
+/// Returns what is wrong with one member, judging by its response to the survey. `list` is the cluster's list
+/// of servers.
 fn problem(member: &Member, leader: Option<&Server>, list: &[Server]) -> Option<String> {
     let Server { id, address, role } = &member.server;
     let view = match &member.answer {
@@ -281,7 +307,7 @@ fn problem(member: &Member, leader: Option<&Server>, list: &[Server]) -> Option<
     if let Some(foreign) = &member.foreign {
         return Some(foreign_problem(foreign));
     }
-    // The leader sends nothing to spares.
+    // The leader sends nothing to spares, so a spare's view of the cluster may be outdated without harm.
     if *role == Role::Spare {
         return None;
     }
@@ -303,7 +329,7 @@ fn problem(member: &Member, leader: Option<&Server>, list: &[Server]) -> Option<
     }
 }
 
-/// Says which cluster a server answers for, and what to do.
+/// Returns the problem and the advice for a server that responds as a member of another cluster.
 fn foreign_problem(Foreign { address, cluster, is_left_out }: &Foreign) -> String {
     let id = cluster.map(|id| format!(", {id}")).unwrap_or_default();
     if *is_left_out {
@@ -319,7 +345,8 @@ fn foreign_problem(Foreign { address, cluster, is_left_out }: &Foreign) -> Strin
     )
 }
 
-/// Describes how the list of a server differs from that of the leader.
+/// Describes how the list of servers that one server has (`found`) differs from the cluster's list
+/// (`expected`).
 fn differences(found: &[Server], expected: &[Server]) -> String {
     let missing = expected.iter().filter(|server| !found.iter().any(|other| other.id == server.id));
     let mut texts: Vec<_> = missing.map(|server| format!("without {}", server.address)).collect();
@@ -338,11 +365,11 @@ fn differences(found: &[Server], expected: &[Server]) -> String {
     if texts.is_empty() { "in another order".into() } else { texts.join(", ") }
 }
 
-/// Advice for a node whose server was removed.
+/// Advice for a node that still runs although its server was removed from the cluster.
 pub const REMOVED: &str = "Stop its node. To let it join again, rename its directory, and start it with \
     a new one and the other servers in --cluster or --join. Without them it may found a second cluster.";
 
-/// Says to which cluster a server belongs.
+/// Returns a sentence that lists the servers which a node knows, to show which cluster the node belongs to.
 pub fn belongs_to(view: &ServerView) -> String {
     match view.servers.iter().map(|server| &*server.address).collect::<Vec<_>>()[..] {
         [] => "It belongs to no cluster yet.".into(),
@@ -350,6 +377,7 @@ pub fn belongs_to(view: &ServerView) -> String {
     }
 }
 
+/// The output of `--json`.
 #[derive(Serialize)]
 struct StatusJson<'a> {
     result: &'static str,

@@ -1,5 +1,18 @@
-//! Survey of a cluster: every server is asked what it knows. Needs no leader, and finds servers that cannot
-//! be reached or that disagree.
+//! Asks every server of a cluster for its view of the cluster, and combines the responses into a [`Survey`].
+//!
+//! An ordinary client talks only to the leader. That is not enough for `dqlite status`, which must work
+//! without a leader, or for subcommands such as `dqlite remove`, which must know which servers are running.
+//! So a survey asks each server directly for its leader and its list of servers. It starts with the addresses
+//! that the user has given, and continues with every address that a response mentions.
+//!
+//! The responses may come from more than one cluster, for example if a server has lost its disk and has
+//! bootstrapped a new cluster. The survey therefore groups the servers by cluster, and describes the cluster
+//! that an ordinary client with the same addresses would choose. The members are those that the leader of
+//! this cluster lists. Without a leader, the list that most servers report is used.
+//!
+//! For example, the user gives only the address of S1. S1 reports that S2 leads and that the members are S1,
+//! S2 and S3, so S2 and S3 are asked next. S2 confirms that it leads, and S3 times out. The survey then has
+//! the leader S2 and three members, and records for S3 why it did not respond.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -12,77 +25,88 @@ use tokio::task::JoinSet;
 
 use crate::foreign_messages;
 
-/// Number of servers that are asked at the same time.
+/// Maximum number of servers that are asked at the same time.
 const ASKED_AT_ONCE: usize = 16;
-/// Number of servers that are asked in total. A server may name any number of others.
+/// Maximum number of servers that are asked in total. Without this limit, a server could name any number of
+/// further addresses.
 const ASKED_MAX: usize = 1000;
 
-/// Advice after a refused certificate.
+/// Advice for the user after a TLS certificate was rejected.
 pub const CERTIFICATE_ADVICE: &str = "Check --cert and --key.";
 
-/// Answer of a server, with the time that it took.
+/// A server's view of the cluster and its response time, or the reason why the server has not responded.
 type Answer = Result<(ServerView, Duration), NoAnswer>;
 
-/// Reason why one server has not answered. A command usually goes on, and shows the reason in its report.
+/// The reason why one server has not responded. A subcommand usually continues, and shows the reason in its
+/// output.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
 pub struct NoAnswer(pub String);
 
-/// Server of the cluster, and what it knows.
+/// A server in the cluster's configuration, together with its response to the survey.
 pub struct Member {
-    /// Id, address and role, as the leader knows them.
+    /// Id, address and role, from the cluster's list of servers.
     pub server: Server,
-    /// Knowledge of the server itself, or the reason why it does not answer.
+    /// The server's own view of the cluster, or the reason why it has not responded.
     pub answer: Answer,
-    /// Its answer for another cluster, with which it is of no use to this one.
+    /// Set if the node at this address has responded as a member of another cluster. Such a node does not
+    /// count as running for the surveyed cluster.
     pub foreign: Option<Foreign>,
 }
 
-/// Server that answers for another cluster than the surveyed one.
+/// A node that responds as a member of another cluster than the surveyed one.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Foreign {
-    /// Address at which it answers.
+    /// Address at which the node responds.
     pub address: String,
-    /// Id of its cluster, if it tells one.
+    /// Id of the node's cluster, if the node reports one.
     pub cluster: Option<ClusterId>,
-    /// Whether the surveyed cluster is a recovery of that one.
+    /// Whether the surveyed cluster was made from the node's cluster by a forced recovery (`dqlite recover`)
+    /// that left this node out.
     pub is_left_out: bool,
 }
 
-/// One of several clusters that the servers belong to.
+/// One of the clusters that the responding servers belong to.
 pub struct Cluster {
-    /// Address of its leader.
+    /// Address of the cluster's leader.
     pub leader: Option<String>,
-    /// Its list of servers.
+    /// The cluster's list of servers.
     pub servers: Vec<Server>,
-    /// Whether it is the cluster of a client with the named addresses, or one of those in a tie.
+    /// Whether a client with the user's addresses would choose this cluster. In a tie, this is true for all
+    /// tied clusters.
     pub is_chosen: bool,
-    /// Whether the first cluster is a recovery of this one.
+    /// Whether the first cluster of [`Survey::clusters`] was made from this cluster by a forced recovery.
     pub is_left_out: bool,
-    /// Leader and servers, as a part of a sentence.
+    /// The leader and the servers, for use inside a sentence.
     pub description: String,
 }
 
-/// Result of a survey.
+/// The combined responses of all servers.
 pub struct Survey {
-    /// Server that leads, as it says itself.
+    /// The leader, if a server has confirmed that it leads.
     pub leader: Option<Server>,
-    /// Servers of the cluster. Without a leader, those of the list that most servers have.
+    /// The servers in the leader's list. Without a leader, those in the list that most servers report.
     pub members: Vec<Member>,
-    /// Servers that were named and answer, but are not in the cluster.
+    /// Responding nodes whose addresses are not among the members, and whose list of servers differs from the
+    /// cluster's. A removed server is an example. Nodes that are known to belong to another cluster are not
+    /// included.
     pub strangers: Vec<(String, ServerView)>,
-    /// Addresses that were named and answer, but are not in the cluster: those of strangers, other names of
-    /// members, and the new addresses of members that have moved.
+    /// Responding addresses that are not among the members, except for nodes of other clusters. These are the
+    /// addresses of [`Survey::strangers`], other names of members, and new addresses of members.
     pub unlisted: Vec<String>,
-    /// Servers that were named and answer for another cluster, and that no cluster below lists.
+    /// Nodes whose addresses the user has given, that belong to another cluster, and that are not listed in
+    /// `members` or in any of the `clusters`.
     pub outsiders: Vec<Foreign>,
-    /// Clusters that have a leader or can elect one, after the one that clients with the named addresses
-    /// choose. The other fields are about the first.
+    /// The clusters that were found. The first is the one that a client with the user's addresses would
+    /// choose, and all other fields describe that cluster. The other clusters are included if they have a
+    /// leader, could elect one, or are tied with the first.
+    ///
+    /// The list is empty if there is only one cluster, and that cluster can elect no leader.
     pub clusters: Vec<Cluster>,
 }
 
 impl Survey {
-    /// Returns a sentence that names the clusters, if there are several.
+    /// Returns a sentence that describes the clusters if the survey has found several, and `None` otherwise.
     pub fn split(&self) -> Option<String> {
         let count = match self.clusters.len() {
             0 | 1 => return None,
@@ -100,27 +124,29 @@ impl Survey {
         Some(format!("There are {count} clusters: {}.{recovery}", all.join(", and ")))
     }
 
-    /// Whether two clusters have the same share in the named addresses, so that clients follow neither.
+    /// Returns whether the user's addresses point equally to two clusters, so that a client would follow
+    /// neither.
     pub fn is_tie(&self) -> bool {
         matches!(&self.clusters[..], [_, second, ..] if second.is_chosen)
     }
 }
 
 impl Member {
-    /// Returns what the server knows, if it answers for this cluster.
+    /// Returns the server's view of the cluster, or `None` if the server has not responded or belongs to
+    /// another cluster.
     pub fn view(&self) -> Option<&ServerView> {
         let (view, _) = self.answer.as_ref().ok()?;
         self.foreign.is_none().then_some(view)
     }
 
-    /// Whether the server votes.
+    /// Returns whether the server has the role of a voter, whether or not it responds.
     pub fn is_voter(&self) -> bool {
         self.server.role == Role::Voter
     }
 }
 
-/// Asks the servers with these addresses, and all that they name. The time limit of the client is that of
-/// each answer.
+/// Asks the servers at `addresses`, and all servers that their responses mention. The timeout of `client`
+/// applies to each request separately. Fails if no server reports a list of servers.
 pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Survey> {
     let (mut answers, claims) = ask_all(client, addresses.clone()).await;
     addresses.sort();
@@ -153,7 +179,7 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Surve
     let unlisted = answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(address, _)| address.clone());
     let unlisted = unlisted.collect();
     for (address, answer) in answers {
-        // A server may have several names, and then has the same list.
+        // An unlisted address with the cluster's list of servers is taken to be another name of a member.
         if let Ok((view, _)) = answer
             && view.servers != list
         {
@@ -166,7 +192,7 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Surve
     Ok(Survey { leader, members, strangers, unlisted, outsiders, clusters })
 }
 
-/// Returns the error of a survey in which no server has told a list.
+/// Returns the error message for a survey in which no server has reported a list of servers.
 fn why_no_list(answers: &[(String, Answer)]) -> String {
     let reasons = |separator: &str| -> Vec<String> {
         let reasons = answers.iter().map(|(address, answer)| match answer {
@@ -185,7 +211,8 @@ fn why_no_list(answers: &[(String, Answer)]) -> String {
     }
 }
 
-/// Returns [`Survey::clusters`], and the servers that answer for another cluster than the first.
+/// Groups the responses by cluster. Returns the value of [`Survey::clusters`], and the servers that belong to
+/// another cluster than the first. `named` are the addresses that the user has given.
 fn sort_into_clusters(claims: &[ServerClaim], named: &[String]) -> (Vec<Cluster>, Vec<Foreign>) {
     let all = census::clusters(claims);
     let chosen = Electorate { all: named.to_vec(), ..Electorate::default() }.choose(&all);
@@ -216,8 +243,11 @@ fn sort_into_clusters(claims: &[ServerClaim], named: &[String]) -> (Vec<Cluster>
     (clusters.collect(), foreign)
 }
 
-/// Returns what a server says about its cluster. The leader sends nothing to a spare, whose table has what it
-/// has found out by itself.
+/// Collects what a server says about its cluster, for grouping the servers by cluster.
+///
+/// The leader sends nothing to a spare, so a spare's Raft configuration may be outdated. Its table
+/// `dqlite_servers` has the list that the spare has learned by polling the other servers. That table is
+/// therefore preferred for a server that knows no leader.
 async fn claim(client: &Client, address: &str, view: &ServerView) -> ServerClaim {
     let leader = view.leader.as_ref().map(|leader| leader.address.clone());
     let rows = match leader {
@@ -229,6 +259,8 @@ async fn claim(client: &Client, address: &str, view: &ServerView) -> ServerClaim
     ServerClaim { address: address.into(), leader, servers, lineage: client.lineage_of(address).await }
 }
 
+/// Asks the servers at `addresses` in parallel, and then every new address that a response mentions. Returns
+/// the response or error for each address, and a claim for each server that has responded.
 async fn ask_all(client: &Client, addresses: Vec<String>) -> (Vec<(String, Answer)>, Vec<ServerClaim>) {
     let mut known = Vec::new();
     let mut waiting: VecDeque<String> = VecDeque::new();
@@ -269,7 +301,8 @@ async fn ask_all(client: &Client, addresses: Vec<String>) -> (Vec<(String, Answe
     }
 }
 
-/// Asks one server.
+/// Asks one server for its view of the cluster, and measures the response time. The time for resolving a host
+/// name is not included.
 pub async fn ask(client: &Client, address: &str) -> Answer {
     let asking = async {
         client.await_name(address).await?;
