@@ -1,19 +1,24 @@
-//! Warnings about a number without a unit that was probably meant in another one, as in `--busy-timeout
-//! 5000`.
+//! Warns when a number on the command line has no unit, and was probably meant in another unit than the
+//! default one.
 //!
-//! Such a number keeps its meaning, because scripts for released versions may have it. A unit ends the
-//! warning.
+//! Options for durations and sizes accept a unit, as in `500ms` or `2GiB`. A bare number gets the option's
+//! default unit, which users can get wrong. For example, `--busy-timeout 5000` means 5000 seconds, but
+//! somebody who knows SQLite's busy timeout probably means milliseconds. So this module has a range of
+//! plausible values for each such option, and produces a warning for a bare number outside that range.
+//!
+//! The number is neither rejected nor reinterpreted, because existing scripts may depend on it. A value with
+//! an explicit unit never causes a warning.
 
 use std::ops::RangeInclusive;
 
 use clap::{ArgMatches, Command};
 
-/// Option, argument or link parameter that takes a duration or a size.
+/// An option, positional argument or `-p` parameter whose value is a duration or a size.
 struct Amount {
     name: &'static str,
-    /// Unit of a number alone, as `--help` names it.
+    /// Unit of a bare number, as `--help` names it.
     unit: &'static str,
-    /// Numbers that are likely to be meant in that unit. Zero always is.
+    /// Bare numbers that are plausible in that unit. Zero is always plausible too.
     usual: RangeInclusive<f64>,
 }
 
@@ -45,7 +50,8 @@ const AMOUNTS: &[Amount] = &[
     amount("-p max_age", "milliseconds", 10.0, f64::MAX),
 ];
 
-/// Returns a sentence for each unlikely number among the arguments of a command, and its variables.
+/// Returns a warning for each implausible bare number among the `given` arguments of `command`. Values from
+/// environment variables are checked too.
 pub fn unlikely(command: &Command, given: &ArgMatches) -> Vec<String> {
     let mut sentences = Vec::new();
     for argument in command.get_arguments() {
@@ -64,6 +70,7 @@ pub fn unlikely(command: &Command, given: &ArgMatches) -> Vec<String> {
 }
 
 impl Amount {
+    /// Returns the warning for `number`, or `None` if the number is plausible.
     fn doubt(&self, number: f64) -> Option<String> {
         let Amount { name, unit, usual } = self;
         let example = if matches!(*unit, "MiB" | "bytes") { "500MB or 2GiB" } else { "500ms, 30s or 12h" };

@@ -1,5 +1,12 @@
-//! `dqlite bench`: measures how many rows clients write to a running cluster and read from it in a second,
-//! and how long each of them waits.
+//! Implements `dqlite bench`, which measures the throughput and the latency of a running cluster.
+//!
+//! The command gives an operator a quick idea of what the cluster's disks and network can do. It creates the
+//! table `dqlite_bench`, and runs two phases of equal length. In the first phase, several concurrent clients
+//! insert rows, each row in a transaction of its own. In the second phase, they read those rows by primary
+//! key. Each client waits for the response before it sends its next request.
+//!
+//! For each phase, the command prints the requests per second, and the median, 99th percentile and maximum
+//! latency. The table is dropped at the end, even after an error or Ctrl-C.
 
 use std::time::Duration;
 
@@ -46,7 +53,8 @@ pub struct Arguments {
     json: bool,
 }
 
-/// Parses the duration. The time of every request is kept, so it has a limit.
+/// Parses the duration of a phase. The duration is limited because the latency of every request is kept in
+/// memory.
 fn duration(text: &str) -> Result<Duration> {
     let duration = Some(units::positive_duration(text).map_err(anyhow::Error::msg)?);
     duration.filter(|duration| duration.as_secs_f64() <= 600.0).context("it must be at most 10m")
@@ -57,7 +65,7 @@ fn row_size(text: &str) -> Result<u64> {
     size.filter(|size| (1..=1 << 20).contains(size)).context("it must be from 1B to 1MiB")
 }
 
-/// Output of `--json`.
+/// The output of `--json`.
 #[derive(Serialize)]
 struct Report {
     clients: u64,
@@ -74,26 +82,26 @@ struct Figures {
     longest_us: u64,
 }
 
-/// Kind of request.
+/// The kind of request that the clients send in one phase.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Work {
     Write {
         size: i64,
     },
-    /// Reads of the rows with the ids up to this one.
+    /// Reads rows whose ids are between 1 and `last`.
     Read {
         last: i64,
     },
 }
 
-/// Times of all requests of a kind.
+/// The result of one phase.
 struct Measurement {
-    /// Time of each request in microseconds, the shortest first.
+    /// Latency of each request in microseconds, in ascending order.
     times_us: Vec<u32>,
     elapsed: Duration,
 }
 
-/// Runs the command.
+/// Runs the benchmark and prints the results.
 pub fn run(arguments: &Arguments) -> Outcome {
     let measured = arguments.cluster.builder().and_then(|builder| {
         let client = builder.pool_size(arguments.clients as usize).build();
@@ -117,6 +125,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
     }
 }
 
+/// Creates the table, runs the write phase and the read phase, and drops the table.
 async fn measure(arguments: &Arguments, database: &Database) -> Result<[Measurement; 2]> {
     let name = database.name();
     let left = Leftover::new(format!(
@@ -144,7 +153,7 @@ async fn measure(arguments: &Arguments, database: &Database) -> Result<[Measurem
     dropped.and(measured.map_err(explained))
 }
 
-/// Lets all clients work until the time is over. Ends at the first error.
+/// Runs one phase with all clients. Fails as soon as one request fails.
 async fn all_clients(arguments: &Arguments, database: &Database, work: Work) -> Result<Measurement, Error> {
     let begun = Instant::now();
     let end = begun + arguments.seconds;
@@ -161,6 +170,7 @@ async fn all_clients(arguments: &Arguments, database: &Database, work: Work) -> 
     Ok(Measurement { times_us, elapsed: begun.elapsed() })
 }
 
+/// Sends requests one after the other until `end`, and returns their latencies in microseconds.
 async fn one_client(database: Database, work: Work, client: i64, end: Instant) -> Result<Vec<u32>, Error> {
     let write = format!("INSERT INTO {TABLE}(value) VALUES (zeroblob(?))");
     let read = format!("SELECT value FROM {TABLE} WHERE id = ?");
@@ -174,7 +184,7 @@ async fn one_client(database: Database, work: Work, client: i64, end: Instant) -
         match work {
             Work::Write { size } => drop(database.execute(&write, params![size]).await?),
             Work::Read { last } => {
-                // Steps of a prime number lead through all rows, and far from the row before.
+                // A large prime step spreads the reads over the table, and keeps consecutive reads far apart.
                 id = (id + 7919) % last;
                 database.query(&read, params![id + 1]).await?;
             }
@@ -188,7 +198,8 @@ impl Measurement {
         self.times_us.len() as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// Returns the time in milliseconds that this share of the requests did not exceed.
+    /// Returns a latency percentile in milliseconds. `share` is between 0 and 1, for example 0.5 for the
+    /// median.
     fn share_ms(&self, share: f64) -> f64 {
         let last = self.times_us.len().saturating_sub(1);
         let time = self.times_us.get((last as f64 * share).round() as usize);

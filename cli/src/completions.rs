@@ -1,5 +1,9 @@
-//! `dqlite completions`: the scripts with which shells complete the commands of this program, and its manual
-//! page. Both are made from the definition of the arguments, so they are complete.
+//! Implements `dqlite completions`, which prints a tab-completion script for a shell such as bash, or the
+//! manual page dqlite(1).
+//!
+//! Both are generated from the clap definition of the command line, so they always cover every subcommand and
+//! option. Only the last sections of the manual page, about environment variables, exit codes and related
+//! pages, are written out in this file.
 
 use std::io::{self, Write, stdout};
 
@@ -9,7 +13,7 @@ use clap_mangen::Man;
 
 use crate::output::{Outcome, failed};
 
-/// Sections of the manual page that no help text has.
+/// The last sections of the manual page, in roff. No help text contains them.
 const LAST_SECTIONS: &str = r".SH ENVIRONMENT
 Every option can also come from a variable: DQLITE_SERVERS for \-\-servers, DQLITE_JOIN_TIMEOUT for
 \-\-join\-timeout, and so on.
@@ -41,7 +45,8 @@ pub struct Arguments {
     manual: bool,
 }
 
-/// Executes the command for the program that has this definition.
+/// Prints the completion script or the manual page for `definition`, which describes the whole `dqlite`
+/// command.
 pub fn run(arguments: &Arguments, mut definition: Command) -> Outcome {
     let mut text = Vec::new();
     let made = match arguments.shell {
@@ -57,7 +62,7 @@ pub fn run(arguments: &Arguments, mut definition: Command) -> Outcome {
     }
 }
 
-/// Writes one page, with a section for the shell and one for each command.
+/// Writes a single manual page that describes the SQL shell and then each subcommand.
 fn manual_page(mut definition: Command, page: &mut Vec<u8>) -> io::Result<()> {
     definition.build();
     let source = concat!("dqlite ", env!("CARGO_PKG_VERSION"));
@@ -71,6 +76,8 @@ fn manual_page(mut definition: Command, page: &mut Vec<u8>) -> io::Result<()> {
     page.write_all(LAST_SECTIONS.as_bytes())
 }
 
+/// Writes one section for each visible subcommand of `parent`, recursively. The sections that clap generates
+/// for a subcommand become subsections.
 fn command_sections(parent: &Command, parent_name: &str, page: &mut Vec<u8>) -> io::Result<()> {
     for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
         let name = format!("{parent_name} {}", command.get_name());

@@ -1,4 +1,16 @@
-//! Options from the environment: `DQLITE_SERVERS` stands for `--servers`, and likewise for every option.
+//! Lets every long option of the `dqlite` command be set through an environment variable.
+//!
+//! Containers and systemd units are easier to configure with variables than with arguments. The name of the
+//! variable follows from the option: `DQLITE_SERVERS` stands for `--servers`, and `DQLITE_JOIN_TIMEOUT` for
+//! `--join-timeout`. An empty variable counts as unset.
+//!
+//! The command line always wins. A variable is ignored if its option was typed, and also if its option
+//! conflicts with one that was typed. For example, `DQLITE_JOIN` is ignored if `--cluster` is typed, because
+//! the two options exclude each other. To achieve that, the arguments are parsed twice. The first pass only
+//! finds out which options were typed. [`apply`] then attaches the applicable variables to the clap
+//! definition for the second pass.
+//!
+//! A misspelt variable would be ignored silently, so [`unknown_variables`] produces warnings for such names.
 
 use std::env;
 use std::ffi::OsString;
@@ -9,7 +21,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::output::printable;
 
-/// Variables that are no options, but settings of the libraries.
+/// Known variables that stand for no option. They configure the dqlite libraries.
 const OTHERS: &[&str] = &[
     "DQLITE_ABORT_ON_PANIC",
     "DQLITE_LOCK_TOKEN",
@@ -18,17 +30,18 @@ const OTHERS: &[&str] = &[
     "LIBDQLITE_TRACE_FORMAT",
 ];
 
-/// Definition of the arguments in which the variables that are set take the place of missing options.
+/// A clap definition in which the applicable environment variables supply the options that were not typed.
 pub struct WithEnvironment {
     pub definition: Command,
-    /// Names of the variables that count for this command line.
+    /// Names of the variables that are used for this command line, for error messages.
     pub variables: Vec<String>,
 }
 
-/// Connects the options of the command that the arguments name with their variables.
+/// Attaches environment variables to the options of the subcommand that `arguments` select.
 pub fn apply(definition: Command, arguments: &[OsString]) -> WithEnvironment {
     let mut variables = Vec::new();
-    // The first pass only finds out what was typed. It fails for --help and --version.
+    // The first pass only finds out which options were typed. It ignores errors, but still fails for `--help`
+    // and `--version`.
     let definition = match definition.clone().ignore_errors(true).try_get_matches_from(arguments) {
         Ok(typed) => connect(definition, &typed, &mut variables),
         Err(_) => definition,
@@ -36,6 +49,8 @@ pub fn apply(definition: Command, arguments: &[OsString]) -> WithEnvironment {
     WithEnvironment { definition, variables }
 }
 
+/// Descends to the selected subcommand, and attaches the applicable variables to its options. Adds the names
+/// of these variables to `variables`.
 fn connect(command: Command, typed: &ArgMatches, variables: &mut Vec<String>) -> Command {
     if let Some((name, typed)) = typed.subcommand() {
         return command.mut_subcommand(name, |command| connect(command, typed, variables));
@@ -43,12 +58,13 @@ fn connect(command: Command, typed: &ArgMatches, variables: &mut Vec<String>) ->
     let is_typed =
         |option: &&Arg| typed.value_source(option.get_id().as_str()) == Some(ValueSource::CommandLine);
     let excludes = |one: &Arg, other: &Arg| command.get_arg_conflicts_with(one).contains(&other);
-    // The command line wins, also over the variable of an option that does not go with it.
+    // Ignore the variable of an option that was typed, or that conflicts with a typed option.
     let is_open = |option: &&Arg| {
         let mut typed = command.get_arguments().filter(is_typed);
         !typed.any(|other| other == *option || excludes(option, other) || excludes(other, option))
     };
-    // The variables of other commands are for the program that `run` starts, unless it takes a lock.
+    // Without `--lock`, `dqlite run` uses only `DQLITE_LIBRARIES`. Variables such as `DQLITE_SERVERS` are
+    // then meant for the application that it starts.
     let is_given = |option: &Arg| is_typed(&option) || variable(option).is_some();
     let is_plain_run = command.get_arguments().any(|option| option.get_id() == "lock" && !is_given(option));
     let is_used = |option: &&Arg| !is_plain_run || option.get_id() == "libraries";
@@ -58,7 +74,8 @@ fn connect(command: Command, typed: &ArgMatches, variables: &mut Vec<String>) ->
     command.mut_args(|option| match set.iter().find(|(id, _)| id == option.get_id()) {
         Some((_, name)) => match option.get_action() {
             ArgAction::SetTrue => option.value_parser(BoolishValueParser::new()).env(name.clone()),
-            // Rights have commas of their own, so their parser splits the list.
+            // The variable of a repeatable option holds a comma-separated list. The values of `--allow`
+            // contain commas themselves, so the parser of that option splits the list.
             ArgAction::Append if option.get_id() != "allow" => option.value_delimiter(',').env(name.clone()),
             _ => option.env(name.clone()),
         },
@@ -66,8 +83,8 @@ fn connect(command: Command, typed: &ArgMatches, variables: &mut Vec<String>) ->
     })
 }
 
-/// Returns the name of an option's variable, if it is set. Service files and containers pass an empty one for
-/// a value that they do not have.
+/// Returns the name of the variable for `option`, if that variable is set and not empty. Service files and
+/// containers pass an empty variable when they have no value for it.
 fn variable(option: &Arg) -> Option<String> {
     let name = variable_name(option)?;
     env::var_os(&name).filter(|value| !value.is_empty()).map(|_| name)
@@ -77,35 +94,45 @@ fn variable_name(option: &Arg) -> Option<String> {
     Some(format!("DQLITE_{}", option.get_long()?.to_ascii_uppercase().replace('-', "_")))
 }
 
+/// Returns the variable names for all options of `command` and of its subcommands.
 fn variable_names(command: &Command) -> Vec<String> {
     let own = command.get_arguments().filter_map(variable_name);
     own.chain(command.get_subcommands().flat_map(variable_names)).collect()
 }
 
-/// Returns a sentence for each variable that looks like one of ours and is none. Other programs may have such
-/// variables too, so only a service names all of them, and other commands those that resemble one.
+/// Returns a warning for each environment variable that looks like a dqlite variable, but is unknown.
+/// `command` is the name of the subcommand.
+///
+/// Other software may use variables that begin with `DQLITE_` too. So only the subcommands that run as
+/// services warn about every such variable. The other subcommands warn only about names that resemble a known
+/// variable.
 pub fn unknown_variables(definition: &Command, command: Option<&str>) -> Vec<String> {
     let mut known = variable_names(definition);
     known.extend(OTHERS.iter().map(|name| name.to_string()));
     let is_service = matches!(command, Some("serve" | "mount" | "backup"));
     let set = env::vars_os().filter(|(_, value)| !value.is_empty());
     let doubts = set.filter_map(|(name, _)| doubt(&name.to_string_lossy(), &known, is_service));
-    // The variables of `run` are for its program, but a lock must not be left out in silence.
+    // The environment of `dqlite run` is meant for its application, so unknown variables are normal. The
+    // exception is a misspelt `DQLITE_LOCK`, with which the application would silently run without its lock.
     let doubts = doubts.filter(|doubt| command != Some("run") || doubt.is_about_lock);
     doubts.map(|doubt| doubt.sentence).collect()
 }
 
-/// Warning about an unknown variable.
+/// A warning about an unknown variable.
 #[derive(Debug, PartialEq)]
 struct Doubt {
     sentence: String,
-    /// Whether the variable resembles `DQLITE_LOCK`, or another variable whose name begins so.
+    /// Whether the variable resembles `DQLITE_LOCK`, or another known variable whose name begins with
+    /// `DQLITE_LOCK`.
     is_about_lock: bool,
 }
 
+/// Returns the warning for the variable `name`, or `None` if it needs no warning. Suggests a known variable
+/// if one is similar.
 fn doubt(name: &str, known: &[String], is_service: bool) -> Option<Doubt> {
     let upper = name.to_ascii_uppercase().replace('-', "_");
-    // Kubernetes sets these for each Service whose name begins with dqlite.
+    // Kubernetes sets variables such as `DQLITE_SERVICE_HOST` and `DQLITE_PORT` for each Service whose name
+    // begins with `dqlite`.
     let is_of_kubernetes = upper.contains("_SERVICE_") || upper.split('_').any(|word| word == "PORT");
     if !upper.contains("DQLITE") || is_of_kubernetes || known.iter().any(|known| known == name) {
         return None;

@@ -1,9 +1,10 @@
-//! Turns errors into the messages that users read.
+//! Turns errors into the messages that users of the `dqlite` command read.
 //!
-//! Most functions of the program return [`anyhow::Error`], which is a chain of contexts with a cause at its
-//! end. Neither of its own formats gives the right message. `{}` and `to_string` print only the outermost
-//! context, and so lose the cause. `{:#}` also prints the sources of the cause, and so repeats text, because
-//! errors such as those of rusqlite already describe their source in their own message.
+//! Most functions of this crate return [`anyhow::Error`], which is a chain of contexts with a cause at its
+//! end. Neither of anyhow's own formats gives the right message. `{}` and `to_string` print only the
+//! outermost context, and so lose the cause. `{:#}` prints the whole chain, including the sources of the
+//! cause. That repeats text, because errors such as those of rusqlite already include their source in their
+//! own message.
 //!
 //! Therefore **never format an `anyhow::Error` directly**. Use one of these instead:
 //!
@@ -14,8 +15,9 @@
 //! | print, log or store the message | [`render`] |
 //! | pass the error on as an `io::Error` | [`into_io`] |
 //!
-//! clap prints the error of a value parser with `{}`. Such a parser must therefore use `reword` in place of
-//! `context` on a `Result`. `context` on an `Option` is safe, because it has no cause.
+//! clap prints the error of a value parser with `{}`, which would lose the cause. A value parser must
+//! therefore use `reword` in place of `context` on a `Result`. `context` on an `Option` is safe, because
+//! there is no cause to lose.
 
 use std::error::Error;
 use std::io;
@@ -33,13 +35,14 @@ pub fn render(error: &anyhow::Error) -> String {
     parts.join(": ")
 }
 
-/// Whether an error belongs to a type that has sources, but whose message needs none of them.
+/// Returns whether the message of `error` already includes its sources, so that [`render`] must not print
+/// them again.
 fn has_complete_message(error: &(dyn Error + 'static)) -> bool {
     error.is::<Reworded>() || error.is::<io::Error>() || error.is::<rusqlite::Error>()
 }
 
-/// Error whose message already contains that of its cause. The cause stays in the chain, so that a caller can
-/// still recognise it, for example as a full disk.
+/// An error whose message already contains the message of its cause. The cause stays in the chain, so that a
+/// caller can still recognise it, for example as a full disk.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 struct Reworded {
@@ -54,7 +57,8 @@ pub fn reworded(cause: impl Into<anyhow::Error>, compose: impl FnOnce(&str) -> S
     Reworded { message: compose(&render(&cause)), cause }.into()
 }
 
-/// Returns an error whose message ends with further sentences, such as advice or the state that is left.
+/// Returns an error whose message is that of `cause` followed by `sentences`, such as advice or a description
+/// of what the failure has left behind.
 pub fn followed_by(cause: impl Into<anyhow::Error>, sentences: &str) -> anyhow::Error {
     reworded(cause, |problem| format!("{}. {sentences}", problem.trim_end_matches('.')))
 }

@@ -1,4 +1,10 @@
-//! Option `--extension`: SQLite extensions for a node, and for the commands that read plain SQLite files.
+//! Implements the option `--extension`, which loads SQLite extensions into the `dqlite` process.
+//!
+//! A database's schema or queries may use functions, collations or virtual tables that an SQLite extension
+//! provides. Every process that runs SQL on that database then needs the extension. This applies to
+//! `dqlite serve`, whose node executes the SQL of clients. It also applies to subcommands such as `backup`
+//! and `restore`, which open local SQLite files. These subcommands include [`ExtensionArguments`] in their
+//! arguments, and load the extensions before they open their first connection.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +24,8 @@ pub struct ExtensionArguments {
 }
 
 impl ExtensionArguments {
-    /// Loads them in their order. Must be called before a connection is opened.
+    /// Loads the extensions in the order in which they were given. Must be called before any SQLite
+    /// connection is opened.
     pub fn load(&self) -> Result<()> {
         if cfg!(target_feature = "crt-static") && !self.extensions.is_empty() {
             bail!(
@@ -39,7 +46,8 @@ impl ExtensionArguments {
 
 const ENTRY_HINT: &str = ". If it is an SQLite extension, name its entry point: --extension FILE:ENTRY";
 
-/// Separates the name of a C function from the end of a path, which may have colons too.
+/// Splits `FILE[:ENTRY]` into the path and the entry point. A path may contain colons too, so the last part
+/// counts as an entry point only if it consists of letters, digits and underscores.
 fn split(argument: &str) -> (&str, Option<&str>) {
     let is_function =
         |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
@@ -49,8 +57,8 @@ fn split(argument: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// Makes the name of a file in the working directory a path. The dynamic linker searches for other names
-/// among the libraries of the system.
+/// Prefixes `./` to a bare file name if that file is in the working directory. The dynamic linker looks for a
+/// name without a slash only in the system's library directories.
 fn locate(file: &str) -> PathBuf {
     let is_here = [file, &format!("{file}.so")].iter().any(|name| Path::new(name).is_file());
     if is_here && !file.contains('/') { Path::new(".").join(file) } else { file.into() }

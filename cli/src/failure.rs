@@ -1,4 +1,9 @@
-//! Failure of work that sends SQL to a cluster: that of the shell, of `restore` and of `load`.
+//! Defines the error type for the parts of the `dqlite` command that send SQL to a cluster: the SQL shell,
+//! `dqlite restore` and `dqlite load`.
+//!
+//! Most of the command uses `anyhow::Error`, because its errors are only printed. These parts must also react
+//! to the kind of failure. For example, the shell adds the script's line number to an SQL error, but not to
+//! an error in writing its output. [`Failure`] keeps such cases apart.
 
 use std::io;
 
@@ -8,18 +13,20 @@ use dqlite::tooling::rights::Right;
 use crate::cluster::arguments::{explain, name_needed_right, needing};
 use crate::error::render;
 
-/// Reason why a statement or a command has no result.
+/// The reason why an SQL statement, a shell command or an import has failed.
 ///
-/// No variant has a `#[source]` or `#[from]`. Each message is complete, so [`render`] would repeat a source.
+/// No variant has a `#[source]` or `#[from]`. Each message already includes its cause, so [`render`] would
+/// print a source twice.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// The cluster refused or did not answer.
+    /// The cluster has refused the request, or has not responded.
     #[error("{}", explain(.0))]
     Client(dqlite::Error),
     /// Any failure that no caller needs to recognise.
     #[error("{}", render(.0))]
     Other(anyhow::Error),
-    /// SQL has made something else than the file has. The text says what.
+    /// A file was copied into the cluster with SQL statements, and the copy differs from the file. The text
+    /// describes the difference.
     #[error("{0}")]
     Inexact(String),
     /// Standard output cannot be written.
@@ -46,7 +53,9 @@ impl From<io::Error> for Failure {
 }
 
 impl Failure {
-    /// Adds the line in which a statement ends. The reader of the output is in no line.
+    /// Prefixes the message with the position of the failed statement in a script. `place` is the text before
+    /// the line `number`, such as "line ". A failure to write the output is returned unchanged, because no
+    /// line has caused it.
     pub fn at(self, place: &str, number: u64) -> Failure {
         match self {
             Failure::Output(_) => self,
@@ -54,7 +63,8 @@ impl Failure {
         }
     }
 
-    /// Makes a refusal name the right that the whole command needs, as [`needing`] does.
+    /// If the failure is a refusal for lack of rights, makes its message name `right`, which the whole
+    /// subcommand needs. See [`needing`].
     pub fn needing(self, right: Right) -> Failure {
         match self {
             Failure::Client(mut error) => {

@@ -1,4 +1,11 @@
-//! Files of SQLite databases, together with those that SQLite creates beside them.
+//! Provides small file operations for the subcommands that read or write local SQLite files.
+//!
+//! SQLite creates `-wal`, `-shm` and `-journal` files next to a database file. [`remove`] deletes them
+//! together with the database, so that a later database at the same path does not pick them up.
+//!
+//! A path may also hold a *link file*: a small text file that stands in place of an SQLite file and names a
+//! database in a cluster. The remaining functions recognise link files. They also catch the mistake of
+//! passing the path of a link file where a subcommand expects the name of a database.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -11,34 +18,36 @@ use dqlite::tooling::link_files::{LINK_BYTES_MAX, Uri, is_link};
 
 use crate::output::print_warning;
 
-/// Creates a file for data that only its owner may read.
+/// Opens a file for reading and writing, without truncating it. If the file does not exist, creates it with
+/// access for its owner only.
 pub fn create(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
 }
 
-/// Returns the path of a file that belongs to this one.
+/// Returns `path` with `suffix` appended to the file name, for example `app.db-wal` for `app.db`.
 pub fn beside(path: &Path, suffix: &str) -> PathBuf {
     let mut name = OsString::from(path);
     name.push(suffix);
     name.into()
 }
 
-/// Removes a file with those that SQLite may have created beside it.
+/// Removes an SQLite database file and its `-wal`, `-shm` and `-journal` files. Errors are ignored.
 pub fn remove(path: &Path) {
     remove_companions(path);
     let _ = fs::remove_file(path);
 }
 
-/// Removes the files that SQLite may have created beside this one.
+/// Removes the `-wal`, `-shm` and `-journal` files of the database at `path`, but not the database. Errors
+/// are ignored.
 pub fn remove_companions(path: &Path) {
     for suffix in ["-wal", "-shm", "-journal"] {
         let _ = fs::remove_file(beside(path, suffix));
     }
 }
 
-/// Returns as much of a regular file as a link may have.
+/// Returns the first bytes of a regular file, up to the maximum size of a link file.
 fn start_of(path: &Path) -> Option<Vec<u8>> {
-    // Opening a pipe would wait for a writer.
+    // Opening a named pipe would block until it has a writer.
     if !path.is_file() {
         return None;
     }
@@ -47,23 +56,25 @@ fn start_of(path: &Path) -> Option<Vec<u8>> {
     Some(start)
 }
 
-/// Whether a path leads to a link file, as `dqlite link` writes it.
+/// Returns whether `path` leads to a link file, as `dqlite link` writes it.
 pub fn is_link_file(path: &Path) -> bool {
     start_of(path).is_some_and(|start| is_link(&start))
 }
 
-/// Returns the URI in a file, if that is a link.
+/// Returns the database URI in the link file at `path`, or `None` if there is no valid link file.
 pub fn link_uri(path: &Path) -> Option<Uri> {
     Uri::from_link(&start_of(path)?).ok()
 }
 
-/// Fails if a `name` that should be that of a database is the path of a link to another one.
+/// Fails if `name`, which should be the name of a database, is the path of a link file for a database with a
+/// different name. The user then probably means the linked database.
 pub fn refuse_link_as_database(name: &str) -> Result<()> {
     let Some(linked) = other_database_at(name) else { return Ok(()) };
     Err(anyhow!("{name} is a link to the database {linked}: name that. Nothing was changed"))
 }
 
-/// Warns of such a `name`, for the commands that accept it in 0.1.0.
+/// Prints a warning in the case in which [`refuse_link_as_database`] fails. This is for subcommands that must
+/// keep accepting such a `name`, because release 0.1.0 accepts it.
 pub fn warn_of_link_as_database(name: &str) {
     if let Some(linked) = other_database_at(name) {
         print_warning(&format!(

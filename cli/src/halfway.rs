@@ -1,9 +1,23 @@
-//! Commands that stop halfway. A failure, SIGINT, SIGTERM and SIGHUP remove what is incomplete, or say what
-//! stays and how to go on.
+//! Cleans up, or tells the user what is left, when a subcommand of `dqlite` is interrupted between two steps.
 //!
-//! A thread waits for the signals, and ends the program under the lock of [`LEFT`]. So a command cannot get
-//! beyond the step that its last [`Leftover`] describes. A signal that was ignored when the program began
-//! stays ignored, as `nohup` and the `&` of scripts expect.
+//! Many subcommands take several steps. For example, `dqlite add` first adds a server to a cluster and then
+//! assigns its role. If Ctrl-C or an error stops such a subcommand halfway, the user must learn what state
+//! remains and how to continue. Incomplete files should not remain at all.
+//!
+//! So before a step, a subcommand registers what an interruption would leave:
+//!
+//! * A [`Leftover`] holds a message such as "10.0.0.4:9001 may be in the cluster. To remove it: ...". The
+//!   message is registered until the value is dropped. The subcommand can also append the message to an
+//!   error.
+//! * [`remove_at_the_end`] registers an incomplete file.
+//!
+//! A background thread waits for SIGINT, SIGTERM and SIGHUP. When one of them arrives, the thread deletes the
+//! registered files, prints the registered messages, and terminates the process.
+//!
+//! The subcommand keeps running while the thread does this, so the printed message could become outdated. To
+//! prevent that, the thread holds the mutex [`LEFT`] until the process has ended. Creating or dropping a
+//! `Leftover` needs the same mutex. So the subcommand cannot get past the step that its current message
+//! describes.
 
 use std::ffi::c_int;
 use std::path::PathBuf;
@@ -23,28 +37,36 @@ use crate::error::{followed_by, render};
 use crate::files::remove;
 use crate::output::{printable, program_name};
 
-/// Longest wait after a signal for the cluster to undo a step, and again for the reader of standard error.
+/// Maximum time after a signal for undoing a step in the cluster. The same limit applies again to writing the
+/// message to standard error.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
+/// Everything that is currently registered. The signal thread holds this mutex while it terminates the
+/// process.
 static LEFT: Mutex<Left> = Mutex::new(Left { files: Vec::new(), texts: Vec::new(), undoing: None });
+/// Whether [`survive_ctrl_c`] has been called.
 static SURVIVES_CTRL_C: AtomicBool = AtomicBool::new(false);
 
-/// All that a signal would leave at this moment.
+/// The files and messages that an interruption at this moment would have to deal with.
 struct Left {
+    /// Files and directories to delete.
     files: Vec<PathBuf>,
+    /// Messages of the [`Leftover`] values. Those of dropped values can no longer be upgraded.
     texts: Vec<Weak<String>>,
-    /// Channels that make [`Leftover::undone_after`] undo at once, and that it closes afterwards.
+    /// Channels to the latest call of [`Leftover::undone_after`]. The sender makes that call start its undo
+    /// at once. The receiver is disconnected when the undo has finished.
     undoing: Option<(oneshot::Sender<()>, mpsc::Receiver<()>)>,
 }
 
-/// Sentences that say what a command leaves if it stops now, and a safe way to go on or back. A signal prints
-/// them as long as this value exists.
+/// A message that says what a subcommand leaves behind if it stops now, and how to continue or go back
+/// safely. As long as this value exists, a signal prints the message before it terminates the process.
 pub struct Leftover(Arc<String>);
 
 impl Leftover {
-    /// Takes sentences without the last full stop. They must also hold if the next step is on its way.
+    /// Registers a message, which must not end with a full stop. The message must be true both before and
+    /// after the next step takes effect, because a signal can arrive while that step is in progress.
     pub fn new(text: String) -> Leftover {
-        // Without the thread, a signal ends the program in silence.
+        // If the signal thread cannot be started, a signal terminates the process without the message.
         let _ = catch_signals();
         let text = Arc::new(text);
         let mut left = LEFT.lock();
@@ -53,18 +75,21 @@ impl Leftover {
         Leftover(text)
     }
 
-    /// Returns an error with the message of a failure, followed by these sentences.
+    /// Returns an error whose message is that of `problem`, followed by the message of this leftover.
     pub fn after(&self, problem: impl Into<anyhow::Error>) -> anyhow::Error {
         followed_by(problem, &self.0)
     }
 
-    /// Returns the sentences.
+    /// Returns the message.
     pub fn text(&self) -> &str {
         &self.0
     }
 
-    /// Does some work, and then removes this leftover with `undo`, also if a signal cuts the work short.
-    /// Returns the results of both. An error of `undo` has the sentences.
+    /// Runs `work` and then `undo`, which removes the state that this leftover describes. Returns the results
+    /// of both. If `undo` fails, the message of this leftover is appended to its error.
+    ///
+    /// If a signal arrives during `work`, then `work` is abandoned and `undo` runs at once. The signal thread
+    /// waits up to [`WAIT_MAX`] for `undo`, and this function never returns.
     pub async fn undone_after<T>(
         self,
         work: impl Future<Output = T>,
@@ -73,31 +98,36 @@ impl Leftover {
         let (interrupt, interrupted) = oneshot::channel();
         let (undoing, undone) = mpsc::channel();
         LEFT.lock().undoing = Some((interrupt, undone));
-        // The work outlives a signal, and so do its own leftovers.
+        // Pin `work` outside `select!`, so that a signal does not drop it. The leftovers that `work` has
+        // registered then remain, and are printed.
         let mut work = pin!(work);
         let done = tokio::select! {
             done = &mut work => Some(done),
             _ = interrupted => None,
         };
         let undone = undo.await.map_err(|problem| self.after(problem));
+        // After a successful undo, `self` is dropped here, so that the signal thread does not print the
+        // message.
         let _remaining = undone.is_err().then_some(self);
         drop(undoing);
         match done {
             Some(done) => (done, undone),
-            // The thread for signals ends the program.
+            // The signal thread is about to terminate the process.
             None => std::future::pending().await,
         }
     }
 }
 
 impl Drop for Leftover {
-    /// Waits if a signal is ending the program.
+    /// Blocks if the signal thread is terminating the process, so that the subcommand cannot go on to its
+    /// next step.
     fn drop(&mut self) {
         drop(LEFT.lock());
     }
 }
 
-/// Makes a signal remove an incomplete file, or a temporary directory, before it ends the program.
+/// Registers an incomplete file or a temporary directory, which a signal will delete before it terminates the
+/// process. Fails if the signal thread cannot be started.
 pub fn remove_at_the_end(path: PathBuf) -> Result<()> {
     let mut left = LEFT.lock();
     left.files.retain(|path| path.exists());
@@ -105,24 +135,30 @@ pub fn remove_at_the_end(path: PathBuf) -> Result<()> {
     catch_signals()
 }
 
-/// Does steps on the local disk that belong together. A signal waits for their end.
+/// Runs `steps`, and delays the handling of signals until they are done. This is for short operations on the
+/// local disk that must not be separated. `steps` runs with [`LEFT`] locked, so it must not register
+/// anything.
 pub fn uninterrupted<T>(steps: impl FnOnce() -> T) -> T {
-    // Without the thread, a signal does not wait.
+    // If the signal thread cannot be started, a signal is not delayed.
     let _ = catch_signals();
     let _left = LEFT.lock();
     steps()
 }
 
-/// Leaves SIGINT to the caller, for whom it ends only a statement.
+/// Makes the signal thread ignore SIGINT. The interactive shell calls this, because there Ctrl-C cancels only
+/// the current statement.
 pub fn survive_ctrl_c() {
     SURVIVES_CTRL_C.store(true, Ordering::Relaxed);
 }
 
+/// Starts the signal thread on the first call. Later calls return the same result.
 fn catch_signals() -> Result<()> {
     static CAUGHT: OnceLock<Result<()>> = OnceLock::new();
     CAUGHT.get_or_init(|| watch(end_halfway)).as_ref().copied().map_err(|error| anyhow!(render(error)))
 }
 
+/// Handles a signal: lets a pending undo run, deletes the registered files, prints the registered messages,
+/// and terminates the process.
 fn end_halfway(signal: c_int) {
     if signal == SIGINT && SURVIVES_CTRL_C.load(Ordering::Relaxed) {
         return;
@@ -138,7 +174,8 @@ fn end_halfway(signal: c_int) {
     }
     let texts: Vec<_> = left.texts.iter().filter_map(Weak::upgrade).map(|text| printable(&text)).collect();
     if !texts.is_empty() {
-        // A pipe that nobody reads must not keep the program alive.
+        // Print in another thread, with a timeout. Otherwise a full pipe that nobody reads would keep the
+        // process alive.
         let (printing, printed) = mpsc::channel::<()>();
         let _ = std::thread::Builder::new().spawn(move || {
             eprintln!("{}: interrupted. {}", program_name(), texts.join(". "));
@@ -146,16 +183,20 @@ fn end_halfway(signal: c_int) {
         });
         let _ = printed.recv_timeout(WAIT_MAX);
     }
-    // Commands with incomplete files exit with this code since 0.1.0. A shell shows the same for the others.
+    // For compatibility with release 0.1.0, a subcommand with incomplete files exits with the code 128 +
+    // signal. Other subcommands die of the signal, for which a shell reports the same code.
     if left.files.is_empty() { end_by(signal) } else { std::process::exit(128 + signal) }
 }
 
-/// Calls a function in another thread for each signal.
+/// Starts a thread that calls `on_signal` for each SIGHUP, SIGINT and SIGTERM.
+///
+/// A signal that the process inherited as ignored stays ignored. `nohup` and background jobs (`&`) of shell
+/// scripts rely on that.
 pub fn watch(mut on_signal: impl FnMut(c_int) + Send + 'static) -> Result<()> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored =
         status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    // Without that knowledge, SIGHUP keeps whatever effect it has.
+    // If `/proc` does not say which signals are ignored, leave SIGHUP alone, and handle the other two.
     let is_watched = |signal: &c_int| ignored.map_or(*signal != SIGHUP, |mask| mask >> (signal - 1) & 1 == 0);
     let signals = Signals::new([SIGHUP, SIGINT, SIGTERM].into_iter().filter(is_watched));
     let thread = signals.and_then(|mut signals| {
@@ -164,9 +205,10 @@ pub fn watch(mut on_signal: impl FnMut(c_int) + Send + 'static) -> Result<()> {
     thread.map(drop).context("cannot wait for signals")
 }
 
-/// Ends the program as the signal itself would. A shell reports 128 and its number, and systemd a clean stop.
+/// Terminates the process through the default action of `signal`. A shell then reports the code 128 + signal,
+/// and systemd counts that as a clean stop.
 pub fn end_by(signal: c_int) -> ! {
-    // The first process of a container cannot be ended by a signal of its own.
+    // PID 1 of a container is not killed by signals that it sends to itself.
     if std::process::id() != 1 {
         let _ = emulate_default_handler(signal);
     }

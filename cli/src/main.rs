@@ -1,10 +1,43 @@
-//! Program `dqlite`: an SQL shell for running clusters, and commands for people who run them. This file has
-//! the list of commands; each folder has those of one subject.
+//! Parses the command line of the `dqlite` command, and dispatches it to the SQL shell or to a subcommand.
 //!
-//! Exit codes of all commands: 0 sound, or done; 1 damaged, refused or failed; 2 wrong usage, or not
-//! readable. A command whose output was lost ends with 1, too.
+//! The `dqlite` command is both an SQL shell for a running cluster and the tool with which operators run
+//! clusters. If the first argument names a subcommand, as in `dqlite status -s ADDRESS`, that subcommand
+//! runs. Otherwise all arguments are for the shell, as in `dqlite -s ADDRESS shop`, which opens the database
+//! `shop`. A mistyped subcommand therefore looks like the name of a database. Much of this file detects such
+//! mistakes, and suggests the subcommand that was probably meant.
+//!
+//! # Exit codes
+//!
+//! | code | meaning |
+//! |---|---|
+//! | 0 | The work is done, or a check has found no problem. |
+//! | 1 | The work was refused or has failed, a check has found a problem, or output was lost. |
+//! | 2 | The arguments are wrong, or a data directory cannot be read. |
+//!
+//! # Modules for subcommands
+//!
+//! * `shell`: the SQL shell.
+//! * `serve`: runs a node. `certificate`: creates TLS certificates.
+//! * `cluster`: shows and changes the servers of a running cluster. It also has the connection options that
+//!   the other subcommands share.
+//! * `database`: lists, copies, limits and deletes databases.
+//! * `backup`: makes backups. `import`: the subcommands `restore` and `load`, which copy data into a cluster.
+//! * `link`, `run` and `mount`: let unmodified SQLite applications use databases in a cluster.
+//! * `datadir`: the subcommands `check`, `repair` and `recover`, for the data directory of a stopped node.
+//! * `bench`: measures a cluster. `completions`: generates shell completions and the manual page.
+//!
+//! # Shared modules
+//!
+//! * `environment` reads options from environment variables. `options` and `amounts` warn about options that
+//!   are probably mistakes. `extensions` implements `--extension`.
+//! * `output` prints text, tables and JSON.
+//! * `error` and `failure` represent and format errors. `foreign_messages` recognises errors of other
+//!   components by their text.
+//! * `halfway` cleans up when a subcommand fails or is interrupted between two steps.
+//! * `files` and `sqlite_file` handle local SQLite files. `quoting` writes names and values as SQL.
 
-// First, because its macros take the place of those of Rust in all modules behind it.
+// This module must come first. It redefines `println!` and the related macros, and a macro is visible only in
+// the modules that are declared after it.
 #[macro_use]
 mod output;
 
@@ -84,14 +117,14 @@ enum Command {
 
 const ABOUT: &str = "SQL shell for dqlite clusters, and commands for the people who run them";
 
-/// Introduction of the manual page.
+/// Introduction of the manual page and of the long help text.
 const DESCRIPTION: &str = "If the first argument is no command, the program is an SQL shell for a \
     database of a running cluster. It reads statements, which end with a semicolon, and commands, which \
     begin with a dot; .help lists them. In a script it stops at the first error.\n\n\
     The program also works with the clusters and data directories of dqlite in C, and takes the options of \
     go-dqlite's program of the same name. dqlite-dir is another name for it.";
 
-/// Commands in the order of the help text, with their headings.
+/// The headings of the help text, each with its subcommands in the order in which they are listed.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Nodes", &["serve", "probe", "certificate"]),
     (
@@ -116,7 +149,8 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("This program", &["completions"]),
 ];
 
-/// Returns the definition of all arguments.
+/// Returns the clap definition of the whole command line: the arguments of the SQL shell, and all
+/// subcommands.
 fn definition() -> clap::Command {
     let version = env!("CARGO_PKG_VERSION");
     let version = format!("{version} (compatible with dqlite {COMPATIBLE_VERSION}), build {BUILD_ID}");
@@ -132,7 +166,8 @@ fn definition() -> clap::Command {
         .disable_help_subcommand(true)
         // Otherwise `dqlite check --version` would print the name "dqlite-check".
         .mut_subcommands(|command| command.display_name("dqlite").mut_args(allow_repeated_switch))
-        // The time limit goes into the link file.
+        // `link` stores `--timeout` in the link file that it creates, so the default must be that of link
+        // files.
         .mut_subcommand("link", |command| {
             command
                 .mut_arg("timeout", |timeout| timeout.default_value(link::parameters::DEFAULT_TIMEOUT.0))
@@ -143,7 +178,7 @@ fn definition() -> clap::Command {
                 .mut_arg("timeout", |timeout| timeout.default_value(link::parameters::DEFAULT_TIMEOUT.0))
                 .mut_arg("servers", |servers| servers.required(false).required_unless_present("check"))
         })
-        // Without a cluster, it writes a state of a continuous backup into a file.
+        // `restore` needs no cluster when it restores a continuous backup into a local file.
         .mut_subcommand("restore", |command| {
             command.mut_arg("servers", |servers| {
                 servers.required(false).required_unless_present_any(["at", "index", "to_file"])
@@ -153,12 +188,14 @@ fn definition() -> clap::Command {
     command.help_template(help)
 }
 
-/// Lets a switch be given twice, as scripts do that add `--json` or `--yes` to the arguments of their caller.
+/// Allows a boolean flag to be given more than once. That happens when a script adds `--json` or `--yes` to
+/// the arguments of its own caller.
 fn allow_repeated_switch(option: Arg) -> Arg {
     let id = option.get_id().clone();
     if matches!(option.get_action(), ArgAction::SetTrue) { option.overrides_with(id) } else { option }
 }
 
+/// Returns the template of the top-level help text, in which the subcommands are grouped as in [`GROUPS`].
 fn help(command: &clap::Command) -> String {
     let program = program_name();
     let mut text = format!("{ABOUT}\n\nSQL shell:\n  {program} -s ADDRESS[,ADDRESS...] DATABASE [SQL]\n\n");
@@ -179,8 +216,10 @@ fn help(command: &clap::Command) -> String {
     )
 }
 
-/// Moves the option for the servers to the front if the first word is `probe` or `certificate`. These
-/// commands have no such option, so the word is the name of a database.
+/// Moves `-s` or `--servers` to the front if the first argument is `probe` or `certificate`.
+///
+/// These two subcommands have no such option, so `dqlite probe -s ADDRESS` can only mean the SQL shell for a
+/// database named `probe`. With the option in front, clap parses the line that way.
 fn servers_first(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let is_servers =
         |word: &OsString| ["-s", "--servers"].iter().any(|start| word.to_string_lossy().starts_with(start));
@@ -194,8 +233,11 @@ fn servers_first(mut arguments: Vec<OsString>) -> Vec<OsString> {
     arguments
 }
 
-/// Returns the definition that these arguments are for. A line that begins with `database` and has no verb is
-/// for the SQL shell, if that can take it.
+/// Returns the clap definition with which to parse `arguments`, connected to the environment variables. May
+/// reorder `arguments`.
+///
+/// `database` is a subcommand, but can also be the name of a database. If a line begins with `database`, has
+/// no verb such as `list`, and is valid for the SQL shell, then the shell's definition is returned.
 fn definition_for(arguments: &mut [OsString]) -> WithEnvironment {
     if arguments.get(1).is_some_and(|word| word == naming::COMMAND) {
         let shell = shell::Arguments::augment_args(clap::Command::new("dqlite"));
@@ -216,7 +258,8 @@ fn main() -> ExitCode {
     }
     let mut arguments = servers_first(arguments);
     let WithEnvironment { definition, variables } = definition_for(&mut arguments);
-    // The shell takes any word for the name of a database, also a command with a typing error.
+    // The shell accepts any word as the name of a database, including a mistyped subcommand. `word` is the
+    // first argument if it could be such a mistake.
     let word = arguments.get(1).map(|first| first.to_string_lossy().into_owned());
     let word = word.filter(|word| !word.starts_with('-') && definition.find_subcommand(word).is_none());
     let done = definition.clone().try_get_matches_from(&arguments).and_then(|matches| {
@@ -250,20 +293,23 @@ fn main() -> ExitCode {
     ExitCode::from(outcome as u8)
 }
 
-/// Lets a write beyond `ulimit -f` fail as on a full disk. By default a signal ends the program instead.
+/// Makes a write beyond the limit of `ulimit -f` fail with an error, as on a full disk. By default, SIGXFSZ
+/// would kill the process instead.
 fn survive_file_size_limit() {
-    // This fails only for a signal that cannot be caught.
+    // Registering fails only for a signal that cannot be caught.
     let _ = signal_hook::flag::register(signal_hook::consts::SIGXFSZ, std::sync::Arc::default());
 }
 
+/// Runs the subcommand that `matches` names, or the SQL shell if there is none.
 fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
-    // The program that `run` starts must inherit the signals as they are.
+    // The application that `dqlite run` starts must inherit the signal settings unchanged.
     if matches.subcommand_name() != Some("run") {
         survive_file_size_limit();
     }
     let Some((_, given)) = matches.subcommand() else { return run_shell(matches) };
     Ok(printing::judge(match Command::from_arg_matches(matches)? {
-        // A node has done its work, whoever has read its output.
+        // Skip `judge`, which turns lost output into exit code 1. A node has done its work even if nobody has
+        // read its output.
         Command::Serve(arguments) => return Ok(serve::run(&arguments)),
         Command::Probe(arguments) => serve::probe::run(&arguments),
         Command::Certificate(arguments) => certificate::run(&arguments),
@@ -293,8 +339,9 @@ fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
     }))
 }
 
-/// Runs the SQL shell. If a command was probably meant, says so before the input is read, or after SQL in an
-/// argument has failed.
+/// Runs the SQL shell. If the database does not exist and its name resembles a subcommand, also prints a
+/// hint. The hint comes before the shell reads its input. If the SQL was given as an argument, the hint comes
+/// only after that SQL has failed.
 fn run_shell(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
     let cluster = ClusterArguments::from_arg_matches(matches)?;
     let name = matches.get_one::<String>("database").expect("clap demands a database");
@@ -310,7 +357,8 @@ fn run_shell(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
     Ok(outcome)
 }
 
-/// Says that a command stands before its options, if one stands after them.
+/// If a subcommand follows options, as in `dqlite -s ADDRESS status`, prints that the subcommand must come
+/// first.
 fn tell_order(definition: &clap::Command, arguments: &[OsString]) {
     let Some(position @ 2..) = naming::first_word(definition, arguments, 1) else { return };
     let word = arguments[position].to_string_lossy();
@@ -322,8 +370,8 @@ fn tell_order(definition: &clap::Command, arguments: &[OsString]) {
     }
 }
 
-/// Whether the command of this name has the option for the servers. Returns `None` if there is no such
-/// command.
+/// Returns whether the subcommand `name`, or one of its own subcommands, has the option `--servers`. Returns
+/// `None` if there is no such subcommand.
 fn takes_servers(name: &str) -> Option<bool> {
     let definition = Command::has_subcommand(name).then(definition)?;
     let command = definition.find_subcommand(name)?;
@@ -331,8 +379,8 @@ fn takes_servers(name: &str) -> Option<bool> {
     Some(options.any(|option| option.get_id() == "servers"))
 }
 
-/// Returns the commands, the one that is most like this word first, each with the number of letters that are
-/// wrong, missing, extra or swapped.
+/// Returns all subcommands with their edit distance from `word`, the closest first. The distance counts
+/// wrong, missing, extra and swapped letters.
 fn commands_by_distance(word: &str) -> Vec<(usize, &'static str)> {
     let names = GROUPS.iter().flat_map(|(_, names)| names.iter().copied());
     let mut commands: Vec<_> = names.map(|name| (strsim::osa_distance(word, name), name)).collect();
@@ -340,8 +388,11 @@ fn commands_by_distance(word: &str) -> Vec<(usize, &'static str)> {
     commands
 }
 
-/// Returns the command from which a word differs by one typing error. Plurals such as "backups" are likely
-/// names of databases, and so is all that resembles "database".
+/// Returns the subcommand from which `word` differs by one typing error. For the words `help` and `version`,
+/// returns the corresponding option.
+///
+/// Plurals such as `backups` and words that resemble `database` do not count, because they are likely names
+/// of real databases.
 fn mistyped_command(word: &str) -> Option<&'static str> {
     if let Some(option) = ["--help", "--version"].into_iter().find(|option| option[2..] == *word) {
         return Some(option);
@@ -350,7 +401,9 @@ fn mistyped_command(word: &str) -> Option<&'static str> {
     (distance == 1 && word.strip_suffix('s') != Some(name) && name != naming::COMMAND).then_some(name)
 }
 
-/// Returns the command that the name of a database resembles. The shell itself speaks of an equal one.
+/// Returns the subcommand that the database name `name` resembles, for example `status` for `Status`, or
+/// `database list` for `list`. Returns `None` if `name` is exactly a subcommand, because the shell prints its
+/// own hint for that case.
 fn command_near(name: &str) -> Option<String> {
     if naming::is_verb(name) {
         return Some(format!("{} {name}", naming::COMMAND));
@@ -359,7 +412,8 @@ fn command_near(name: &str) -> Option<String> {
     (distance <= 1 && name != command).then(|| command.into())
 }
 
-/// Returns the command that somebody may have meant by a word that cannot be the name of a database.
+/// Returns the subcommand that `word` may have meant, after the command line has failed to parse. No database
+/// will be opened then, so this accepts more distant matches than [`command_near`], and also prefixes.
 fn similar_command(word: &str) -> Option<String> {
     if let Some(command) = command_near(word) {
         return Some(command);
@@ -370,12 +424,14 @@ fn similar_command(word: &str) -> Option<String> {
     commands_by_distance(&word.to_lowercase()).into_iter().find(is_near).map(|(_, name)| name.into())
 }
 
-/// Prints why the arguments are wrong, or the help text that was asked for. `word` is the first argument if
-/// it is neither a command nor an option.
+/// Prints why the arguments are wrong, or prints the help text if that was requested. `word` is the first
+/// argument if it is neither a subcommand nor an option. `variables` are the environment variables that were
+/// used as options.
 fn wrong_usage(error: &clap::Error, word: Option<&str>, variables: &[String]) -> Outcome {
     let program = program_name();
     if !error.use_stderr() {
-        // The help text goes to standard output. If nobody reads it, nothing is lost.
+        // clap reports `--help` and `--version` as errors whose text goes to standard output. It does not
+        // matter if that text cannot be written.
         drop(error.print());
         return Outcome::Good;
     }

@@ -1,4 +1,16 @@
-//! `dqlite mount`: its options, and the call of the crate `dqlite-mount` as keeper, worker or probe.
+//! Defines the options of `dqlite mount`, and passes them to the crate `dqlite-mount`.
+//!
+//! That crate implements a FUSE file system that shows the databases of a cluster as SQLite files, so that
+//! unmodified applications can use them. The `dqlite mount` command runs in one of three modes:
+//!
+//! * By default, it is the *supervisor* process. The supervisor mounts the file system, starts a worker
+//!   process, and replaces the worker after a crash or for an upgrade.
+//! * With a hidden option that the supervisor passes, it is that *worker* process, which serves the kernel's
+//!   requests.
+//! * With `--check`, it mounts nothing, and only tests whether an existing mount is healthy.
+//!
+//! The file system also has to list and delete databases. This module supplies those two operations
+//! ([`SqlCatalog`]), using the same code as the subcommand `dqlite database`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -23,7 +35,7 @@ use crate::output::{Outcome, failed, printable};
 use crate::serve::notify::notify;
 use crate::serve::raise_descriptor_limit;
 
-/// Parameters that have an effect on a mount.
+/// The parameters of `-p` that have an effect on a mount. All others are refused.
 const PARAMETERS: [&str; 5] = ["cache_size", "lease", "max_age", "mode", "cluster"];
 
 /// Shows the databases as files, for programs that have SQLite built in
@@ -83,7 +95,8 @@ pub struct Arguments {
     directory: PathBuf,
 }
 
-/// Executes the command.
+/// Runs the supervisor, the worker or the check. `timeout_source` says where the value of `--timeout` came
+/// from, because only an explicit timeout limits how long the start of a transaction waits.
 pub fn run(arguments: &Arguments, timeout_source: Option<ValueSource>) -> Outcome {
     let limits_begin = timeout_source != Some(ValueSource::DefaultValue);
     if arguments.check {
@@ -107,6 +120,7 @@ pub fn run(arguments: &Arguments, timeout_source: Option<ValueSource>) -> Outcom
     failed(false, &problem)
 }
 
+/// Implements `--check`.
 fn probe(arguments: &Arguments) -> Outcome {
     let Arguments { directory, alive, cluster, .. } = arguments;
     let state = if *alive { "alive" } else { "ready" };
@@ -120,13 +134,15 @@ fn probe(arguments: &Arguments) -> Outcome {
     Outcome::Good
 }
 
-/// SQL client through which the mount lists and deletes databases.
+/// Lists and deletes databases for the mount, through an SQL client.
 struct SqlCatalog {
     client: Client,
     runtime: &'static Runtime,
 }
 
 impl SqlCatalog {
+    /// Returns the client. If the mount knows the id of its cluster, first restricts the client to that
+    /// cluster.
     fn client(&self, cluster: Option<ClusterId>) -> Result<&Client, dqlite::Error> {
         if let Some(cluster) = cluster {
             self.client.keep_to(cluster)?;
@@ -148,7 +164,8 @@ impl Catalog for SqlCatalog {
 }
 
 impl Arguments {
-    /// Returns what a worker needs. Connects later.
+    /// Returns the settings of the mount and its catalog, without connecting to the cluster yet.
+    /// `limits_begin` is whether `--timeout` also applies to the start of a transaction.
     fn setup(&self, limits_begin: bool) -> Result<(Settings, Box<dyn Catalog>)> {
         let settings = Settings {
             directory: self.directory.clone(),
@@ -167,13 +184,13 @@ impl Arguments {
         Ok((settings, Box::new(SqlCatalog { client: self.cluster.builder()?.build(), runtime: runtime()? })))
     }
 
-    /// Returns owner and mode of the databases.
+    /// Returns the owner, group and file mode that the database files have in the mount.
     fn rights(&self) -> Rights {
         let (user, group) = self.owner.unwrap_or((geteuid().as_raw(), getegid().as_raw()));
         Rights { user, group, mode: self.mode }
     }
 
-    /// Fails for an option that would have no effect.
+    /// Fails if an option could have no effect, or if a link or a parameter is given twice.
     fn validate(&self) -> Result<()> {
         if self.rights().user != geteuid().as_raw() && !self.allow_other {
             bail!("--owner names another user, whom only --allow-other admits: add it");
@@ -196,7 +213,8 @@ impl Arguments {
     }
 }
 
-/// Parses a user and a group. The default for the group is that of the user.
+/// Parses `USER[:GROUP]` into numeric IDs. Each part is a name or a number. The default group is the user's
+/// primary group.
 fn owner(text: &str) -> Result<(u32, u32)> {
     let (user, group) = text.split_once(':').map_or((text, None), |(user, group)| (user, Some(group)));
     let account = match user.parse() {
@@ -207,7 +225,8 @@ fn owner(text: &str) -> Result<(u32, u32)> {
     let user_id = user.parse().ok().or(account.as_ref().map(|account| account.uid.as_raw()));
     let user_id = user_id.with_context(|| format!("there is no user {user:?}: give its number"))?;
     let group_id = match group {
-        // The user of a container often has no account here, and a group with the same number.
+        // The user of a container often has no account on this machine. Such a user usually has a group with
+        // the same number.
         None => account.map_or(user_id, |account| account.gid.as_raw()),
         Some(group) => {
             let by_name = || Some(Group::from_name(group).ok()??.gid.as_raw());

@@ -1,7 +1,16 @@
-//! Options that a command accepts, but that have no effect in some of its forms. Whoever types one is told.
+//! Warns about options that a subcommand of `dqlite` accepts, but that have no effect together with the other
+//! arguments.
 //!
-//! It is a warning and no error, because scripts for released versions may have such command lines. Variables
-//! of the environment get none: they are meant for all commands that have a use for them.
+//! For example, `dqlite backup` accepts `--keep 30d`, but uses that retention period only together with
+//! `--continuous`. If the option were ignored silently, the user would rely on a setting that does nothing.
+//! The table [`FORMS`] lists such combinations.
+//!
+//! These are warnings and not errors, because existing scripts may contain such command lines. Only options
+//! that were typed are reported. An option can also come from an environment variable such as
+//! `DQLITE_SERVERS`, but many subcommands share a variable, so it is normal that some of them do not use it.
+//!
+//! [`warnings`] also collects the warnings about implausible numbers and about unknown environment variables,
+//! which other modules produce.
 
 use std::collections::HashSet;
 
@@ -11,13 +20,15 @@ use dqlite::tooling::link_files::COPIES;
 
 use crate::{amounts, backup, environment, import};
 
-/// Form of a command in which some options have no effect.
+/// A way of calling a subcommand in which some of its options have no effect.
 struct Form {
-    /// Name of the command. That of the SQL shell is empty.
+    /// Name of the subcommand, or the empty string for the SQL shell.
     command: &'static str,
-    /// Long names of the options.
+    /// Long names of the options that have no effect.
     unused: &'static [&'static str],
+    /// Returns whether the subcommand is being called in this way.
     is_given: fn(&ArgMatches) -> bool,
+    /// End of the warning, which says why the options have no effect.
     reason: &'static str,
 }
 
@@ -148,14 +159,16 @@ fn parameter_names(given: &ArgMatches) -> impl Iterator<Item = &str> {
     given.get_many::<(String, String)>("parameters").into_iter().flatten().map(|(name, _)| name.as_str())
 }
 
-/// Returns a sentence for each option and variable that probably does not do what was meant.
+/// Returns all warnings about a command line: for options without effect, implausible numbers, and unknown
+/// environment variables.
 pub fn warnings(definition: &Command, matches: &ArgMatches) -> Vec<String> {
     let (command, given, names) = innermost(definition, matches);
     let unknown = environment::unknown_variables(definition, names.first().copied());
     [without_effect(definition, matches), amounts::unlikely(command, given), unknown].concat()
 }
 
-/// Returns the command that was chosen, its arguments, and the words that name it.
+/// Returns the innermost subcommand that was selected, its arguments, and its path of names, such as
+/// `["database", "list"]`.
 fn innermost<'a>(
     definition: &'a Command,
     matches: &'a ArgMatches,
@@ -171,7 +184,7 @@ fn innermost<'a>(
     (command, given, names)
 }
 
-/// Returns a sentence for each option that was typed and has no effect.
+/// Returns a warning for each option that was typed and has no effect.
 fn without_effect(definition: &Command, matches: &ArgMatches) -> Vec<String> {
     let (command, given, names) = innermost(definition, matches);
     let is_typed =

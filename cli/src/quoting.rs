@@ -1,32 +1,47 @@
-//! Names and values as SQL, quoted so that SQLite reads exactly them, whatever they contain.
+//! Converts names and values to SQL text from which SQLite reads back exactly the same name or value.
+//!
+//! The shell's `.dump` and the import subcommands generate SQL from arbitrary data. Doubling the quote
+//! characters is enough for names and for ordinary text, but some values would be changed silently:
+//!
+//! * Control characters do not survive in a script. For example, SQLite stops reading at a NUL.
+//!   [`exact_text`] writes a placeholder for each such character, and wraps the literal in a `replace()` call
+//!   that restores the character.
+//! * Text may contain bytes that are not valid UTF-8. [`exact_text`] writes such text as a cast of a blob.
+//! * SQLite does not round every decimal number correctly. [`real_literal`] checks its output by parsing it
+//!   with SQLite, and falls back on an exact arithmetic expression.
 
 use std::collections::{BTreeSet, HashSet};
 
 use dqlite::tooling::sql_text::outline;
 use rusqlite::Connection;
 
-/// Most nested calls of `replace`. The parser of SQLite before 3.46 overflows at about 30.
+/// Maximum number of nested `replace()` calls. The parser of SQLite before 3.46 overflows its stack at
+/// about 30.
 const REPLACEMENTS_MAX: usize = 8;
 /// Highest code point of a control character.
 const LAST_CONTROL: u32 = 0x9f;
 
-/// Returns a name as SQL.
+/// Returns `name` as a quoted SQL identifier.
 pub fn identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Returns a text without a NUL as SQL.
+/// Returns `text` as an SQL string literal. The text must not contain a NUL; [`exact_text`] has no such
+/// restriction.
 pub fn text(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
-/// Returns a blob as SQL.
+/// Returns `bytes` as an SQL blob literal.
 pub fn blob(bytes: &[u8]) -> String {
     format!("X'{}'", hex::encode_upper(bytes))
 }
 
-/// Returns SQL for any text, which means the same in databases of all encodings. A cast of its bytes would
-/// not. UTF-16 has no form for bytes that are not UTF-8, so they become U+FFFD there.
+/// Returns an SQL expression for any text value, which gives the same text in UTF-8 and UTF-16 databases.
+///
+/// Casting a blob to text would not achieve that, because the cast interprets the bytes in the database's
+/// encoding. So the cast is used only for bytes that are not valid UTF-8, and only if `hex('a')` shows that
+/// the database uses UTF-8. UTF-16 cannot represent such bytes, so they become U+FFFD there.
 pub fn exact_text(bytes: &[u8]) -> String {
     let sql = without_controls(&String::from_utf8_lossy(bytes));
     match str::from_utf8(bytes) {
@@ -35,13 +50,21 @@ pub fn exact_text(bytes: &[u8]) -> String {
     }
 }
 
-/// Whether a character cannot stand in a script. SQLite reads no text after a NUL, sqlite3 removes carriage
-/// returns, and terminals execute the other control characters.
+/// Returns whether a character must not appear literally in an SQL script. SQLite reads no text after a NUL,
+/// the `sqlite3` shell removes carriage returns, and terminals interpret the other control characters.
 fn is_awkward(character: char) -> bool {
     character.is_control() && !['\n', '\t'].contains(&character)
 }
 
-/// Returns a text as SQL, in which characters of an unused block of Unicode stand for the awkward ones.
+/// Returns an SQL expression for `plain` that contains none of the characters that [`is_awkward`] rejects.
+///
+/// The function chooses a block of 256 code points that `plain` does not use, and shifts each such character
+/// into that block. SQL then shifts the characters back. For example, with the block at U+E000 (57344), a
+/// carriage return (13) is written as U+E00D, and the literal is wrapped in
+/// `replace(...,char(57357),char(13))`.
+///
+/// If that would need more than [`REPLACEMENTS_MAX`] nested calls, a recursive query does the replacements
+/// instead. If `plain` uses every block, its two halves are converted separately.
 fn without_controls(plain: &str) -> String {
     let awkward: BTreeSet<u32> = plain.chars().filter(|c| is_awkward(*c)).map(u32::from).collect();
     if awkward.is_empty() {
@@ -67,8 +90,11 @@ fn without_controls(plain: &str) -> String {
     )
 }
 
-/// Returns SQL for exactly this number, which is not a NaN. SQLite does not round all decimal numbers
-/// correctly, so each is tried. The last resort is an integer that is scaled by powers of two.
+/// Returns an SQL expression for exactly this floating-point number, which must not be NaN.
+///
+/// SQLite does not round all decimal numbers correctly. So the shortest decimal form and then a form with 18
+/// digits are each parsed with SQLite, and used if the result is `number`. The last resort is the integer
+/// mantissa, multiplied or divided by powers of two, which is exact.
 pub fn real_literal(number: f64) -> String {
     thread_local!(static SCRATCH: Option<Connection> = Connection::open_in_memory().ok());
     if number.is_infinite() {
@@ -95,7 +121,8 @@ pub fn real_literal(number: f64) -> String {
     )
 }
 
-/// Returns a statement of the schema with a semicolon, which a comment at its end does not hide.
+/// Appends a semicolon to a statement from `sqlite_schema`. If the statement ends inside a comment, which
+/// would swallow the semicolon, the comment is closed first.
 pub fn terminated(sql: &str) -> String {
     let ended = [";", "\n;", "*/;"].map(|end| format!("{sql}{end}"));
     let is_complete = |text: &&String| outline(&format!("{text} SELECT 1")).statements == 2;
