@@ -1,8 +1,17 @@
-//! Certificate and key of a cluster as the signer of clients. They are read as a node reads them, so every
-//! format and kind of key that a node takes works here too.
+//! Signs client certificates with the certificate and private key of a cluster, for
+//! `dqlite certificate client`.
+//!
+//! The operator may have created the cluster's files with another tool, such as OpenSSL. This module
+//! therefore loads them with the same rustls-based code as a node, so every file format and key type that a
+//! node accepts can also sign. The new certificate is built by the `rcgen` crate, which gets the rustls key
+//! through a small adapter.
+//!
+//! A few fields of the cluster certificate are needed as well: its subject, which becomes the issuer of the
+//! new certificate, and the extensions with its CA flag, its DNS names and its key identifier. This module
+//! reads those fields directly from the DER encoding (RFC 5280, section 4.1):
 //!
 //! ```text
-//! Name        SEQUENCE OF SET { SEQUENCE { OID, text } }                            RFC 5280, 4.1
+//! Name        SEQUENCE OF SET { SEQUENCE { OID, text } }
 //! extensions  [3] { SEQUENCE OF SEQUENCE { OID, critical (optional), OCTET STRING { value } } }
 //! ```
 
@@ -21,7 +30,7 @@ use tokio_rustls::rustls::sign::{CertifiedKey, Signer};
 
 use super::cannot_sign;
 
-// Tags of DER.
+// DER tags.
 const BOOLEAN: u8 = 0x01;
 const PRINTABLE_STRING: u8 = 0x13;
 const TELETEX_STRING: u8 = 0x14;
@@ -29,12 +38,13 @@ const IA5_STRING: u8 = 0x16;
 const DNS_NAME: u8 = 0x82;
 const EXTENSIONS: u8 = 0xa3;
 
-// Object identifiers of extensions.
+// The DER-encoded object identifiers of the X.509 extensions subjectKeyIdentifier, subjectAltName and
+// basicConstraints.
 const KEY_IDENTIFIER: &[u8] = b"\x55\x1d\x0e";
 const ALTERNATIVE_NAMES: &[u8] = b"\x55\x1d\x11";
 const BASIC_CONSTRAINTS: &[u8] = b"\x55\x1d\x13";
 
-/// Signatures for the kinds of keys, in the names of both libraries.
+/// The signature algorithm for each supported key type, as rustls and as rcgen name it.
 static ALGORITHMS: [(SignatureScheme, &SignatureAlgorithm); 4] = [
     (SignatureScheme::ECDSA_NISTP256_SHA256, &rcgen::PKCS_ECDSA_P256_SHA256),
     (SignatureScheme::ECDSA_NISTP384_SHA384, &rcgen::PKCS_ECDSA_P384_SHA384),
@@ -42,18 +52,20 @@ static ALGORITHMS: [(SignatureScheme, &SignatureAlgorithm); 4] = [
     (SignatureScheme::RSA_PKCS1_SHA256, &rcgen::PKCS_RSA_SHA256),
 ];
 
-/// Signer of clients.
+/// The cluster's certificate and private key, in their role as the certificate authority for clients.
 pub struct Authority {
-    /// DNS names of its certificate.
+    /// The DNS names among the certificate's subject alternative names, in their original order.
     pub names: Vec<String>,
-    /// End of its validity, in seconds since 1970.
+    /// The time at which the certificate expires, as Unix time in seconds.
     pub end_s: i64,
-    /// Its key, and all certificates of the file, the own one first.
+    /// The private key, and all certificates in the certificate file. The first certificate belongs to the
+    /// key.
     files: Arc<CertifiedKey>,
 }
 
 impl Authority {
-    /// Reads the files. Fails unless the certificate may sign others at the time `now_s`.
+    /// Loads the certificate and its key. Fails if the certificate has expired at the Unix time `now_s`, or
+    /// lacks the flag `CA:TRUE`.
     pub fn read(certificate: &Path, key: &Path, now_s: i64) -> Result<Authority> {
         if !certificate.exists() && !key.exists() {
             bail!(
@@ -62,7 +74,8 @@ impl Authority {
                 certificate.display()
             );
         }
-        // The library has this provider anyway. See its `net::tls` for the reason.
+        // Use the `ring` provider, which the dqlite library links anyway. `protocol/src/net/tls/mod.rs`
+        // explains that choice.
         #[allow(deprecated)]
         let files = read(certificate, key, &ring::default_provider()).map_err(anyhow::Error::msg)?;
         let own = &*files.cert[0];
@@ -84,7 +97,8 @@ impl Authority {
         Ok(Authority { names, end_s: end.unix_s, files })
     }
 
-    /// Returns a certificate for this key in PEM, followed by all that its owner must trust.
+    /// Issues a certificate for `key`. Returns PEM text with the new certificate, followed by all
+    /// certificates from the cluster's certificate file, which the client must trust.
     pub fn sign(&self, mut params: CertificateParams, key: &KeyPair) -> Result<String> {
         const UNUSUAL: &str = "the subject of the cluster's certificate has repeated or unusual parts: sign \
                                the client with the tool that has made that certificate";
@@ -92,7 +106,8 @@ impl Authority {
         let Certificate { subject, key: public, .. } = facts(own)?;
         let mut issuer = CertificateParams::default();
         issuer.distinguished_name = distinguished_name(subject).context(UNUSUAL)?;
-        // While a certificate is replaced, this tells the two of one name apart.
+        // While the cluster certificate is being rotated, the old and the new certificate can have the same
+        // subject. The key identifier shows a verifier which of the two has signed the client certificate.
         if let Some(identifier) = extension(own, KEY_IDENTIFIER) {
             issuer.key_identifier_method = KeyIdMethod::PreSpecified(identifier.content.to_vec());
             params.use_authority_key_identifier_extension = true;
@@ -103,7 +118,8 @@ impl Authority {
         });
         let signing_key = signing_key.context("the key of the cluster cannot sign certificates")?;
         let signed = params.signed_by(key, &Issuer::new(issuer, signing_key)).map_err(cannot_sign)?;
-        // Those who verify compare the bytes.
+        // Verifiers compare the issuer with the authority's subject byte for byte. rcgen has encoded the name
+        // anew, so check that the bytes are unchanged.
         if facts(signed.der())?.issuer != subject {
             bail!(UNUSUAL);
         }
@@ -113,7 +129,7 @@ impl Authority {
     }
 }
 
-/// Key of the TLS library, with the interface that rcgen needs.
+/// Adapts a signing key of rustls to the traits that rcgen needs for signing.
 struct Key<'a> {
     signer: Box<dyn Signer>,
     algorithm: &'static SignatureAlgorithm,
@@ -140,7 +156,8 @@ fn facts(certificate: &[u8]) -> Result<Certificate<'_>> {
     Certificate::parse(certificate).context("the certificate is damaged")
 }
 
-/// Returns the value of an extension of a certificate.
+/// Returns the value of the extension `oid` in a DER-encoded certificate, or `None` if the certificate has no
+/// such extension.
 fn extension<'a>(certificate: &'a [u8], oid: &[u8]) -> Option<Element<'a>> {
     let fields = elements(certificate).next()?.parts().first()?.parts();
     let all = fields.iter().find(|field| field.tag == EXTENSIONS)?.parts().first()?.parts();
@@ -149,7 +166,8 @@ fn extension<'a>(certificate: &'a [u8], oid: &[u8]) -> Option<Element<'a>> {
     elements(parts.last()?.content).next()
 }
 
-/// Converts the content of a Name.
+/// Converts the content of a DER-encoded `Name` to rcgen's type. Returns `None` if an attribute is malformed
+/// or rcgen cannot represent its text.
 fn distinguished_name(encoded: &[u8]) -> Option<DistinguishedName> {
     let mut name = DistinguishedName::new();
     for part in elements(encoded) {

@@ -1,4 +1,10 @@
-//! Line of a client in the file of rights, which the nodes read.
+//! Looks up a client in the rights file, and adds a line for a new client, for `dqlite certificate client`.
+//!
+//! A client certificate contains a name, but no access rights. The nodes find the rights in the *rights
+//! file*, a text file beside the cluster's certificate (`cluster.rights` for `cluster.crt`) with lines such
+//! as `reports=read-only`. A line applies to every certificate with that name, so changing the line for a new
+//! certificate would also change the rights of all existing ones. This module therefore only appends lines.
+//! If the name is already listed with other rights than the operator asks for, the command fails.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -8,17 +14,21 @@ use anyhow::{Context, Result, bail};
 use dqlite::Rights;
 use dqlite::tooling::rights::{read_rights, rights_path};
 
-/// Rights of a name in the file of rights, and what must be appended to that.
+/// A client's entry in the rights file, which either exists already or is ready to be appended.
 pub struct Listing {
     pub path: PathBuf,
     pub rights: Rights,
-    /// Empty if the file has these rights already, as at the renewal of a certificate.
+    /// The text to append. Empty if the file has the entry already, for example when a certificate is
+    /// renewed.
     addition: String,
 }
 
 impl Listing {
-    /// Finds a name in the file beside the certificate of the cluster. Fails if it is revoked there, or has
-    /// other rights than the `wanted` ones: the file decides, for all certificates with that name.
+    /// Looks up `name` in the rights file beside `certificate`. Returns `None` if the name is not listed.
+    ///
+    /// Fails if the name is revoked (listed without any right), or if `wanted` is given and differs from the
+    /// listed rights. The listed rights apply to every certificate with this name, so the new certificate
+    /// would not get the rights that the operator expects.
     pub fn find(certificate: &Path, name: &str, wanted: Option<&Rights>) -> Result<Option<Listing>> {
         let path = rights_path(certificate);
         let mut listed = read_rights(&path).map_err(anyhow::Error::msg)?;
@@ -33,7 +43,8 @@ impl Listing {
         Ok(Some(Listing { path, rights, addition: String::new() }))
     }
 
-    /// Prepares the line of a name that the file does not have.
+    /// Prepares the line for a name that is not in the rights file. Nothing is written until
+    /// [`Listing::append`] is called. Fails if the file is in UTF-16, because the new line is in UTF-8.
     pub fn prepare(certificate: &Path, name: &str, rights: Rights) -> Result<Listing> {
         let path = rights_path(certificate);
         let shown = path.display();
@@ -46,7 +57,11 @@ impl Listing {
         Ok(Listing { path, rights, addition })
     }
 
-    /// Appends the line. A part of it could give greater rights, so a failure removes that part.
+    /// Appends the prepared line, if there is one, and syncs the file.
+    ///
+    /// If the write fails, the file is truncated to its previous size, because a partial line could grant
+    /// more than the whole line. For example, `app=write-pages:orders` allows one database, but
+    /// `app=write-pages` allows all databases.
     pub fn append(&self) -> Result<()> {
         if self.addition.is_empty() {
             return Ok(());

@@ -1,13 +1,28 @@
-//! `dqlite certificate`: makes the certificate of a cluster, and those of its clients. All keys are P-256.
+//! Implements `dqlite certificate`, which creates the TLS certificates of a cluster and of its clients.
 //!
-//! | | cluster | client |
+//! With TLS, nodes and clients authenticate each other by certificates. This command saves the operator from
+//! setting up a certificate authority with OpenSSL. `dqlite certificate cluster` creates one self-signed
+//! certificate and its key, which all nodes share. `dqlite certificate client NAME` then uses that key to
+//! sign a certificate for one client. All new keys are ECDSA keys on the curve P-256.
+//!
+//! | | cluster certificate | client certificate |
 //! |---|---|---|
-//! | signed by | itself | the cluster |
-//! | may act as | server, client, authority | client |
-//! | DNS names | the given ones | the first one of the cluster, then its own |
+//! | signed by | itself | the cluster certificate |
+//! | may act as | TLS server, TLS client, certificate authority | TLS client |
+//! | DNS names | those given with `--name` | the first name of the cluster certificate, then `NAME` |
 //!
-//! go-dqlite expects the first name of its own certificate in that of a server. Hence the first name of a
-//! client.
+//! A client certificate repeats the cluster's name for the sake of go-dqlite, Canonical's Go client.
+//! go-dqlite takes the first DNS name from its own certificate, and expects to find that name in the server's
+//! certificate.
+//!
+//! A client certificate contains no access rights. The nodes look up the rights of `NAME` in their `--allow`
+//! options, or in a text file beside their certificate (`cluster.rights`).
+//!
+//! # Submodules
+//!
+//! * `authority` reads the cluster certificate and its key, and signs client certificates.
+//! * `listing` looks up a client in `cluster.rights`, or adds the client there.
+//! * `pair` writes a new certificate and its key to the disk.
 
 mod authority;
 mod listing;
@@ -37,9 +52,10 @@ use authority::Authority;
 use listing::Listing;
 use pair::Pair;
 
-/// Time for which a new certificate has been valid already, for machines whose clocks are behind.
+/// How far the start of a new certificate's validity lies in the past, in seconds. A machine whose clock is
+/// behind would otherwise reject the certificate as not yet valid.
 const BACKDATED_S: i64 = 3600;
-/// Longest common name in X.509.
+/// The maximum length of a common name (CN) that X.509 allows.
 const COMMON_NAME_LEN_MAX: usize = 64;
 
 /// Makes the certificate of a cluster, or one for a client
@@ -114,15 +130,17 @@ struct ClientArguments {
     json: bool,
 }
 
-/// Result of the command.
+/// Describes the files that the command has written. With `--json`, this struct is the output.
 #[derive(Serialize)]
 struct Made {
     certificate: String,
     key: String,
     expires: String,
-    /// Value for `serve --allow`, for a client.
+    /// For a client certificate, the text `NAME=RIGHTS` that grants the client its rights, in the syntax of
+    /// `dqlite serve --allow`.
     allow: Option<String>,
-    /// File of rights that has this value as a line, if there is one.
+    /// The path of the rights file, if that file contains `allow` as a line. The nodes then need no `--allow`
+    /// option.
     #[serde(skip_serializing_if = "Option::is_none")]
     rights_file: Option<String>,
 }
@@ -138,8 +156,10 @@ fn name_or_address(text: &str) -> Result<String> {
     if text.parse::<IpAddr>().is_ok() { Ok(text.to_owned()) } else { name(text) }
 }
 
+/// Validates one value of `--database`: a database name in which `*` matches any text.
 fn pattern(text: &str) -> Result<String> {
-    // The word after a space would be another right.
+    // In the syntax of `Rights`, whitespace separates rights. The word after a space would grant an
+    // additional right.
     if text.contains(|sign: char| sign.is_ascii_whitespace()) {
         bail!("put no space after a comma, and write one in a name as %20");
     }
@@ -147,7 +167,8 @@ fn pattern(text: &str) -> Result<String> {
     Ok(text.to_owned())
 }
 
-/// Returns the parser of `--out`, which takes the name of either file for both.
+/// Returns the parser of `--out`. The parser removes an extension `.crt` or `.key`, so `--out app`,
+/// `--out app.crt` and `--out app.key` all name the same two files.
 fn stem() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().map(|path| match path.extension().and_then(|ending| ending.to_str()) {
         Some("crt" | "key") if !path.to_string_lossy().ends_with('/') => path.with_extension(""),
@@ -160,7 +181,7 @@ fn days(text: &str) -> Result<Duration> {
     if duration.as_secs() == 0 { Err(anyhow!("it must be at least 1s")) } else { Ok(duration) }
 }
 
-/// Executes the command.
+/// Creates the requested certificate and its key, and prints where to install them.
 pub fn run(arguments: &Arguments) -> Outcome {
     let now_s = Timestamp::now().as_second();
     let (made, json) = match &arguments.kind {
@@ -193,6 +214,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
     Outcome::Good
 }
 
+/// Creates and stores the self-signed certificate that all nodes share.
 fn cluster(arguments: &ClusterArguments, now_s: i64) -> Result<Made> {
     let first = arguments.name.iter().find(|name| name.parse::<IpAddr>().is_err());
     let first = first.context("go-dqlite needs a DNS name in the certificate: add --name dqlite")?;
@@ -206,11 +228,15 @@ fn cluster(arguments: &ClusterArguments, now_s: i64) -> Result<Made> {
     uninterrupted(|| store(&Pair::at(&arguments.out)?, &certificate.pem(), &key, end_s))
 }
 
+/// Creates and stores a client certificate. With `--database`, also adds the client to the rights file,
+/// unless the client is listed already. If that addition fails, the new certificate and key are removed
+/// again.
 fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made> {
     let name = &arguments.name;
     let rights = arguments.rights()?;
     let authority = Authority::read(&arguments.certificate, &arguments.key, now_s)?;
-    // The first name of the cluster is in every client's certificate, so its rights would be everybody's.
+    // Every client certificate also contains the first name of the cluster certificate. Rights granted to
+    // that name would therefore go to all clients.
     if authority.names.iter().any(|own| own.eq_ignore_ascii_case(name)) {
         bail!("{name} is a name of the cluster itself: choose another one for the client");
     }
@@ -222,7 +248,8 @@ fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made> {
     let names = authority.names.first().into_iter().chain([name]).cloned().collect();
     let end_s = now_s.saturating_add_unsigned(arguments.valid_for.as_secs()).min(authority.end_s);
     let mut params = parameters(name, names, now_s, end_s)?;
-    // With the subject of the cluster, the certificate would count as one that signs itself.
+    // Make the subject differ from the subject of the cluster certificate. A certificate whose subject equals
+    // its issuer would be treated as self-signed.
     params.distinguished_name.push(DnType::OrganizationalUnitName, "dqlite clients");
     params.is_ca = IsCa::ExplicitNoCa;
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_sign)?;
@@ -253,7 +280,8 @@ impl ClientArguments {
     }
 }
 
-/// Returns what both kinds of certificates have.
+/// Returns the parameters that cluster and client certificates have in common. `owner` becomes the common
+/// name, and `names` become the subject alternative names. The times are Unix times in seconds.
 fn parameters(owner: &str, names: Vec<String>, now_s: i64, end_s: i64) -> Result<CertificateParams> {
     let moment = |unix_s: i64| date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_s.max(0).unsigned_abs());
     let mut params = CertificateParams::new(names).map_err(cannot_sign)?;

@@ -1,4 +1,8 @@
-//! Files of a new certificate and its key: both are created, or none.
+//! Writes a new certificate and its private key to two files, for `dqlite certificate`.
+//!
+//! An existing file is never overwritten, because it may hold a key that is in use. If either file cannot be
+//! written, this module removes what it has created. Otherwise a leftover file would make the operator's next
+//! attempt fail.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -10,14 +14,15 @@ use anyhow::{Result, anyhow, bail};
 
 use crate::files::beside;
 
-/// Paths of both files.
+/// The paths of a certificate file and of its key file.
 pub struct Pair {
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
 
 impl Pair {
-    /// Returns the paths that begin with `stem`.
+    /// Returns the paths `<stem>.crt` and `<stem>.key`. Fails if `stem` has no file name, for example because
+    /// it ends with a slash.
     pub fn at(stem: &Path) -> Result<Pair> {
         if stem.as_os_str().as_bytes().ends_with(b"/") || stem.file_name().is_none() {
             let example = stem.join("NAME");
@@ -26,7 +31,8 @@ impl Pair {
         Ok(Pair { certificate: beside(stem, ".crt"), key: beside(stem, ".key") })
     }
 
-    /// Writes both files to the disk. Fails if one of the names exists, also as a symbolic link.
+    /// Creates and syncs both files, or neither. Only the owner can read the key file. Fails if either path
+    /// exists, even as a dangling symbolic link.
     pub fn create(&self, certificates: &str, key: &str) -> Result<()> {
         create(&self.key, key, 0o600)?;
         create(&self.certificate, certificates, 0o644).inspect_err(|_| drop(fs::remove_file(&self.key)))
@@ -38,6 +44,8 @@ impl Pair {
     }
 }
 
+/// Creates a new file with the permissions `mode`, and syncs the file and its directory. Removes the file
+/// again if writing or syncing fails.
 fn create(path: &Path, text: &str, mode: u32) -> Result<()> {
     let explain = |error: io::Error| match error.kind() {
         ErrorKind::AlreadyExists => anyhow!(
