@@ -1,5 +1,9 @@
-//! Advice with commands for a shell. A command is printed in a line that begins with `$`, and works as it is.
-//! No advice deletes anything: a directory that is in the way gets another name.
+//! Builds the shell commands that `dqlite check`, `repair` and `recover` suggest to the operator.
+//!
+//! An operator who deals with a damaged data directory will paste these commands into a shell. So each
+//! command is printed on a line that starts with `$`, with real paths and correct quoting, and runs without
+//! editing. No suggested command deletes data, because the directory may hold the last copy of a transaction.
+//! If an old directory occupies a path that is needed, the command renames that directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,12 +11,12 @@ use std::path::{Path, PathBuf};
 use super::report::harmless;
 use crate::output::program_name;
 
-/// Prints a command.
+/// Prints a suggested shell command on an indented line that starts with `$`.
 pub fn print_command(command: &str) {
     println!("       $ {}", harmless(command));
 }
 
-/// Returns a text as one word of a shell.
+/// Quotes `text`, if necessary, so that a POSIX shell reads it as one literal word.
 pub fn word(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-:@,".contains(c);
     match !text.is_empty() && text.chars().all(is_plain) {
@@ -21,17 +25,21 @@ pub fn word(text: &str) -> String {
     }
 }
 
-/// Returns a path as one word of a shell.
+/// Quotes `path`, if necessary, so that a POSIX shell reads it as one literal word.
 pub fn path_word(path: &Path) -> String {
     word(&path.to_string_lossy())
 }
 
-/// Returns the path without links and dots. `mv` and `cp` would act on a link, and not on its directory.
+/// Returns the canonical form of `path`, or `path` itself if it cannot be resolved.
+///
+/// Suggested commands use canonical paths, because `mv` and `cp` would otherwise act on a symbolic link
+/// instead of the directory to which the link points.
 pub fn real(path: &Path) -> PathBuf {
     fs::canonicalize(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// Returns a path beside `directory` that does not exist.
+/// Returns an unused path next to `directory`: `<directory>.<suffix>`, or else `<directory>.<suffix>-2`, and
+/// so on.
 pub fn beside(directory: &Path, suffix: &str) -> PathBuf {
     let named = |number: u32| {
         let mut name = real(directory).into_os_string();
@@ -41,13 +49,15 @@ pub fn beside(directory: &Path, suffix: &str) -> PathBuf {
     (1..u32::MAX).map(named).find(|path| path.symlink_metadata().is_err()).unwrap_or_else(|| named(1))
 }
 
-/// Returns the command that writes a text file.
+/// Returns a shell command that writes `text` to the file `path`.
 pub fn write_command(path: &Path, text: &str) -> String {
     let lines: Vec<String> = text.lines().map(word).collect();
     format!("printf '%s\\n' {} > {}", lines.join(" "), path_word(path))
 }
 
-/// Prints how the server of a damaged directory gets its data from the `others`, as step 1 of a list.
+/// Prints step 1 of the advice for a damaged directory: how its server can get the data back from the rest of
+/// the cluster. `own` is the address of that server, if known, and `others` are the addresses of the other
+/// servers.
 pub fn print_rejoin(directory: &Path, own: Option<&str>, others: &[String]) {
     if others.is_empty() {
         println!(

@@ -1,5 +1,13 @@
-//! `dqlite check`: prints the content of a data directory, whether it is damaged, and what a start would do.
-//! Changes nothing.
+//! Implements `dqlite check`, which reports what is in the data directory of a stopped node and whether it is
+//! damaged.
+//!
+//! When a node does not start, or before a repair, the operator needs to know which data is still there.
+//! Starting the node is a poor way to find out, because a start may rename damaged files and drop the end of
+//! the log. This command runs the node's loading code as a dry run, which changes nothing.
+//!
+//! The report shows the server's id and address, the Raft term and vote, the snapshot, the log, the Raft
+//! configuration and all files. It ends with a verdict: a start would succeed, would lose data, or would be
+//! refused. For a damaged directory, the report also lists the possible remedies, with the safest first.
 
 use std::path::{Path, PathBuf};
 
@@ -23,12 +31,13 @@ pub struct Arguments {
     json: bool,
 }
 
-/// Executes the command.
+/// Runs `dqlite check`.
 pub fn run(arguments: &Arguments) -> Outcome {
     inspect(&arguments.directory, arguments.json)
 }
 
-/// Inspects a directory and prints the result.
+/// Inspects `directory` and prints the report, as text or as JSON. Returns `Outcome::Bad` if a start would be
+/// refused or could lose data. `dqlite repair` also calls this function to show its result.
 pub fn inspect(directory: &Path, json: bool) -> Outcome {
     let found = match data_directory::inspect(directory) {
         Ok(found) => found,
@@ -50,13 +59,16 @@ pub fn inspect(directory: &Path, json: bool) -> Outcome {
     if identity.refusal().is_some() { Outcome::Bad } else { outcome(&found) }
 }
 
-/// Returns a data directory directly below this one, where many applications put theirs.
+/// Returns a direct subdirectory of `directory` that is a data directory, if there is one. Many applications
+/// keep dqlite's files in a subdirectory of their own directory, which the operator may have named by
+/// mistake.
 fn data_directory_in(directory: &Path) -> Option<PathBuf> {
     let children = directory.read_dir().ok()?.flatten().map(|entry| entry.path());
     children.filter(|child| child.join("metadata1").is_file()).min()
 }
 
-/// Returns `Bad` if a start could not load the log, or would lose a part of it.
+/// Returns `Outcome::Bad` if a start could not load the log, or would continue without some log entries or
+/// without the stored vote.
 pub fn outcome(found: &Inspection) -> Outcome {
     match &found.contents {
         Ok(contents) if !contents.is_lossy() => Outcome::Good,
@@ -105,7 +117,7 @@ fn print(directory: &Path, found: &Inspection, identity: &Identity) {
     print_verdict(directory, found, identity);
 }
 
-/// Prints snapshot, log and configuration.
+/// Prints the lines of the report that describe the snapshot, the log and the Raft configuration.
 fn print_contents(contents: &Contents) {
     match &contents.snapshot {
         Some((point, size)) => {
@@ -156,6 +168,8 @@ fn print_verdict(directory: &Path, found: &Inspection, identity: &Identity) {
     }
 }
 
+/// Prints the verdict for a directory with which a node would start, but without its vote or without a part
+/// of its log.
 fn print_loss(directory: &Path, contents: &Contents, identity: &Identity) {
     if contents.has_lost_vote && !contents.has_lost_entries && contents.torn.is_empty() {
         contents.notes.iter().for_each(|note| println!("DAMAGED: {note}."));
@@ -189,6 +203,8 @@ fn print_loss(directory: &Path, contents: &Contents, identity: &Identity) {
     }
 }
 
+/// Prints the remedies for a damaged directory, with the safest first: catch up from the other servers,
+/// restore the damaged file from a backup, or run `dqlite repair`.
 fn print_repair(directory: &Path, identity: &Identity, configuration: Option<&Configuration>) {
     println!("What to do (use the first of these that is possible):");
     print_rejoin(directory, identity.server().map(|own| &*own.address), &identity.others(configuration));

@@ -1,4 +1,10 @@
-//! Output of `dqlite check --json`, and the names of the kinds of files.
+//! Builds the JSON report of `dqlite check --json`, which describes the data directory of a stopped node to
+//! scripts.
+//!
+//! The structs in this file mirror the JSON object, so their field names are a stable interface. Two
+//! functions also serve the text report of `dqlite check`. [`kind`] classifies each file in the directory.
+//! [`c_obstacle`] says whether the directory can be handed back to C dqlite, Canonical's original C
+//! implementation.
 
 use std::path::Path;
 
@@ -10,7 +16,8 @@ use super::identity::{CLAIM_MARK, COPY_MARK, Identity};
 use super::report::{reason, servers_json, step_texts};
 use crate::cluster::json::ServerJson;
 
-/// Result of a check.
+/// The JSON object that `dqlite check --json` prints. Server ids appear both as numbers and as text (the
+/// `_text` fields), because many JSON parsers round 64-bit integers.
 #[derive(Serialize)]
 pub struct Report<'a> {
     directory: String,
@@ -81,7 +88,8 @@ struct Repair {
 }
 
 impl<'a> Report<'a> {
-    /// Collects what was found in a directory.
+    /// Builds the report from the inspection of `directory` and from its identity files. For a damaged
+    /// directory, the report also says what `dqlite repair` would do.
     pub fn of(directory: &Path, found: &'a Inspection, identity: &'a Identity) -> Report<'a> {
         let error = found.contents.as_ref().err().map(reason).or(identity.refusal().map(str::to_owned));
         let result = match &found.contents {
@@ -154,7 +162,13 @@ impl Log<'_> {
     }
 }
 
-/// Says what keeps C dqlite from taking over the directory, if anything does.
+/// Returns a message for the operator if a downgrade to C dqlite is not safe with this directory. There are
+/// two possible reasons:
+///
+/// * The log or the snapshot includes a staged transaction, which is a large transaction that was replicated
+///   as several log entries. C dqlite cannot apply its final entry.
+/// * The server has amnesia: it may have forgotten votes or acknowledged entries, and so must not vote. C
+///   dqlite would ignore that state.
 pub fn c_obstacle(contents: &Contents) -> Option<String> {
     let Some(index) = contents.staged_commit else {
         let text = "this server may have lost entries or votes. C dqlite does not know that, and could vote \
@@ -171,7 +185,8 @@ pub fn c_obstacle(contents: &Contents) -> Option<String> {
     ))
 }
 
-/// Returns the kind of a file: a code for scripts, which never changes, and a description for people.
+/// Classifies a file of a data directory. Returns a code for scripts, which must never change, and a
+/// description for people.
 pub fn kind(file: &FoundFile) -> (&'static str, String) {
     let (code, text) = match file.kind {
         FileKind::Metadata => ("metadata", "term and vote"),
@@ -194,7 +209,8 @@ pub fn kind(file: &FoundFile) -> (&'static str, String) {
         FileKind::SetAside => ("set_aside", "damaged, set aside by an earlier start"),
         FileKind::Removed => ("removed_files", "files that a repair or a start has moved away"),
         FileKind::Dropped => ("dropped_entries", "committed entries that the cluster has lost: keep them"),
-        // An empty identity or list counts as missing.
+        // The storage layer calls every file foreign that it does not manage itself, so recognise dqlite's
+        // other files by name. An empty identity file or server list counts as missing.
         FileKind::Foreign => match (&*file.name, file.size) {
             (INFO | SERVER_INFO, 1..) => ("identity", "id and address of this server"),
             (CLUSTER | NODE_STORE, 1..) => ("server_list", "servers that were in the cluster last"),

@@ -1,5 +1,20 @@
-//! Files beside the data of a node that say which server it is: `info.yaml` and `cluster.yaml`, or
-//! `server-info` and `node-store`. A directory of the C API has none, because its program knows the server.
+//! Reads and checks the files in a data directory that say which server the directory belongs to.
+//!
+//! Besides the Raft log, a data directory usually has an *identity file* with the server's id and address,
+//! and a *server list* with the last known members of the cluster. A node can refuse to start because one of
+//! these files is damaged, even though its log is intact. So `dqlite check` and `dqlite repair` use this
+//! module to report such damage, and to print shell commands that rewrite the files. `dqlite recover` uses it
+//! to match directories to servers.
+//!
+//! The files come in two formats ([`Form`]):
+//!
+//! | identity file | server list | written by |
+//! |---|---|---|
+//! | `info.yaml` | `cluster.yaml` | `dqlite serve`, the Rust API, and go-dqlite (Canonical's Go library) |
+//! | `server-info` | `node-store` | `dqlite_server` in the C API |
+//!
+//! A directory may have neither format. An application that calls `dqlite_node_create` in the C API passes
+//! the id and the address at every start, and needs no such files.
 
 use std::fs;
 use std::path::Path;
@@ -12,57 +27,64 @@ use super::advice::{print_command, real, write_command};
 use super::report::harmless;
 use super::servers::listed;
 
-/// File in which a founder has noted that another cluster counts it as a member.
+/// The name of the marker file that records a split brain. A node writes the file if it has bootstrapped a
+/// cluster and accepted writes, and then finds that another cluster counts it as a member. The node refuses
+/// to start while the file exists.
 pub const CLAIM_MARK: &str = "other-cluster";
-/// File with the reason why the copy of a directory must not start.
+/// The name of the marker file that identifies a directory as a clone: a copy whose original server is still
+/// running. The file explains why a node must not start with this directory.
 pub const COPY_MARK: &str = "copied";
 
-/// Content of these files in one directory.
+/// The content of the identity files, server lists and marker files of one data directory.
 #[derive(Default)]
 pub struct Identity {
-    /// Forms of which the directory has a file.
+    /// The formats for which the directory has an identity file or a server list.
     pub forms: Vec<Form>,
-    /// Server of the directory, and the form that says so.
+    /// The server to which the directory belongs, and the format of the identity file that names this server.
     pub own: Option<(Form, Server)>,
-    /// Servers that were in the cluster last.
+    /// The servers in the directory's server lists: the last known members of the cluster.
     pub known: Vec<Server>,
-    /// Files that are damaged or missing.
+    /// The identity files and server lists that are damaged or missing.
     pub faults: Vec<Fault>,
-    /// Refusal to start of a founder that has found a second cluster.
+    /// The explanation in the file [`CLAIM_MARK`], if that file exists.
     pub claim: Option<String>,
-    /// Reason why the directory is known to be a copy.
+    /// The explanation in the file [`COPY_MARK`], if that file exists.
     copied: Option<String>,
-    /// Id of the cluster.
+    /// The stored cluster id (the random number that identifies a cluster), with the cluster's former ids.
     pub record: Option<IdRecord>,
 }
 
-/// File that is damaged or missing.
+/// An identity file or a server list that is damaged or missing.
 pub struct Fault {
     form: Form,
     is_list: bool,
-    /// Description with the name of the file.
+    /// A description for the operator, which includes the name of the file.
     pub text: String,
-    /// Whether a program that uses the file refuses to start.
+    /// Whether an application that uses the file would refuse to start.
     pub stops_start: bool,
 }
 
 impl Identity {
-    /// Reads the files of a directory.
+    /// Reads the files in `directory`. This never fails: problems with the identity files and server lists
+    /// are recorded in `faults`.
     pub fn of(directory: &Path) -> Identity {
         let claim = fs::read_to_string(directory.join(CLAIM_MARK)).ok();
         let mut identity = Identity { claim: claim.map(|text| text.trim().into()), ..Identity::default() };
-        // The first line is the address of the original.
+        // Skip the first line of the file, which holds the address of the original server.
         let copied = fs::read_to_string(directory.join(COPY_MARK)).ok();
         identity.copied =
             copied.map(|text| text.split_once('\n').map_or("a copy", |(_, why)| why).trim().into());
-        // The inspection reports a damaged file.
+        // Ignore errors here, because `data_directory::inspect` reports a damaged cluster id file.
         identity.record = IdFile::read_in(directory).ok().flatten();
         let has_log = has_log(directory);
         let is_recovered = directory.join(RECOVERED).exists();
         for form in Form::ALL {
             let own = form.read_identity(directory);
             let list = form.read_list(directory);
-            // C creates its files empty, and writes them later. One file alone may be that of a host.
+            // Empty files usually mean that this format is not in use. C dqlite creates `server-info` and
+            // `node-store` empty and fills them later, and a single empty YAML file may belong to the host
+            // application. But if both YAML files are empty and there is a log, the files have lost their
+            // content.
             let exists = |name| directory.join(name).exists();
             let has_both = exists(form.identity_file()) && exists(form.list_file());
             let is_emptied = form == Form::Yaml && has_log && has_both;
@@ -78,7 +100,9 @@ impl Identity {
             let is_content = |error: &FileError| matches!(error, FileError::Content { .. });
             match &own {
                 Err(error) => fault(false, error.to_string(), is_content(error)),
-                // Without a log, the list may be that of a client.
+                // A server list without an identity file is no damage if there is no log, because the list
+                // may belong to a client. Nor is it damage after a recovery, because the next start takes the
+                // identity from `recovered.yaml`.
                 Ok(None) => fault(false, format!("{own_file} is missing or empty"), has_log && !is_recovered),
                 Ok(Some(_)) => {}
             }
@@ -102,27 +126,30 @@ impl Identity {
         identity
     }
 
-    /// Returns the server of the directory.
+    /// Returns the server to which the directory belongs, if an identity file names it.
     pub fn server(&self) -> Option<&Server> {
         self.own.as_ref().map(|(_, own)| own)
     }
 
-    /// Returns the text of a file that refuses further starts.
+    /// Returns the explanation in [`CLAIM_MARK`] or [`COPY_MARK`]. Either file keeps the node from starting.
     fn mark(&self) -> Option<&str> {
         self.claim.as_deref().or(self.copied.as_deref())
     }
 
-    /// Returns why a start would be refused.
+    /// Returns the reason why these files would keep a node from starting, if there is one. Damage to the log
+    /// is not considered.
     pub fn refusal(&self) -> Option<&str> {
         self.faults.iter().find(|fault| fault.stops_start).map(|fault| &*fault.text).or(self.mark())
     }
 
-    /// Whether the list of a server is damaged or missing.
+    /// Returns whether the directory has a valid identity file, but its server list is damaged or missing.
     pub fn lacks_list(&self) -> bool {
         self.own.is_some() && self.faults.iter().any(|fault| fault.is_list)
     }
 
-    /// Returns the addresses of the other servers, from the configuration and from the list.
+    /// Returns the sorted addresses of the cluster's other servers, taken from the Raft `configuration` and
+    /// from the server list. If no identity file names this server and the configuration has only one server,
+    /// that server is taken to be this one.
     pub fn others(&self, configuration: Option<&Configuration>) -> Vec<String> {
         let configured = configuration.map(listed).unwrap_or_default();
         if self.own.is_none() && configured.len() == 1 {
@@ -136,7 +163,8 @@ impl Identity {
         others
     }
 
-    /// Says how the identity differs from the configuration in the log.
+    /// Returns a message if the id in the identity file is missing from the log's `configuration`, or has
+    /// another address there.
     pub fn mismatch(&self, configuration: &Configuration) -> Option<String> {
         let (form, own) = self.own.as_ref()?;
         let file = form.identity_file();
@@ -153,7 +181,9 @@ impl Identity {
         }
     }
 
-    /// Prints the faults, with the commands that write the files again.
+    /// Prints each problem with these files, followed by shell commands that rewrite the damaged file. Only
+    /// the operator knows which server the directory belongs to, so for an identity file there is one command
+    /// for each possible server.
     pub fn print_faults(&self, directory: &Path, configuration: Option<&Configuration>) {
         if let Some(claim) = self.mark() {
             println!("A start would refuse: {}.", harmless(claim));

@@ -1,5 +1,30 @@
-//! `dqlite recover`: recovers a cluster that has lost too many servers to elect a leader. Chooses the
-//! remaining data directory with the newest log, and writes a new list of servers to it.
+//! Implements `dqlite recover`, which revives a cluster that has permanently lost its quorum.
+//!
+//! Raft needs a quorum to change the membership, so the surviving servers can never remove the lost servers
+//! by themselves. Instead, the operator stops the survivors, and passes their data directories and a new list
+//! of servers to this command. The command then proceeds as follows:
+//!
+//! 1. It reads all directories, and refuses to continue if the log in one of them is corrupt, because that
+//!    log might be the newest.
+//! 2. It chooses the directory with the newest log: the highest term wins, and among equal terms the highest
+//!    last index.
+//! 3. It prints the plan and asks for confirmation.
+//! 4. It appends the new list to the chosen log as a configuration entry. The other directories stay
+//!    unchanged.
+//! 5. It prints shell commands that give each server of the new list a copy of the chosen directory.
+//!
+//! # Can transactions be lost?
+//!
+//! A committed entry is stored on a majority of the voters. If the operator supplies the directories of at
+//! least half of the voters, then every majority includes one of those voters. The newest of their logs
+//! therefore has all committed entries, by the same argument as in a Raft election. This assumes that each
+//! directory still holds everything that its server has acknowledged. With fewer directories than half of the
+//! voters, the plan warns that transactions may be lost.
+//!
+//! For example, a cluster has the voters S1 to S5, and the disks of S1, S2 and S3 are destroyed. The log of
+//! S4 ends at index 510 in term 7, and the log of S5 ends at index 505 in term 8. The command chooses S5,
+//! because of its higher term. It warns of possible loss, because two directories are fewer than half of
+//! five: an entry that only S1, S2 and S3 had stored was committed, and is gone.
 
 use std::path::{Path, PathBuf};
 
@@ -45,7 +70,7 @@ pub struct Arguments {
     consent: Consent,
 }
 
-/// Directory that can be kept.
+/// One of the operator's data directories, from which the cluster could be recovered.
 struct Candidate {
     directory: PathBuf,
     contents: Contents,
@@ -53,8 +78,11 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Returns the order of Raft: term first, then index. Uses the highest term in the log instead of the
-    /// last one, because the recovery of the C library appends its entry in term 1.
+    /// Returns the key by which logs are compared. As in Raft, the term counts first, and then the last
+    /// index.
+    ///
+    /// The term is the highest one in the log, not the term of the last entry. The two differ after a
+    /// recovery by C dqlite, which appends its configuration entry with term 1.
     fn rank(&self) -> (Term, Index) {
         (self.contents.highest_term, self.contents.last_index)
     }
@@ -69,14 +97,16 @@ impl Candidate {
         self.contents.configuration.as_ref().map(|(_, configuration)| configuration)
     }
 
-    /// Returns the server of a new list whose directory this was: the one with its id, or else with its
-    /// address.
+    /// Returns the server in the `new` configuration to which this directory has belonged so far. That is the
+    /// server with the id in the directory's identity file, or else the server with the address in that file.
     fn owner<'a>(&self, new: &'a Configuration) -> Option<&'a Server> {
         let own = self.identity.server()?;
         new.get(ServerId(own.id)).or_else(|| new.by_address(&own.address))
     }
 
-    /// Returns the server of a new list that gets this directory if it is kept.
+    /// Returns the server in the `new` configuration that will use this directory if the directory is chosen.
+    /// If the configuration has only one server, that server gets the directory. Otherwise the directory
+    /// stays with its [`owner`](Self::owner).
     fn heir<'a>(&self, new: &'a Configuration) -> Option<&'a Server> {
         match &new.servers[..] {
             [only] => Some(only),
@@ -85,7 +115,8 @@ impl Candidate {
     }
 }
 
-/// Recovery that was checked.
+/// A recovery that has passed all checks and is ready to be confirmed. `kept` is the chosen directory, and
+/// `configuration` is the new list of servers.
 struct Plan<'a> {
     candidates: &'a [Candidate],
     kept: &'a Candidate,
@@ -93,17 +124,17 @@ struct Plan<'a> {
     purpose: Purpose,
 }
 
-/// Relation of the result to the cluster that the directory had.
+/// How the recovered cluster relates to the original cluster of the directory.
 #[derive(Clone, Copy)]
 enum Purpose {
-    /// The result takes the place of that cluster.
+    /// The recovered cluster replaces the original, and the original's clients will accept it.
     Successor,
-    /// The result is separate, and that cluster goes on beside it.
+    /// The recovered cluster is independent (`--copy`), and the original keeps running.
     Copy,
 }
 
-/// Executes the command. Everything is checked before the question, so that exactly the printed plan is
-/// executed.
+/// Runs `dqlite recover`. All checks come before the confirmation prompt, so the plan that the operator
+/// confirms is exactly the plan that is executed.
 pub fn run(arguments: &Arguments) -> Outcome {
     let options = &arguments.consent;
     let wrong_usage = |problem: anyhow::Error| {
@@ -143,7 +174,12 @@ pub fn run(arguments: &Arguments) -> Outcome {
     }
 }
 
-/// Returns the directory to keep. Among equally new ones, prefers that of a server which stays.
+/// Chooses the directory with the newest log. Among equally new logs, prefers the directory of a server that
+/// is in the `new` configuration. `wanted` is the operator's choice (`--keep`), which is accepted only if no
+/// other log is newer.
+///
+/// Fails if the directories appear to come from different clusters, because terms and indexes are comparable
+/// only within one cluster.
 fn choose<'a>(
     candidates: &'a [Candidate],
     wanted: Option<&Path>,
@@ -186,8 +222,9 @@ fn choose<'a>(
     }
 }
 
-/// Writes the servers of a `cluster.yaml` into the directory of a stopped node without a question, for the
-/// command `.reconfigure` of the shell.
+/// Implements the shell command `.reconfigure`: forces the servers in the file `list`, which has the format
+/// of `cluster.yaml`, into the data directory of a stopped node. Unlike `dqlite recover`, this does not ask
+/// for confirmation.
 pub fn reconfigure(directory: &Path, list: &Path) -> Result<()> {
     let in_list = || list.display().to_string();
     list.metadata().with_context(in_list)?;
@@ -227,7 +264,8 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Writes a new list of servers into the log of a directory, and into the files beside it.
+/// Appends `configuration` to the log of the directory `kept`. Then stores the new list of servers in
+/// `recovered.yaml` for the next start, and updates the directory's identity files and server lists.
 fn write(kept: &Candidate, configuration: &Configuration, purpose: Purpose) -> Result<Recovered> {
     let directory = &kept.directory;
     let failed = |error| anyhow!("{}: {}", directory.display(), reason(&error));
@@ -258,7 +296,8 @@ fn refuse(options: &Consent, error: &str) -> Outcome {
     Outcome::Bad
 }
 
-/// Reads all directories. All must be sound, because a damaged one may have the newest log.
+/// Reads all directories given with `--from`, and returns those that hold any data. Fails if [`intact`]
+/// rejects one of them, because the damaged directory may be the one with the newest log.
 fn candidates(arguments: &Arguments) -> Result<Vec<Candidate>, Outcome> {
     let options = &arguments.consent;
     let mut candidates: Vec<Candidate> = Vec::new();
@@ -277,7 +316,8 @@ fn candidates(arguments: &Arguments) -> Result<Vec<Candidate>, Outcome> {
     Ok(candidates)
 }
 
-/// Returns what is in a directory, unless it is damaged.
+/// Returns the contents of an inspected directory. Fails if a node could not load the directory, or would
+/// have to set damaged log files aside.
 fn intact(directory: &Path, found: Inspection) -> Result<Contents> {
     let damage = match found.contents {
         Ok(contents) if contents.set_aside.is_empty() => return Ok(contents),
@@ -311,7 +351,8 @@ impl Plan<'_> {
         if let Some((index, old)) = &kept.contents.configuration {
             println!("Servers until now (log index {index}):");
             print_servers(old);
-            // Every majority contains at least one of that many voters.
+            // Any `enough` voters (half of all voters, rounded up) overlap with every majority, so their logs
+            // together contain every committed entry.
             let voters = old.voters().count();
             let enough = old.voters().count().div_ceil(2);
             let given = self.given_voters(old);
@@ -343,14 +384,16 @@ impl Plan<'_> {
         self.warnings().iter().for_each(|warning| println!("WARNING: {}.", harmless(warning)));
     }
 
-    /// Counts the voters whose directories are given. A directory without an identity is taken for one.
+    /// Counts the voters of the `old` configuration whose directories the operator has supplied. A directory
+    /// without an identity file is assumed to belong to a voter.
     fn given_voters(&self, old: &Configuration) -> usize {
         let owners = || self.candidates.iter().map(|candidate| candidate.identity.server());
         let named = old.voters().filter(|voter| owners().flatten().any(|own| own.id == voter.id.0));
         (named.count() + owners().filter(Option::is_none).count()).min(old.voters().count())
     }
 
-    /// Returns what is allowed, but is often a mistake.
+    /// Returns warnings about input that is allowed but is often a mistake: directories that may come from
+    /// different clusters, and new voters for which no directory was supplied.
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         let is_member = |one: &Candidate, other: &Candidate| {
@@ -379,7 +422,8 @@ impl Plan<'_> {
         warnings
     }
 
-    /// Returns the directory that a server of the new list had, or the kept one if that becomes its own.
+    /// Returns the supplied directory that belongs to `server`, a member of the new configuration. If there
+    /// is none, but `server` will take over the chosen directory, returns the chosen directory.
     fn old_directory(&self, server: &Server) -> Option<&Path> {
         let kept = self.kept;
         let new = &self.configuration;
@@ -394,7 +438,8 @@ impl Plan<'_> {
         self.configuration.servers.iter().map(place).collect()
     }
 
-    /// Reports the entry that was written, or that nothing was.
+    /// Prints the final result. `recovered` is the position of the new configuration entry, or `None` if the
+    /// operator has not confirmed the plan and nothing was written.
     fn say(&self, options: &Consent, recovered: Option<Recovered>) {
         if options.json {
             print_json(&Report {
@@ -414,7 +459,7 @@ impl Plan<'_> {
     }
 }
 
-/// Result in JSON.
+/// The JSON object that `dqlite recover --json` prints.
 #[derive(Serialize)]
 struct Report<'a> {
     result: &'static str,

@@ -1,4 +1,13 @@
-//! `dqlite repair`: keeps the undamaged part of a directory, and moves the other files to a subdirectory.
+//! Implements `dqlite repair`, which makes a damaged data directory usable again.
+//!
+//! A node refuses to start if it cannot load its snapshot or its log. A repair keeps the part of the data
+//! that is intact, and moves the damaged files into a subdirectory `removed-N`. Nothing is deleted. The
+//! library plans and performs these steps (`src/store/repair.rs`), and this module is the dialogue with the
+//! operator.
+//!
+//! A repair can drop log entries that the server has acknowledged. The server could then help to elect a
+//! leader that lacks committed transactions. So the command first prints its plan, with a warning if entries
+//! would be lost, and asks for confirmation. After the repair, it checks the directory again.
 
 use std::path::PathBuf;
 
@@ -26,7 +35,7 @@ pub struct Arguments {
     consent: Consent,
 }
 
-/// Result in JSON.
+/// The JSON object that `dqlite repair --json` prints.
 #[derive(Serialize)]
 struct Report {
     directory: String,
@@ -58,12 +67,13 @@ impl Arguments {
     }
 }
 
-/// Says what a repair means for the data.
+/// Returns the message that tells the operator whether `plan` loses data, and so whether the repair is safe.
 pub fn consequence(plan: &RepairPlan) -> &'static str {
     if plan.is_lossy { WARNING } else { "This loses no entry, so it is safe on any server." }
 }
 
-/// Prints the plan, asks, executes it, and checks the directory again.
+/// Runs `dqlite repair`: prints the plan, asks for confirmation, performs the repair, and checks the
+/// directory again.
 pub fn run(arguments: &Arguments) -> Outcome {
     let directory = &arguments.directory;
     let options = &arguments.consent;
@@ -82,7 +92,9 @@ pub fn run(arguments: &Arguments) -> Outcome {
         Err(error) => return unreadable(directory, &error, options.json),
     };
     if plan.steps.is_empty() {
-        // Only the operator knows which server a directory belongs to.
+        // The log needs no repair, but the identity files may be damaged. They cannot be repaired
+        // automatically, because only the operator knows which server the directory belongs to. The report of
+        // `dqlite check` shows how to rewrite them.
         if let Some(error) = identity.refusal() {
             arguments.say("refused", Details::Error { error: error.into() });
             return if options.json { Outcome::Bad } else { check::inspect(directory, false) };

@@ -1,4 +1,9 @@
-//! Texts and JSON that the commands for data directories share.
+//! Formats the output that `dqlite check`, `dqlite repair` and `dqlite recover` have in common.
+//!
+//! All three commands work on the data directory of a stopped node. The helpers here print lists of servers,
+//! describe the steps of a repair, and turn the library's errors into messages for an operator. Text from a
+//! damaged directory can contain any bytes, so [`harmless`] escapes control characters before they reach a
+//! terminal.
 
 use std::path::Path;
 
@@ -8,32 +13,34 @@ use serde::Serialize;
 use crate::cluster::json::ServerJson;
 use crate::output::{Outcome, print_json};
 
-/// Converts servers to JSON.
+/// Returns the servers of `configuration` in the form that the JSON reports use.
 pub fn servers_json(configuration: &Configuration) -> Vec<ServerJson<'_>> {
     let servers = configuration.servers.iter();
     servers.map(|server| ServerJson::new(server.id.0, &server.address, server.role.into())).collect()
 }
 
-/// Prints one server per line.
+/// Prints each server of `configuration` on its own line, as `ID@ADDRESS` followed by the role.
 pub fn print_servers(configuration: &Configuration) {
     for server in &configuration.servers {
         println!("    {}@{}  {}", server.id, harmless(&server.address), server.role.name());
     }
 }
 
-/// Returns a text from a directory with escapes for the characters that a terminal would execute.
+/// Escapes the control characters in `text`. Use this for text that was read from a data directory, so that
+/// the text cannot send escape sequences to the operator's terminal.
 pub fn harmless(text: &str) -> String {
     text.chars()
         .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
         .collect()
 }
 
-/// Reports a directory that cannot be read.
+/// Reports that `directory` cannot be read because of `error`, and returns `Outcome::Unusable`.
 pub fn unreadable(directory: &Path, error: &Error, json: bool) -> Outcome {
     unusable(directory, reason(error), json)
 }
 
-/// Reports why a command cannot work on a directory.
+/// Reports that a command cannot work on `directory`, either as JSON or on standard error. Returns
+/// `Outcome::Unusable`.
 pub fn unusable(directory: &Path, error: String, json: bool) -> Outcome {
     #[derive(Serialize)]
     struct Unreadable {
@@ -50,7 +57,8 @@ pub fn unusable(directory: &Path, error: String, json: bool) -> Outcome {
     Outcome::Unusable
 }
 
-/// Returns the text of an error without the name of the C function that the library puts in front of it.
+/// Returns the message of `error` in a form for operators. The library's messages can start with the name of
+/// a C API function and with `io: `, and both prefixes are removed.
 pub fn reason(error: &Error) -> String {
     if matches!(error, Error::Locked) {
         return "a running node uses it: stop the node first".into();
@@ -60,7 +68,7 @@ pub fn reason(error: &Error) -> String {
     text.strip_prefix("io: ").unwrap_or(text).to_owned()
 }
 
-/// Describes the steps of a repair.
+/// Returns a one-line description of each step in `plan`.
 pub fn step_texts(plan: &RepairPlan) -> Vec<String> {
     let text = |step: &RepairStep| match step {
         RepairStep::Move { file, reason } => format!("move {file} away: {reason}"),
@@ -75,7 +83,8 @@ pub fn step_texts(plan: &RepairPlan) -> Vec<String> {
     plan.steps.iter().map(text).collect()
 }
 
-/// Gives the files that root has written to the owner of their directory, or says that this has failed.
+/// If the command runs as root, hands the files that root has created to the owner of `directory`. The node
+/// could otherwise not use those files. A failure is only printed.
 pub fn return_to_owner(directory: &Path) {
     if let Err(error) = give_to_owner(directory) {
         eprintln!("dqlite: the new files could not be given to the owner of the directory: {error}");

@@ -1,14 +1,23 @@
-//! Lists of servers that operators write for a recovery, and their checks. With an invalid list, the cluster
-//! would never elect a leader.
+//! Parses and validates the list of servers that an operator passes to `dqlite recover`.
 //!
-//! The whole list is checked before anything is written. It needs a voter, and unique addresses and ids other
-//! than 0. A new address must not mean all interfaces, and must be `HOST:PORT` or `@NAME` unless no old one
-//! has that form.
+//! That command forces the list into a Raft log as the new configuration, after a cluster has lost its
+//! quorum. With an invalid list, the recovered cluster could never elect a leader. So the whole list is
+//! checked before anything is written:
+//!
+//! * At least one server is a voter.
+//! * No two servers have the same id or the same address, and no id is 0.
+//! * No newly introduced address is a wildcard such as `0.0.0.0:9001`, at which other machines cannot reach a
+//!   server.
+//! * Each newly introduced address has the form `HOST:PORT`, or `@NAME` for an abstract Unix socket.
+//!
+//! The last rule has an exception, because an application may open the connections itself and use its own
+//! address syntax. If none of the addresses in the old configuration has one of the two standard forms, the
+//! new addresses need not have one either.
 
 use anyhow::{Context, Result, bail};
 use dqlite::tooling::data_directory::{Configuration, Role, Server, ServerId, canonical, is_wildcard};
 
-/// Parses `ID@ADDRESS` or `ID@ADDRESS:ROLE`.
+/// Parses a value of `--server`: `ID@ADDRESS` or `ID@ADDRESS:ROLE`. The default role is voter.
 pub fn parse(text: &str) -> Result<Server> {
     let wrong = "it does not have the form ID@ADDRESS or ID@ADDRESS:ROLE";
     let (id, rest) = text.split_once('@').context(wrong)?;
@@ -19,7 +28,8 @@ pub fn parse(text: &str) -> Result<Server> {
         Some((address, "voter")) => (address, Role::Voter),
         Some((address, "stand-by" | "standby")) => (address, Role::Standby),
         Some((address, "spare")) => (address, Role::Spare),
-        // Neither a port nor the end of an IPv6 address in brackets.
+        // The text after the last colon is neither a port nor the end of a bracketed IPv6 address, so it must
+        // be a misspelled role.
         Some((_, end)) if end.starts_with(|c: char| c.is_ascii_alphabetic()) && !end.ends_with(']') => {
             bail!("{end} is not voter, stand-by or spare");
         }
@@ -31,7 +41,8 @@ pub fn parse(text: &str) -> Result<Server> {
     Ok(Server { id: ServerId(id), address: address.to_owned(), role })
 }
 
-/// Returns the configuration with these servers, unless two are the same or none votes.
+/// Builds a configuration from `servers`. Fails if two servers have the same id or the same address (in any
+/// spelling), or if no server is a voter.
 pub fn configuration(servers: Vec<Server>) -> Result<Configuration> {
     let spelling = |server: &Server| canonical(&server.address).unwrap_or_else(|_| server.address.clone());
     let mut configuration = Configuration::default();
@@ -50,10 +61,11 @@ pub fn configuration(servers: Vec<Server>) -> Result<Configuration> {
     Ok(configuration)
 }
 
-/// Checks the addresses that the `old` configuration does not have.
+/// Validates each address in `new` that does not already occur in the `old` configuration.
 ///
-/// A program with a connect function may give any meaning to an address. Its directory shows that by old
-/// addresses that are not HOST:PORT, and then only blanks and wildcards are refused.
+/// An application that supplies its own connect function may give any meaning to an address. Such an
+/// application is recognised by an `old` configuration in which no address has the form `HOST:PORT` or
+/// `@NAME`. In that case, only wildcards and addresses with whitespace are rejected.
 pub fn check_addresses(new: &Configuration, old: Option<&Configuration>) -> Result<()> {
     let old = old.map_or(&[][..], |old| &old.servers);
     let has_own_form = !old.is_empty() && old.iter().all(|server| canonical(&server.address).is_err());
@@ -71,7 +83,8 @@ pub fn check_addresses(new: &Configuration, old: Option<&Configuration>) -> Resu
     Ok(())
 }
 
-/// Converts a configuration to the servers of the files beside the log.
+/// Converts a Raft configuration to the type in which the server lists (`cluster.yaml` and `node-store`) are
+/// read and written.
 pub fn listed(configuration: &Configuration) -> Vec<dqlite::Server> {
     configuration.servers.iter().cloned().map(dqlite::Server::from).collect()
 }

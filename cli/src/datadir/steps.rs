@@ -1,5 +1,16 @@
-//! Steps that an operator takes after a recovery, so that each server starts with a copy of the recovered
-//! directory and with its own identity.
+//! Prints the steps that an operator must take after `dqlite recover` to restart the cluster.
+//!
+//! `dqlite recover` writes a new Raft configuration into only one data directory. Every server of the new
+//! cluster must start from a copy of that directory, but with its own id and address. For each server that
+//! needs a copy, this module builds a shell command that does the following:
+//!
+//! 1. It renames the server's old directory, if there is one, to `<directory>.before-recovery`.
+//! 2. It copies the recovered directory into the old directory's place, or else to a new path.
+//! 3. It copies server-specific files, such as the TLS key, back from the old directory.
+//! 4. If the directory has a file with the server's id and address, such as `info.yaml`, it rewrites that
+//!    file.
+//!
+//! The commands are only printed, and the operator runs them.
 
 use std::path::Path;
 
@@ -10,23 +21,26 @@ use serde::Serialize;
 use super::advice::{beside, path_word, print_command, real, write_command};
 use super::report::harmless;
 
-/// Files of a directory that may differ between servers, and that a start needs.
+/// Files in a data directory that a node needs at startup and that may differ between servers. Each server
+/// keeps its own version of these files.
 const OWN_FILES: [&str; 4] = ["cluster.crt", "cluster.key", "cluster.rights", "failure-domain"];
 
-/// Directory with which a server starts.
+/// The data directory with which one server of the recovered cluster will start.
 #[derive(Serialize)]
 pub struct Place {
     id: u64,
     id_text: String,
     address: String,
     directory: String,
-    /// Command for a shell that makes the directory. The recovered directory needs none.
+    /// The shell command that creates `directory`. `None` for the server that uses the recovered directory
+    /// itself.
     command: Option<String>,
 }
 
 impl Place {
-    /// Returns the place of a server. `kept` is the recovered directory, `forms` are its files for the
-    /// identity, and `old` is the directory that the server had, if it is known.
+    /// Determines the directory for `server`, and the command that creates it. `kept` is the recovered
+    /// directory, and `forms` are the formats of the identity files in `kept`. `old` is the server's previous
+    /// directory, if it is known.
     pub fn of(server: &Server, kept: &Path, forms: &[Form], old: Option<&Path>) -> Place {
         let id = server.id.0;
         let kept = real(kept);
@@ -55,7 +69,8 @@ impl Place {
     }
 }
 
-/// Prints the steps.
+/// Prints the numbered steps for the operator. `has_identity` says whether the directories store the id of
+/// their server. If they do not, the operator must pass the id at the start.
 pub fn print(places: &[Place], configuration: &Configuration, has_identity: bool) {
     println!("Now:");
     println!("  1. Give each server its directory, before any of them starts.");
