@@ -1,4 +1,9 @@
-//! Question to the operator before a command changes something.
+//! Asks the operator for confirmation before a command makes a destructive change, such as deleting a
+//! database.
+//!
+//! The operator confirms by typing `yes` in a terminal, or in advance with `--yes`. A script cannot answer a
+//! prompt. So if standard input is not a terminal, or if `--json` is given, there is no prompt, and the
+//! command changes nothing unless `--yes` is present.
 
 use std::io::{IsTerminal, Write, stdin, stdout};
 
@@ -17,8 +22,8 @@ pub struct Consent {
     pub json: bool,
 }
 
-/// Fails unless the operator agrees. A script gets the `question` in the error, and so learns what is at
-/// stake.
+/// Returns an error unless the operator confirms. If no prompt is possible, the error message includes
+/// `question`, so that the author of a script learns what `--yes` would agree to.
 pub fn demand(options: &Consent, question: &str) -> Result<()> {
     if !options.yes && (options.json || !stdin().is_terminal()) {
         bail!("{question} Nothing was changed. To do it, run the same command with --yes");
@@ -26,7 +31,8 @@ pub fn demand(options: &Consent, question: &str) -> Result<()> {
     if is_given(options, &printable(question)) { Ok(()) } else { Err(anyhow!("the answer was not yes")) }
 }
 
-/// Whether the operator agrees, with `--yes` or by typing `yes` in a terminal.
+/// Returns whether the operator confirms, with `--yes` or by typing `yes` in a terminal. If not, prints that
+/// nothing was changed.
 pub fn is_given(options: &Consent, question: &str) -> bool {
     if options.yes {
         return true;

@@ -1,6 +1,17 @@
-//! Output of the program for people and for scripts, and its exit codes.
+//! Provides the output helpers and exit codes that all subcommands of the `dqlite` command share.
+//!
+//! Subcommands print text for people, or, with `--json`, one JSON object per line for scripts. The helpers
+//! here give errors, warnings and events the same shape in every subcommand. Output often includes names that
+//! a client has chosen, such as database names. So there are also helpers that escape control characters,
+//! which a terminal would otherwise execute.
+//!
+//! * `printing` replaces `println!` and related macros with versions that do not panic on a write error.
+//! * `consent` asks the operator for confirmation before a destructive step.
+//! * `progress` shows a progress line in a terminal.
+//! * `table` aligns text in columns.
 
-// First, because its macros take the place of those of Rust in all modules after it.
+// This module must be declared first. Its macros shadow the standard `print!` macros only in the modules that
+// are declared after it.
 #[macro_use]
 pub mod printing;
 
@@ -11,32 +22,33 @@ pub mod table;
 pub use dqlite::tooling::terminal::{is_active, printable};
 use serde::Serialize;
 
-/// Result of a command. The numbers are the exit codes.
+/// The result of a command. The discriminants are the exit codes of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The directory is sound, or the command has done its work.
+    /// The command has done its work. For `dqlite check`, the data directory is intact.
     Good = 0,
-    /// The directory is damaged, or the command has refused or failed.
+    /// The command has failed or has refused to act. For `dqlite check`, the data directory is damaged.
     Bad = 1,
-    /// The usage is wrong, or the directory cannot be read.
+    /// The command could not start its work, for example because the arguments are wrong or a data directory
+    /// cannot be read.
     Unusable = 2,
 }
 
-/// Returns the name with which the program was called, because the commands that it advises must contain the
-/// right name. Packages also install it as `dqlite-dir`.
+/// Returns the name under which this executable was invoked. Packages also install it as `dqlite-dir`, and a
+/// command line that a message suggests must use the name that works for the user.
 pub fn program_name() -> String {
     let typed = std::env::args_os().next().map(std::path::PathBuf::from);
     let name = typed.as_deref().and_then(|path| path.file_name()).and_then(|name| name.to_str());
     name.unwrap_or("dqlite").into()
 }
 
-/// Prints a value as JSON in one line.
+/// Prints `value` on standard output as a single line of JSON.
 pub fn print_json(value: &impl Serialize) {
     println!("{}", json_text(value));
 }
 
-/// Returns a value as JSON in one line. All control characters are escaped, also those from U+007F to U+009F,
-/// which JSON allows and terminals execute.
+/// Returns `value` as a single line of JSON. All control characters are escaped, including U+007F to U+009F.
+/// JSON allows those characters unescaped, but a terminal would execute them.
 pub fn json_text(value: &impl Serialize) -> String {
     let text = serde_json::to_string(value).expect("the program's maps have texts as keys");
     if !text.contains(char::is_control) {
@@ -46,14 +58,16 @@ pub fn json_text(value: &impl Serialize) -> String {
     text.chars().map(escaped).collect()
 }
 
-/// JSON of a command that has not done its work.
+/// The JSON output of a command that has not done its work. `result` is a word such as `failed` or `refused`,
+/// and `error` is the message.
 #[derive(Serialize)]
 pub struct Undone<'a> {
     pub result: &'a str,
     pub error: &'a str,
 }
 
-/// Reports a command that has failed or was refused. The text must say what to do next.
+/// Reports that a command has failed or was refused, either as JSON or on standard error, and returns
+/// `Outcome::Bad`. `problem` must tell the user what to do next.
 pub fn failed(json: bool, problem: &str) -> Outcome {
     if json {
         print_json(&Undone { result: "failed", error: problem });
@@ -63,13 +77,14 @@ pub fn failed(json: bool, problem: &str) -> Outcome {
     Outcome::Bad
 }
 
-/// Prints a warning on standard error.
+/// Prints a warning on standard error, with control characters escaped.
 pub fn print_warning(text: &str) {
     eprintln!("{}: warning: {}", program_name(), printable(text));
 }
 
-/// Prints an event of a command that runs until it is stopped: a sentence, or a JSON object in one line,
-/// which also has the members of `details`.
+/// Prints one event of a long-running command, such as `dqlite serve`. Without `json`, prints only the
+/// sentence `text`. With `json`, prints one line with an object that contains `event`, `text` and the fields
+/// of `details`.
 pub fn announce(json: bool, event: &str, text: &str, details: &impl Serialize) {
     #[derive(Serialize)]
     struct Event<'a, T> {

@@ -1,5 +1,11 @@
-//! The macros `print`, `println`, `eprint` and `eprintln` of this program. Unlike those of Rust they never
-//! panic: a node must not end because the reader of its output has ended, or because a disk is full.
+//! Replaces `print!`, `println!`, `eprint!` and `eprintln!` in the `dqlite` command with versions that never
+//! panic.
+//!
+//! The standard macros panic if a write fails, for example because the reader of a pipe has exited or the
+//! disk is full. A node that runs in `dqlite serve` must not crash for such a reason. The macros here record
+//! the first error on standard output and continue. When a short-lived subcommand has finished, [`judge`]
+//! turns a recorded error into a failing exit code, so that a script does not mistake truncated output for a
+//! complete result.
 
 use std::fmt::Arguments;
 use std::io::{Error, ErrorKind, Write, stderr, stdout};
@@ -7,7 +13,7 @@ use std::sync::OnceLock;
 
 use crate::output::{Outcome, program_name};
 
-/// Error of the first text that standard output has not taken.
+/// The first error that occurred while writing to standard output.
 static LOST: OnceLock<Error> = OnceLock::new();
 
 macro_rules! print {
@@ -27,21 +33,24 @@ macro_rules! eprintln {
     ($($text:tt)*) => { eprint!("{}\n", format_args!($($text)*)) };
 }
 
+/// Writes to standard output, and records a failure in `LOST`. This is the implementation of `print!`.
 pub fn print(text: Arguments<'_>) {
     if let Err(error) = stdout().write_fmt(text) {
         LOST.get_or_init(|| error);
     }
 }
 
+/// Writes to standard error, and ignores a failure. This is the implementation of `eprint!`.
 pub fn print_error(text: Arguments<'_>) {
-    // There is no other place for it.
+    // If standard error fails, there is nowhere left to report the failure.
     let _ = stderr().write_fmt(text);
 }
 
-/// Returns the outcome of a command, which is not good if its output was lost.
+/// Returns the final outcome of a command. If a write to standard output has failed, `Outcome::Good` becomes
+/// `Outcome::Bad`.
 pub fn judge(outcome: Outcome) -> Outcome {
     let Some(error) = LOST.get() else { return outcome };
-    // A reader that has ended, for instance `head`, knows it.
+    // A broken pipe needs no message, because the reader, such as `head`, has chosen to stop reading.
     if error.kind() != ErrorKind::BrokenPipe {
         eprintln!("{}: cannot write the result: {error}", program_name());
     }

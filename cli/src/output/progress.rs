@@ -1,12 +1,16 @@
-//! Progress of long work, in one line of a terminal. Files and scripts get none of it.
+//! Shows the progress of a long operation, such as a backup or an import, on one line of standard error.
+//!
+//! The line is redrawn in place and erased when the operation ends. It appears only if standard error is a
+//! terminal, so log files and scripts never receive the control sequences. This module also formats counts
+//! and sizes for messages.
 
 use std::io::{IsTerminal, Write, stderr};
 use std::time::{Duration, Instant};
 
-/// Time between two updates of the line.
+/// The minimum time between two redraws of the progress line.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// Line that says how much is done.
+/// A progress line on standard error. Dropping the value erases the line.
 pub struct Progress {
     what: String,
     begun: Instant,
@@ -15,8 +19,9 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Begins a line. `what` says what is done, for instance "copying app". Without any update, the line says
-    /// only this.
+    /// Shows a progress line if `is_wanted` is true and standard error is a terminal. `what` names the
+    /// operation, for example "copying app". The line shows only `what` until the first call of
+    /// [`Progress::update`].
     pub fn new(what: &str, is_wanted: bool) -> Progress {
         let is_visible = is_wanted && stderr().is_terminal();
         if is_visible {
@@ -25,7 +30,8 @@ impl Progress {
         Progress { what: what.into(), begun: Instant::now(), shown: None, is_visible }
     }
 
-    /// Updates the line, at most five times a second.
+    /// Shows that `done` of `total` bytes are processed, and the average speed. The line is redrawn at most
+    /// once per `PERIOD`, so this method can be called often.
     pub fn update(&mut self, done: u64, total: u64) {
         if self.is_visible && self.shown.is_none_or(|shown| shown.elapsed() >= PERIOD) {
             self.shown = Some(Instant::now());
@@ -40,7 +46,7 @@ impl Progress {
 }
 
 impl Drop for Progress {
-    /// Removes the line, so that the result or the error takes its place.
+    /// Erases the line, so that the command's result or error message takes its place.
     fn drop(&mut self) {
         if self.is_visible {
             eprint!("\r\x1b[K");
@@ -48,12 +54,13 @@ impl Drop for Progress {
     }
 }
 
-/// Returns a number of things, as in "1 row" and "2 rows".
+/// Formats a count with its noun in singular or plural, as in "1 row" and "2 rows".
 pub fn counted(number: u64, thing: &str) -> String {
     format!("{number} {thing}{}", if number == 1 { "" } else { "s" })
 }
 
-/// Returns a size in megabytes with one decimal place. A small size has three, or it would look like nothing.
+/// Formats a size in megabytes, without the unit and with one decimal place. A nonzero size below 0.1 MB gets
+/// three decimal places, so that it does not look like zero.
 pub fn megabytes(bytes: u64) -> String {
     let places = if (1..100_000).contains(&bytes) { 3 } else { 1 };
     format!("{:.places$}", bytes as f64 / 1e6)

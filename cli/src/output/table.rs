@@ -1,8 +1,11 @@
-//! Text in aligned columns, for people.
+//! Lays out rows of text in aligned columns, for the reports that the `dqlite` command prints for people.
+//!
+//! Cells are padded according to their display width in a terminal, not their length in bytes or characters.
+//! Otherwise a name with wide characters, such as Chinese ones, would shift the columns to its right.
 
 use unicode_width::UnicodeWidthStr;
 
-/// Returns rows as lines whose columns are aligned, with two spaces between them.
+/// Formats each row as one line, with left-aligned columns that are separated by two spaces.
 pub fn aligned(rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let rows: Vec<Vec<String>> = rows.into_iter().collect();
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
@@ -17,7 +20,8 @@ pub fn aligned(rows: impl IntoIterator<Item = Vec<String>>) -> String {
     rows.iter().map(line).collect()
 }
 
-/// Returns how many columns of a terminal a text takes. Chinese characters, for example, take two each.
+/// Returns the number of terminal columns that `text` occupies. A Chinese character, for example, occupies
+/// two.
 pub fn width(text: &str) -> usize {
     text.width()
 }
