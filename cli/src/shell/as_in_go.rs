@@ -1,23 +1,28 @@
-//! Values as go-dqlite's shell prints them, for scripts that read its output.
+//! Formats SQL values exactly as the shell of go-dqlite (Canonical's Go library) prints them.
+//!
+//! Our SQL shell can replace that shell, and existing scripts parse its output. So the output mode `tabular`,
+//! which is the default in scripts, imitates Go's default formatting. For example, NULL is printed as
+//! `<nil>`, the blob `X'01ff'` as `[1 255]`, and the integer 0 in a column declared as `DATETIME` as
+//! `1970-01-01 00:00:00 +0000 UTC`.
 
 use dqlite::Value;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
-/// Seconds of 400 years.
+/// The length of 400 years in seconds, after which the Gregorian calendar repeats.
 const CALENDAR_CYCLE_S: i64 = 146_097 * 86_400;
 
-/// Type of a column for whose values go-dqlite has a format of its own.
+/// The declared type of a column, as far as it changes how go-dqlite prints the column's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Declared {
     Boolean,
-    /// DATE, DATETIME or TIMESTAMP.
+    /// `DATE`, `DATETIME` or `TIMESTAMP`.
     Date,
     Other,
 }
 
-/// Returns a value in the format of go-dqlite.
+/// Formats `value`, from a column of the type `declared`, as go-dqlite's shell would print it.
 pub fn as_in_go(value: &Value, declared: Declared) -> String {
     match (value, declared) {
         (Value::Integer(number), Declared::Boolean) => (*number != 0).to_string(),
@@ -42,16 +47,17 @@ fn float(number: f64) -> String {
     if size == 0.0 || (1e-4..1e6).contains(&size) {
         return number.to_string();
     }
-    // The exponent has a sign and at least two digits.
+    // Go prints an exponent with a sign and at least two digits, as in `1e+06`.
     let text = format!("{number:e}");
     let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
     let (sign, exponent) = exponent.strip_prefix('-').map_or(('+', exponent), |rest| ('-', rest));
     format!("{digits}e{sign}{exponent:0>2}")
 }
 
-/// Returns the moment that is this number of seconds after the beginning of 1970.
+/// Formats a Unix time in seconds as Go prints a `time.Time` in UTC.
 fn moment(seconds: i64) -> String {
-    // The years of jiff end with 9999, and those of Go do not. The calendar repeats itself every 400 years.
+    // jiff supports years only up to 9999, but Go has no such limit. The calendar repeats every 400 years, so
+    // convert the time within one cycle, and add the whole cycles to the year.
     let cycles = seconds.div_euclid(CALENDAR_CYCLE_S);
     let seconds = seconds.rem_euclid(CALENDAR_CYCLE_S);
     let time = TimeZone::UTC.to_datetime(Timestamp::UNIX_EPOCH + SignedDuration::from_secs(seconds));
@@ -60,9 +66,11 @@ fn moment(seconds: i64) -> String {
     format!("{sign}{:04}-{} +0000 UTC", year.abs(), time.strftime("%m-%d %H:%M:%S"))
 }
 
-/// Converts a date that is a text, or returns `None` if it is not in a format of SQLite.
+/// Formats a date that is stored as text as Go prints a `time.Time`. Returns `None` if the text is not in one
+/// of SQLite's date formats.
 fn date(text: &str) -> Option<String> {
-    // jiff also reads forms without dashes and colons, and names of time zones.
+    // jiff accepts more formats than SQLite does. Reject dates without dashes, times without colons, and
+    // names of time zones in brackets.
     let (day, time) = text.split_at_checked(10)?;
     let has_time = time.get(3..4) == Some(":") && !time.contains('[');
     if day.get(4..5) != Some("-") || !(time.is_empty() || has_time) {
@@ -74,7 +82,7 @@ fn date(text: &str) -> Option<String> {
         Some(offset) => {
             let sign = if offset.is_negative() { '-' } else { '+' };
             let minutes = offset.seconds().abs() / 60;
-            // Go prints the offset again in place of the name of the zone.
+            // For a time zone without a name, Go prints the offset a second time in place of the name.
             format!("{0} {0}", format_args!("{sign}{:02}{:02}", minutes / 60, minutes % 60))
         }
         None => "+0000 UTC".into(),

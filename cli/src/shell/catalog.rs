@@ -1,4 +1,12 @@
-//! Commands that show what the cluster and the database contain, and `.open`.
+//! Implements the SQL shell's commands for exploring a cluster's databases: `.tables`, `.indexes`, `.schema`,
+//! `.databases` and `.open`.
+//!
+//! The first three commands work as in the `sqlite3` shell. They query SQLite's schema tables over the
+//! shell's connection, so they also show that connection's temporary tables. `.databases` lists the databases
+//! of the cluster, and `.open` switches to another database.
+//!
+//! This file also has the entry point of `.dump`. Depending on its arguments, that command prints the
+//! database as SQL text (module `dump`) or saves it as an SQLite file (module `copy`).
 
 use std::io::Write;
 
@@ -11,13 +19,14 @@ use super::statements::Shell;
 use crate::failure::Failure;
 use crate::quoting::terminated;
 
-/// Objects of the database and of the connection. The names of the latter have a prefix, as in sqlite3.
+/// A subquery for all schema objects of the database, and the temporary objects of the connection. For
+/// temporary objects the column `prefix` is `temp.`, which is printed before the name as in `sqlite3`.
 const OBJECTS: &str = "(SELECT '' AS prefix, rowid AS position, * FROM sqlite_master \
                        UNION ALL SELECT 'temp.', rowid, * FROM sqlite_temp_master)";
 const IS_NOT_INTERNAL: &str = "name NOT LIKE 'sqlite\\_%' ESCAPE '\\'";
 
-/// Returns the condition for the objects of a table. `?1` is its name, or else a pattern for LIKE, or NULL
-/// for all.
+/// Returns an SQL condition that selects the rows of `OBJECTS` for the table `?1`. If no table has exactly
+/// that name, `?1` is treated as a `LIKE` pattern. NULL selects all rows.
 fn of_table() -> String {
     let is_named = "?1 COLLATE NOCASE IN (tbl_name, prefix || tbl_name)";
     let is_pattern = format!("NOT EXISTS (SELECT 1 FROM {OBJECTS} WHERE {is_named})");
@@ -25,10 +34,12 @@ fn of_table() -> String {
 }
 
 impl Shell {
+    /// Implements `.tables`: prints the names of the tables and views, except SQLite's internal tables.
     pub async fn tables(&mut self, pattern: Option<&str>) -> Result<(), Failure> {
         self.list(&format!("type IN ('table', 'view') AND {IS_NOT_INTERNAL}"), pattern).await
     }
 
+    /// Implements `.indexes`: prints the names of the indexes of `table`, or of all tables.
     pub async fn indexes(&mut self, table: Option<&str>) -> Result<(), Failure> {
         self.list("type = 'index'", table).await
     }
@@ -39,8 +50,11 @@ impl Shell {
         Ok(names.iter().try_for_each(|name| self.out.name(name))?)
     }
 
+    /// Implements `.schema`: prints the `CREATE` statements for `table` with its indexes and triggers, or for
+    /// the whole database.
     pub async fn schema(&mut self, table: Option<&str>) -> Result<(), Failure> {
-        // SQLite stores a definition without its TEMP.
+        // SQLite stores the definition of a temporary object without the keyword `TEMP`, so insert the
+        // keyword again.
         let sql = format!(
             "SELECT CASE WHEN prefix = '' OR type = 'index' OR sql LIKE 'CREATE VIRTUAL%' THEN sql \
              ELSE 'CREATE TEMP' || substr(sql, 7) END FROM {OBJECTS} \
@@ -54,7 +68,9 @@ impl Shell {
         Ok(statements.iter().try_for_each(|statement| writeln!(self.out, "{}", terminated(statement)))?)
     }
 
-    /// Lists the databases. The open one is always among them, also before its first write.
+    /// Implements `.databases`: prints the names of the cluster's databases, except the internal databases
+    /// that hold the locks of `dqlite run`. The open database is always listed, even before its first write
+    /// has created it.
     pub async fn databases(&mut self) -> Result<(), Failure> {
         let mut names = match self.texts("SELECT name FROM dqlite_databases", &[]).await {
             Err(Failure::Client(Error::Sql(refusal))) => {
@@ -70,7 +86,8 @@ impl Shell {
         Ok(names.iter().try_for_each(|name| self.out.name(name))?)
     }
 
-    /// Continues with another database. If that cannot be opened, the connection stays as it is.
+    /// Implements `.open`: switches to `database` on a new connection, and rolls back any open transaction.
+    /// If the new database cannot be opened, the shell keeps its current connection.
     pub async fn open(&mut self, database: &str) -> Result<(), Failure> {
         let mut connection = self.client.database(database).with_read_mode(self.read_mode).connection();
         connection.query("SELECT 1", params![]).await?;
@@ -79,8 +96,11 @@ impl Shell {
         Ok(())
     }
 
-    /// Prints tables as SQL, or, like go-dqlite, copies a database if the first word is the address of a
-    /// server.
+    /// Implements both forms of `.dump`. `.dump [TABLE...]` prints SQL text, as in `sqlite3`.
+    /// `.dump ADDRESS [DATABASE]` saves an SQLite file, as in go-dqlite's shell.
+    ///
+    /// The first word is taken for an address if it contains `:` or starts with `@`, and matches no name in
+    /// the schema.
     pub async fn dump(&mut self, words: &[String]) -> Result<(), Failure> {
         if let [address] | [address, _] = words
             && (address.contains(':') || address.starts_with('@'))
@@ -95,7 +115,7 @@ impl Shell {
         if self.connection.is_in_transaction() {
             return dump(&mut self.connection, &mut self.out, words).await;
         }
-        // All rows belong to the same moment.
+        // Read everything in one transaction, so that the dump is a consistent snapshot.
         self.connection.execute("BEGIN", params![]).await?;
         let result = dump(&mut self.connection, &mut self.out, words).await;
         self.roll_back().await;

@@ -1,5 +1,12 @@
-//! Commands of the shell, which begin with a dot: those of sqlite3 for data, and those of go-dqlite for the
-//! cluster.
+//! Parses and dispatches the SQL shell's dot commands, which are input lines such as `.tables` or
+//! `.mode csv`.
+//!
+//! The shell offers two families of commands. The commands for data and output follow SQLite's `sqlite3`
+//! shell, and can be abbreviated to any unique prefix. The commands for managing the cluster, such as
+//! `.remove`, follow the shell of go-dqlite (Canonical's Go library), and must be typed in full.
+//!
+//! The commands that only change output settings are implemented here. The other commands are passed on to
+//! neighbouring modules.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -13,7 +20,8 @@ use super::text::Encoding;
 use super::words::{unescaped, words};
 use crate::failure::Failure;
 
-/// Text of `.help`. Its first column has all commands. Those in front of the empty line can be abbreviated.
+/// The output of `.help`. Abbreviations and Tab completion take the command names from the first column of
+/// this text. Only the commands above the empty line can be abbreviated.
 const HELP: &str = "\
 Statements end with a semicolon. Commands:
   .tables [PATTERN]          list tables and views
@@ -49,7 +57,8 @@ Statements end with a semicolon. Commands:
   .reconfigure DIR FILE      write the servers of a cluster.yaml into the directory of a stopped node
 ";
 
-/// Consequence of a command for the shell.
+/// The caller's next step after a dot command: continue with the input, stop reading the input, or first
+/// execute the file that `.read` has named.
 #[derive(Default)]
 pub enum Next {
     #[default]
@@ -62,12 +71,13 @@ fn names_in(help: &str) -> impl Iterator<Item = &str> {
     help.lines().filter_map(|line| line.split_whitespace().next()).filter(|word| word.starts_with('.'))
 }
 
-/// Returns the commands of the shell, with their dots.
+/// Returns the names of the dot commands that `.help` lists, including the leading dot.
 pub fn command_names() -> impl Iterator<Item = &'static str> {
     names_in(HELP)
 }
 
-/// Returns the command that a word abbreviates, or the word.
+/// Expands an abbreviation such as `.tab` to the command's name. Returns `word` unchanged unless exactly one
+/// command that may be abbreviated starts with `word`.
 fn full_name(word: &str) -> &str {
     let for_data = HELP.split("\n\n").next().unwrap_or(HELP);
     let mut fitting = names_in(for_data).filter(|name| name.starts_with(word));
@@ -78,11 +88,13 @@ fn full_name(word: &str) -> &str {
 }
 
 impl Shell {
-    /// Executes a command.
+    /// Executes the dot command in `line`.
     pub async fn command(&mut self, line: &str) -> Result<Next, Failure> {
         let (name, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
         let name = full_name(name.trim_end_matches(';'));
-        // People end commands like statements. For a few, a semicolon can be the argument.
+        // Users often end a dot command with a semicolon, as they would end a statement, so ignore that
+        // semicolon. The exceptions are commands for which a semicolon can be the argument, as in
+        // `.separator ;`.
         let takes_text = [".separator", ".nullvalue", ".print"].contains(&name);
         let rest = if takes_text { rest } else { rest.trim_end_matches(';') }.trim();
         if name == ".watch" {
@@ -118,7 +130,8 @@ impl Shell {
         Ok(Next::Continue)
     }
 
-    /// Executes a command that concerns only the output. Returns false if it is none of these.
+    /// Executes `words` if they are a dot command that only affects the shell's output, or `.bail`. Returns
+    /// false for any other command, and for wrong numbers of arguments.
     fn set(&mut self, words: &[&str]) -> Result<bool, Failure> {
         match *words {
             [".mode"] => writeln!(self.out, "{MODES}")?,

@@ -1,5 +1,9 @@
-//! Words that the key Tab completes in a terminal: commands of the shell, SQL, and the tables and columns of
-//! the database.
+//! Provides Tab completion for the interactive SQL shell.
+//!
+//! The candidates are the shell's own commands (such as `.tables`), SQL keywords, and the names of the
+//! database's tables, views and columns. The names are queried from the cluster each time that Tab is
+//! pressed, so they follow schema changes. That query has a short timeout, so an unreachable cluster cannot
+//! freeze the line editor for long.
 
 use std::time::Duration;
 
@@ -8,7 +12,8 @@ use tokio::runtime::Handle;
 
 use super::commands::command_names;
 
-/// Time limit for the names of the database, while the user waits for the key.
+/// The time limit for querying the names in the schema. It is short, because the user is waiting after
+/// pressing Tab.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 
 const KEYWORDS: &str = "\
@@ -20,14 +25,15 @@ const KEYWORDS: &str = "\
     RETURNING ROLLBACK SAVEPOINT SELECT SET TABLE TEMPORARY THEN TRIGGER UNION UNIQUE UPDATE USING \
     VALUES VIEW VIRTUAL WHEN WHERE WINDOW WITH WITHOUT";
 
-/// Source of the words.
+/// Finds the completions for one database.
 pub struct Words {
     pub runtime: Handle,
     pub database: Database,
 }
 
 impl Words {
-    /// Returns where the word before the cursor begins, and what it can become.
+    /// Completes the word that ends at the byte offset `cursor` in `line`. Returns the offset at which that
+    /// word starts, and the possible replacements.
     pub fn complete(&self, line: &str, cursor: usize) -> (usize, Vec<String>) {
         let typed = &line[..cursor];
         if typed.starts_with('.') && !typed.contains(' ') {
@@ -52,19 +58,21 @@ impl Words {
         (start, found)
     }
 
-    /// Returns the tables, views and columns. Without an answer there are none.
+    /// Returns the names of all tables, views and columns. Returns no names if the query fails or times out.
     fn names(&self) -> Vec<String> {
         let sql = "SELECT name FROM sqlite_master WHERE type IN ('table', 'view') \
                    UNION SELECT c.name FROM sqlite_master AS t, pragma_table_info(t.name) AS c \
                    WHERE t.type IN ('table', 'view')";
         let database = self.database.with_timeout(NAMES_TIMEOUT);
         let names: Vec<String> = self.runtime.block_on(database.query_as(sql, params![])).unwrap_or_default();
-        // The editor would pass control characters to the terminal.
+        // Omit names with control characters, because the line editor would send them to the terminal
+        // unescaped.
         names.into_iter().filter(|name| !name.contains(char::is_control)).collect()
     }
 }
 
-/// Returns the words that begin with the typed one, in whatever case.
+/// Returns the `words` that start with `typed`, ignoring ASCII case. The result is sorted and has no
+/// duplicates.
 fn matching(typed: &str, words: impl IntoIterator<Item = String>) -> Vec<String> {
     let begins =
         |word: &String| word.get(..typed.len()).is_some_and(|start| start.eq_ignore_ascii_case(typed));

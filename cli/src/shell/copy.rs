@@ -1,7 +1,13 @@
-//! `.dump ADDRESS DATABASE` of go-dqlite: a database as an SQLite file in the working directory.
+//! Implements the SQL shell's `.dump ADDRESS DATABASE`, which saves a database as an SQLite file in the
+//! working directory.
 //!
-//! ADDRESS does not choose the server. A terminal asks before a file is replaced, and a script replaces only
-//! an SQLite file.
+//! The command exists for compatibility with the shell of go-dqlite (Canonical's Go library). `ADDRESS` is
+//! accepted but ignored: the data is read through the shell's existing client, like any query.
+//!
+//! The file gets the name of the database, which could also be the name of an unrelated file. So an
+//! interactive shell asks before it replaces any file. A script may replace only an SQLite file, because
+//! scripts written for go-dqlite rely on overwriting their previous copy. The download goes to a temporary
+//! file first, so a failed download leaves the previous copy intact.
 
 use std::fs;
 use std::io::Read;
@@ -16,8 +22,8 @@ use crate::halfway::remove_at_the_end;
 use crate::output::consent::{Consent, is_given};
 
 impl Shell {
-    /// Writes the files of a database into the working directory. An older copy stays as it is until they are
-    /// complete.
+    /// Saves `database` in the working directory, as an SQLite file of the same name and possibly a `-wal`
+    /// file. An existing copy stays unchanged until the download is complete.
     pub async fn copy(&mut self, database: String) -> Result<(), Failure> {
         if database.contains('/') {
             return Err(anyhow!("{database} is no name of a file: use the command backup").into());
@@ -32,8 +38,8 @@ impl Shell {
         Ok(partial.rename_with_wal().context(database)?)
     }
 
-    /// Checks that the copy may take the place of a file. Scripts for go-dqlite rely on replacing their older
-    /// copy, so that is all that a script may replace. A user in a terminal is asked.
+    /// Fails if a file called `name` exists and must not be replaced. An interactive shell asks the user. A
+    /// script may replace only an SQLite file, which is presumably the script's previous copy.
     fn check_replacement(&self, name: &str) -> Result<()> {
         if fs::symlink_metadata(name).is_err() {
             return Ok(());

@@ -1,7 +1,20 @@
-//! `.dump`: the database as SQL text, from which this shell and sqlite3 create exactly the same content.
+//! Implements the SQL shell's `.dump`, which prints a database as an SQL script.
 //!
-//! The content differs in two cases. sqlite3 turns CR LF in a CREATE statement into LF. In a database in
-//! UTF-16, bytes that are not UTF-8 become U+FFFD.
+//! Running the script in this shell or in SQLite's `sqlite3` shell must recreate exactly the same content.
+//! Plain `CREATE` and `INSERT` statements would not be enough for that. So the script also preserves row ids,
+//! the exact values of floating-point numbers, the bytes of text that is not valid UTF-8, virtual tables,
+//! `AUTOINCREMENT` counters, the statistics of `ANALYZE`, `user_version` and `application_id`.
+//!
+//! The script is a single transaction with foreign keys turned off, so the order of the tables does not
+//! matter. Triggers are created after the rows are inserted, so they do not fire while the script runs.
+//!
+//! # Limits
+//!
+//! The recreated content differs from the original in two cases:
+//!
+//! * If `sqlite3` runs the script, it converts CR LF within a `CREATE` statement to LF.
+//! * If the script is loaded into a database whose encoding is UTF-16, text bytes that are not valid UTF-8
+//!   become U+FFFD.
 
 use std::collections::HashSet;
 use std::io::Write;
@@ -22,8 +35,9 @@ impl Reader for Connection {
     }
 }
 
-/// Writes the statements that create the database again, or only these tables and views with their indexes
-/// and triggers. A word that is no name is a pattern for LIKE.
+/// Writes the SQL script that recreates the database. If `tables` is not empty, the script covers only those
+/// tables and views, with their indexes and triggers. An element of `tables` that is not an exact name is
+/// treated as a `LIKE` pattern.
 pub async fn dump(reader: &mut impl Reader, out: &mut impl Write, tables: &[String]) -> Result<(), Failure> {
     let all = reading::objects(reader).await?;
     let chosen = if tables.is_empty() { None } else { Some(choose(reader, &all, tables).await?) };
@@ -35,7 +49,9 @@ pub async fn dump(reader: &mut impl Reader, out: &mut impl Write, tables: &[Stri
         writeln!(out, "{}", terminated(&table.sql))?;
         write_rows(reader, out, &table.name, "").await?;
     }
-    // Their storage is among the tables above. To create them by their statements would create it again.
+    // A virtual table keeps its data in shadow tables, which the loop above has dumped as ordinary tables.
+    // `CREATE VIRTUAL TABLE` would try to create the shadow tables again, so write the definition directly
+    // into `sqlite_master` instead.
     for table in objects.iter().filter(|object| object.is_virtual) {
         let [view, update] = table.adoption();
         writeln!(
@@ -62,7 +78,8 @@ pub async fn dump(reader: &mut impl Reader, out: &mut impl Write, tables: &[Stri
     Ok(out.write_all(b"COMMIT;\n")?)
 }
 
-/// Returns the [`key`]s of the tables and views that these words mean, and of their storage.
+/// Resolves the arguments of `.dump`. Returns the normalised names ([`key`]) of the tables and views that
+/// match `words`, plus the shadow tables of the matching virtual tables. Fails if a word matches nothing.
 async fn choose(
     reader: &mut impl Reader,
     all: &[Object],
@@ -88,7 +105,8 @@ async fn choose(
     Ok(chosen)
 }
 
-/// Writes [`SEQUENCES`] or [`STATISTICS`]: the whole table, or its rows about these objects.
+/// Writes the statements that restore one of SQLite's internal tables, [`SEQUENCES`] or [`STATISTICS`].
+/// Restores all rows if `is_whole` is true, and otherwise only the rows about `objects`.
 async fn write_internal_table(
     reader: &mut impl Reader,
     out: &mut impl Write,
@@ -117,7 +135,9 @@ async fn write_internal_table(
     write_rows(reader, out, table, &condition).await
 }
 
-/// Whether SQLite is known to create [`SEQUENCES`] with one of these objects.
+/// Returns whether creating the tables in `objects` is certain to make SQLite create [`SEQUENCES`], as it
+/// does for a table with `AUTOINCREMENT`. The function finds out by creating the tables in an in-memory
+/// database.
 fn has_autoincrement(objects: &[&Object]) -> bool {
     rusqlite::Connection::open_in_memory().is_ok_and(|scratch| {
         let mut tables = objects.iter().filter(|object| object.kind == "table" && !object.is_virtual);
@@ -127,7 +147,11 @@ fn has_autoincrement(objects: &[&Object]) -> bool {
     })
 }
 
-/// Writes the rows of a table that meet a condition, each with its row id unless SQLite would choose that.
+/// Writes an `INSERT` statement for each row of `table`. `condition` is a `WHERE` clause, or is empty.
+///
+/// If the row id is not one of the table's columns, the rows are written in the order of their row ids. A
+/// statement then names the row id only if SQLite would assign a different one. For example, with the row ids
+/// 1, 2 and 5, only the third statement names its row id.
 async fn write_rows(
     reader: &mut impl Reader,
     out: &mut impl Write,
@@ -138,7 +162,7 @@ async fn write_rows(
     let has_rowid =
         ![SEQUENCES, STATISTICS].contains(&table) && one(reader, HAS_SEPARATE_ROWID, &params![table]).await?;
     let rowid = if has_rowid { schema::rowid_name(&columns) } else { None };
-    // Generated columns cannot be inserted.
+    // Omit generated columns, because `INSERT` cannot set them.
     let names = columns.iter().filter(|column| column.hidden == 0).map(|column| identifier(&column.name));
     let names: Vec<String> = rowid.map(str::to_owned).into_iter().chain(names).collect();
     let head = |names: &[String]| format!("INSERT INTO {}({}) VALUES(", identifier(table), names.join(","));
@@ -157,7 +181,7 @@ async fn write_rows(
     .await
 }
 
-/// Returns a value as SQL.
+/// Returns an SQL expression that evaluates to exactly `value`.
 fn literal(value: ValueRef<'_>) -> String {
     match value {
         ValueRef::Null => "NULL".into(),

@@ -1,14 +1,21 @@
-//! Rows in aligned columns. The first rows decide the widths, so that a result of any size can be printed.
+//! Prints query results as aligned tables, for the SQL shell's output modes `table`, `box`, `column` and
+//! `markdown`.
+//!
+//! A column should be as wide as its widest value, but a result may be too large to hold in memory. So this
+//! module buffers only the first 500 rows, or fewer if they reach 16 MiB, and computes the column widths from
+//! those rows. Later rows are printed as they arrive. A later value that is wider than its column is printed
+//! in full, and only its own line is misaligned.
 
 use std::io::{self, Write};
 
 use crate::output::table::width;
 
-/// Number of rows, and their size in bytes, from which the widths are found.
+/// The column widths are fixed as soon as `MEASURED_ROWS` rows or `MEASURED_SIZE` bytes are buffered.
 const MEASURED_ROWS: usize = 500;
 const MEASURED_SIZE: usize = 16 << 20;
 
-/// Look of a grid. All but the first are those of sqlite3.
+/// The appearance of a table. `Box`, `Column` and `Markdown` look like the modes of the same names in
+/// `sqlite3`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Style {
     Table,
@@ -17,11 +24,13 @@ pub enum Style {
     Markdown,
 }
 
-/// Left edge, filling, gap between two columns and right edge of a line.
+/// The strings from which one output line is drawn: the left edge, the fill character, the divider between
+/// two columns, and the right edge.
 type Rule = [&'static str; 4];
 
 impl Style {
-    /// Returns the rules above the names, below them, and below the last row.
+    /// Returns the horizontal lines above the header, below the header, and below the last row. `None` means
+    /// that the style has no such line.
     fn rules(self) -> [Option<Rule>; 3] {
         match self {
             Style::Table => [Some(["+-", "-", "-+-", "-+"]); 3],
@@ -42,26 +51,30 @@ impl Style {
     }
 }
 
-/// Writer of one result. A cell can have several lines.
+/// Prints one query result as an aligned table. A cell may contain several lines of text.
 pub struct Grid {
     style: Style,
     names: Vec<Vec<u8>>,
     has_header: bool,
-    /// Rows that wait for the widths, and their size in bytes.
+    /// The rows that are buffered until the column widths are known. `waiting_size` is their total size in
+    /// bytes.
     waiting: Vec<Vec<Vec<u8>>>,
     waiting_size: usize,
     widths: Vec<usize>,
-    /// Whether there is a line between rows, because some have several lines.
+    /// Whether rows are separated by a horizontal or empty line. The styles `Box` and `Column` do this if a
+    /// buffered cell has several lines.
     is_divided: bool,
     printed: usize,
 }
 
 impl Grid {
+    /// Starts a table with the column names `names`, which are printed only if `has_header` is true.
     pub fn new(style: Style, names: Vec<Vec<u8>>, has_header: bool) -> Grid {
         let (waiting, widths) = Default::default();
         Grid { style, names, has_header, waiting, waiting_size: 0, widths, is_divided: false, printed: 0 }
     }
 
+    /// Adds a row. The row is printed at once if the column widths are known, and is buffered otherwise.
     pub fn row(&mut self, out: &mut impl Write, cells: Vec<Vec<u8>>) -> io::Result<()> {
         if !self.widths.is_empty() {
             return self.print(out, &cells);
@@ -72,6 +85,7 @@ impl Grid {
         if waits { Ok(()) } else { self.begin(out) }
     }
 
+    /// Prints any rows that are still buffered, and the bottom line of the table.
     pub fn end(mut self, out: &mut impl Write) -> io::Result<()> {
         if self.widths.is_empty() {
             self.begin(out)?;
@@ -79,7 +93,8 @@ impl Grid {
         self.rule(out, self.style.rules()[2])
     }
 
-    /// Finds the widths and writes the rows that wait for them.
+    /// Computes the column widths from the names and the buffered rows, and then prints the header and those
+    /// rows.
     fn begin(&mut self, out: &mut impl Write) -> io::Result<()> {
         let rows = std::mem::take(&mut self.waiting);
         let widest = |column: usize| {
@@ -114,7 +129,7 @@ impl Grid {
         writeln!(out, "{left}{}{right}", parts.join(gap))
     }
 
-    /// Writes a row, which has as many lines as its highest cell.
+    /// Prints one row, which takes as many output lines as its tallest cell.
     fn cells(&self, out: &mut impl Write, cells: &[Vec<u8>], is_centered: bool) -> io::Result<()> {
         let [left, filling, gap, right] = self.style.around_cells();
         let cells: Vec<Vec<&[u8]>> = cells.iter().map(|cell| lines(cell).collect()).collect();

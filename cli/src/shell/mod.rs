@@ -1,4 +1,25 @@
-//! SQL shell: reads statements and commands from its arguments, from standard input or from a terminal.
+//! Implements the SQL shell, `dqlite -s ADDRESS DATABASE [SQL]`, which opens a database of a running cluster.
+//!
+//! The shell works like SQLite's `sqlite3` shell. It accepts SQL statements and *dot commands* such as
+//! `.tables`, from its last argument, from standard input, or interactively in a terminal. It also supports
+//! the commands and the output format of the shell of go-dqlite (Canonical's Go library), so existing scripts
+//! keep working.
+//!
+//! This file parses the arguments, checks that the cluster is reachable, and runs each statement so that
+//! Ctrl-C can interrupt it. A script stops at its first error. The shell then reports how much of the script
+//! was committed, so that the user can resume without executing a write twice.
+//!
+//! # Submodules
+//!
+//! * Input: `terminal` is the interactive prompt, and `completion` is its Tab completion. `text` decodes
+//!   files, `script` separates dot commands from SQL, `splitter` finds the end of each statement, and `words`
+//!   splits the arguments of a dot command.
+//! * SQL: `statements` owns the connection, and `waiting` reports which other client blocks a write.
+//! * Dot commands: `commands` dispatches them. `catalog` lists tables and databases, `servers` manages the
+//!   cluster's membership, `dump` exports SQL text, `copy` exports an SQLite file, `import` loads CSV files,
+//!   and `watching` repeats a query after each commit.
+//! * Results: `output` formats rows, with `grid` for aligned tables and `as_in_go` for go-dqlite's format.
+//!   `screen` writes the text to a terminal or a file.
 
 mod as_in_go;
 mod catalog;
@@ -44,7 +65,8 @@ use script::Input;
 use statements::{Shell, is_statement};
 use text::Encoding;
 
-/// Time limit for the first contact, which fails early if an address is wrong. An election takes less.
+/// The time limit for the first contact with the cluster. The limit is short, so that a wrong address fails
+/// early, but is longer than a leader election takes.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opens a database of a running cluster. Reads statements from a terminal or from standard input, or
@@ -69,20 +91,24 @@ pub struct Arguments {
     sql: Option<String>,
 }
 
-/// Shell between two inputs.
+/// The state of one run of the shell. `Session` drives the input and handles Ctrl-C, while its [`Shell`]
+/// executes the individual statements and dot commands.
 struct Session<'a> {
     cluster: &'a ClusterArguments,
     runtime: &'static Runtime,
     shell: Shell,
-    /// Changes at each Ctrl-C, if the shell survives it.
+    /// Is notified at each Ctrl-C in an interactive shell. `None` in a script, where Ctrl-C terminates the
+    /// process.
     interrupts: Option<watch::Receiver<()>>,
-    /// Number of files that are being read with `.read`.
+    /// The current nesting depth of `.read` commands.
     depth: usize,
-    /// Place up to which the input is committed, if it has committed anything.
+    /// A message that says up to which statement the input is committed. It is printed after a failure or a
+    /// fatal signal. `None` if nothing has been committed.
     committed: Option<Leftover>,
 }
 
-/// Runs the shell.
+/// Runs the shell until its input ends, and returns the exit code. `takes_servers` returns whether the
+/// subcommand with a given name has the option `-s`, or `None` if there is no such subcommand.
 pub fn run(arguments: Arguments, takes_servers: fn(&str) -> Option<bool>) -> Outcome {
     let is_terminal = arguments.sql.is_none() && io::stdin().is_terminal();
     let mut session = match start(&arguments, is_terminal) {
@@ -96,7 +122,7 @@ pub fn run(arguments: Arguments, takes_servers: fn(&str) -> Option<bool>) -> Out
         tell_command(&arguments, takes_servers);
     }
     let result = match &arguments.sql {
-        // The nodes are stopped then.
+        // `.reconfigure` is used while the nodes are stopped, so do not try to contact the cluster.
         Some(sql) if sql.trim_start().starts_with(".reconfigure") => session.read_argument(sql),
         sql => session.make_contact().and_then(|leader| match sql {
             _ if is_terminal => terminal::run(&mut session, leader),
@@ -115,7 +141,9 @@ pub fn run(arguments: Arguments, takes_servers: fn(&str) -> Option<bool>) -> Out
     outcome
 }
 
-/// Says how to call a command if the database has the name of one. `-s` before the name means the shell.
+/// Prints a hint if the database has the name of a subcommand. For example, `dqlite -s ADDRESS status` opens
+/// a database named `status`, because `-s` comes first, although the user probably meant
+/// `dqlite status -s ADDRESS`.
 fn tell_command(arguments: &Arguments, takes_servers: fn(&str) -> Option<bool>) {
     let name = &arguments.database;
     let advice = match takes_servers(name) {
@@ -151,10 +179,11 @@ fn start(arguments: &Arguments, is_terminal: bool) -> Result<Session<'_>> {
     })
 }
 
-/// Prints an error. Returns the exit code of a program that ends with it.
+/// Prints `failure`, and returns the exit code for a shell that stops because of it.
 fn report(failure: &Failure) -> Outcome {
     match failure {
-        // The reader, for instance `head`, has seen enough. What follows in the input is not executed.
+        // The reader of the output, such as `head`, has exited, which needs no message. The rest of the input
+        // is still not executed.
         Failure::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
         _ => warn(&format!("Error: {failure}")),
     }
@@ -162,8 +191,8 @@ fn report(failure: &Failure) -> Outcome {
 }
 
 impl Session<'_> {
-    /// Checks that the cluster answers. Returns what the prompt shows of it: the address of the leader, or
-    /// that some node reads its copy.
+    /// Checks that the cluster responds, and returns the text for the prompt. That text is the leader's
+    /// address, or `copy` if `--max-age` allows reads from any node's copy of the database.
     fn make_contact(&mut self) -> Result<String, Failure> {
         let timeout = CONTACT_TIMEOUT.min(self.cluster.timeout());
         if self.shell.read_mode != ReadMode::Leader {
@@ -177,7 +206,8 @@ impl Session<'_> {
         Ok(self.runtime.block_on(client.connect_ahead()).map_err(explained_read)?)
     }
 
-    /// Says after a failure what the input has committed before it.
+    /// After a failure, prints which part of the input was committed, and what the failed statement or dot
+    /// command may have committed.
     fn tell_committed(&mut self) {
         for left in self.committed.take().into_iter().chain(self.shell.left.take()) {
             warn(&format!("{}.", left.text()));
@@ -201,7 +231,8 @@ impl Session<'_> {
         executed.map_err(|failure| self.with_advice(failure))
     }
 
-    /// Adds a hint to an error that the wrong name of a database has caused.
+    /// Adds a hint to a "no such table" error if the database is empty. The shell opens a database of any
+    /// name, so an empty database suggests that the user has mistyped the name.
     fn with_advice(&self, failure: Failure) -> Failure {
         let connection = &self.shell.connection;
         let is_missing = matches!(&failure, Failure::Client(dqlite::Error::Sql(refusal))
@@ -223,8 +254,11 @@ impl Session<'_> {
         }
     }
 
-    /// Does something on the connection until it is done or Ctrl-C is typed. If it `writes`, says for whom it
-    /// waits.
+    /// Runs `work`, which is one statement or dot command, until it completes or the user presses Ctrl-C.
+    /// Afterwards flushes the output, and ends a redirection by `.once`.
+    ///
+    /// If `work` takes long and `writes` returns true, the user is told which other client holds the
+    /// database's write lock.
     fn until_interrupt<T: Default>(
         &mut self,
         writes: impl Fn() -> bool,
@@ -236,7 +270,8 @@ impl Session<'_> {
         let interrupted = async {
             match interrupts {
                 Some(interrupts) => {
-                    // It fails if the thread for signals has ended, after which nothing interrupts.
+                    // `changed` fails if the signal thread has exited. No Ctrl-C can arrive after that, so
+                    // wait forever.
                     if interrupts.changed().await.is_err() {
                         std::future::pending::<()>().await;
                     }
@@ -255,18 +290,20 @@ impl Session<'_> {
             };
             let was_watching = std::mem::take(&mut shell.is_watching);
             match result {
-                // A file that is being read does not go on.
+                // Ctrl-C is the normal way to end `.watch`, and so is no error. Within `.read` it does count
+                // as an error, so that the rest of the file is not executed.
                 None if was_watching && *depth == 0 => Ok(T::default()),
                 None => Err(shell.interrupted(had_transaction).await),
                 Some(Err(failure)) if had_transaction => Err(shell.with_fate_of_transaction(failure).await),
                 Some(result) => result,
             }
         });
-        // An error says itself what it leaves, unless it is about the output.
+        // An error message already says what was committed, so `left` would only repeat that. The exception
+        // is an error while writing the output, which says nothing about the database.
         if result.as_ref().is_err_and(|failure| !matches!(failure, Failure::Output(_))) {
             shell.left = None;
         }
-        // Results before an error are written too.
+        // Flush after an error too, so that the user sees the rows that came before the error.
         let flushed = shell.out.flush();
         if ends_output && !shell.is_output_once {
             shell.out = Destination::stdout();

@@ -1,7 +1,12 @@
-//! Results of statements in the formats of the shell. Rows are written as they arrive, and texts keep their
-//! bytes, also those that are not UTF-8.
+//! Formats query results in the SQL shell's output modes, such as `table`, `csv` and `json`.
 //!
-//! JSON has such a byte as `\udcff`, like Python's surrogateescape. Markdown escapes bars and line ends.
+//! The user chooses a mode with `--format` or `.mode`. Rows are written as they arrive from the cluster, so a
+//! result of any size can be printed. Only the modes that align columns buffer their first rows, in order to
+//! measure the column widths.
+//!
+//! SQLite allows text values that are not valid UTF-8, and an export must not corrupt them. Most modes write
+//! such bytes unchanged, and the modes that produce SQL write an expression for them. JSON cannot contain raw
+//! bytes, so the mode `json` writes the byte 0xff as `\udcff`, like Python's `surrogateescape` error handler.
 
 use std::borrow::Cow;
 use std::io::{self, Write};
@@ -15,33 +20,35 @@ use crate::output::json_text;
 use crate::output::table::width;
 use crate::quoting::{self, identifier, real_literal};
 
-/// Kind of format.
+/// An output mode, which the user selects with `--format` or `.mode`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Mode {
-    /// Columns with `|` between them, as go-dqlite prints them: the format that scripts expect.
+    /// Values separated by `|` and formatted as go-dqlite's shell formats them. This is the default in
+    /// scripts.
     Tabular,
-    /// Columns with tabs between them.
+    /// Values separated by tabs.
     Tabs,
     /// Comma-separated values.
     Csv,
-    /// Values as SQL, with commas between them.
+    /// SQL literals separated by commas.
     Quote,
-    /// Aligned columns.
+    /// A table with aligned columns.
     Grid(Style),
-    /// List of JSON objects.
+    /// A JSON array with one object for each row.
     Json,
-    /// One value on each line, with its name.
+    /// One line of the form `name = value` for each value, with an empty line between rows.
     Line,
-    /// INSERT statements for the table with this name.
+    /// `INSERT` statements for the table with this name.
     Insert(String),
 }
 
-/// Names of the modes, for help and errors.
+/// The list of modes that `.mode` and error messages print.
 pub const MODES: &str =
     "table, box, column, markdown, csv, tabs, quote, json, line, insert [TABLE] or tabular";
 
 impl Mode {
-    /// Returns the mode with this name. `table` is the name of the table for INSERT statements.
+    /// Returns the mode called `name`, or `None` if there is no such mode. `table` is the table name for the
+    /// mode `insert`.
     pub fn parse(name: &str, table: Option<&str>) -> Option<Mode> {
         Some(match name {
             "tabular" | "list" => Mode::Tabular,
@@ -60,7 +67,8 @@ impl Mode {
     }
 }
 
-/// Format of rows. A setting that the user has not made depends on the mode.
+/// The output mode, and the settings from `.headers`, `.separator` and `.nullvalue`. A setting that is `None`
+/// has the default of the mode.
 pub struct Format {
     pub mode: Mode,
     pub has_header: Option<bool>,
@@ -86,7 +94,7 @@ impl Format {
         self.null.as_deref().unwrap_or(if self.mode == Mode::Tabular { "<nil>" } else { "" })
     }
 
-    /// Returns a value as the mode shows it.
+    /// Returns the bytes that represent `field` in the current mode.
     fn show<'a>(&'a self, field: &'a Field) -> Cow<'a, [u8]> {
         let owned = |text: String| Cow::Owned(text.into_bytes());
         match (&self.mode, field) {
@@ -100,7 +108,8 @@ impl Format {
         }
     }
 
-    /// Adds quotes where they are needed. An empty text has them, and so has one that looks like NULL.
+    /// Quotes a CSV value if it contains a quote, a line break or a separator. Empty text, and text that
+    /// equals the representation of NULL, are also quoted, so that they can be told apart from NULL.
     fn quoted_for_csv<'a>(&self, text: Cow<'a, [u8]>) -> Cow<'a, [u8]> {
         let has = |part: &str| memchr::memmem::find(&text, part.as_bytes()).is_some();
         let is_special = memchr::memchr3(b'"', b'\n', b'\r', &text).is_some()
@@ -113,10 +122,10 @@ impl Format {
     }
 }
 
-/// Value of a row.
+/// One value of a result row.
 enum Field {
     Value(Value, Declared),
-    /// Text that is not UTF-8.
+    /// The bytes of a text value that is not valid UTF-8, which `Value::Text` cannot hold.
     Raw(Vec<u8>),
 }
 
@@ -134,11 +143,12 @@ impl Field {
     }
 }
 
-/// Writer for the rows of one result.
+/// Writes the rows of one query result in a given [`Format`].
 pub struct Printer<'a, W: Write> {
     out: &'a mut W,
     format: &'a Format,
-    /// Whether control characters are shown as escapes, which take room in a column.
+    /// Whether the output goes to a terminal, where control characters are shown as escapes. The printer must
+    /// know this to align columns, because an escape is wider than its character.
     is_terminal: bool,
     names: Vec<String>,
     printed: usize,
@@ -146,17 +156,17 @@ pub struct Printer<'a, W: Write> {
 }
 
 impl<'a, W: Write> Printer<'a, W> {
-    /// Begins a result.
+    /// Starts a result. Nothing is written until the first row arrives.
     pub fn new(out: &'a mut W, format: &'a Format, is_terminal: bool) -> Printer<'a, W> {
         Printer { out, format, is_terminal, names: Vec::new(), printed: 0, grid: None }
     }
 
-    /// Whether there was no row so far.
+    /// Returns whether no row has been added yet.
     pub fn is_empty(&self) -> bool {
         self.printed == 0
     }
 
-    /// Writes a row of the client.
+    /// Writes `row`. The first row also supplies the column names for the header.
     pub fn row(&mut self, row: &Row) -> io::Result<()> {
         if self.is_empty() {
             self.begin(row.columns().map(Cow::into_owned).collect())?;
@@ -164,7 +174,8 @@ impl<'a, W: Write> Printer<'a, W> {
         self.fields(&(0..row.len()).map(|column| Field::of(row, column)).collect::<Vec<_>>())
     }
 
-    /// Writes what belongs after the last row.
+    /// Finishes the result, for example with the bottom line of a table or the closing bracket of a JSON
+    /// array.
     pub fn end(self) -> io::Result<()> {
         match (self.grid, &self.format.mode) {
             (Some(grid), _) => grid.end(self.out),
@@ -241,7 +252,8 @@ impl<'a, W: Write> Printer<'a, W> {
         self.out.write_all(end.as_bytes())
     }
 
-    /// Returns a text in the form in which it stays within its cell.
+    /// Escapes `text` so that it cannot break the layout of a table. In Markdown, `|` and line breaks are
+    /// escaped. In a terminal, tabs and other control characters except LF are escaped.
     fn cell(&self, text: &[u8]) -> Vec<u8> {
         let mut cell = text.to_vec();
         if self.format.mode == Mode::Grid(Style::Markdown) {
@@ -255,7 +267,8 @@ fn replaced(text: &[u8], from: u8, to: &str) -> Vec<u8> {
     text.split(|byte| *byte == from).collect::<Vec<_>>().join(to.as_bytes())
 }
 
-/// Returns a number with the fewest digits that identify it.
+/// Formats `number` with the fewest digits that parse back to the same value. Infinity is written as `1e999`,
+/// which is a valid number in both SQL and JSON.
 fn float(number: f64) -> String {
     match number {
         f64::INFINITY => "1e999".into(),
@@ -280,7 +293,8 @@ fn json(field: &Field) -> String {
         Field::Value(Value::Float(number), _) => float(*number),
         Field::Value(Value::Text(text), _) => json_text(text),
         Field::Value(Value::Blob(bytes), _) => format!("\"{}\"", hex::encode(bytes)),
-        // JSON has no bytes. One that is not UTF-8 becomes a lone surrogate, as in Python.
+        // A JSON string cannot contain raw bytes. Write each invalid byte as a lone surrogate, as Python's
+        // `surrogateescape` does.
         Field::Raw(text) => {
             let mut escaped = String::new();
             for chunk in text.utf8_chunks() {
@@ -293,7 +307,7 @@ fn json(field: &Field) -> String {
     }
 }
 
-/// Returns a value as SQL.
+/// Returns an SQL expression for `value`.
 fn literal(value: &Value) -> String {
     match value {
         Value::Null => "NULL".into(),
@@ -304,10 +318,12 @@ fn literal(value: &Value) -> String {
     }
 }
 
-/// Returns a text as SQL.
+/// Returns an SQL expression for `text`: a plain string literal if that preserves the bytes, and otherwise an
+/// expression that computes them.
 fn text_literal(text: &[u8]) -> String {
     match std::str::from_utf8(text) {
-        // SQLite reads no text after a NUL, and sqlite3 removes carriage returns at the ends of lines.
+        // A plain literal cannot hold NUL, at which SQLite stops reading the statement. Nor can it hold CR
+        // LF, because `sqlite3` removes the CR when it reads a script.
         Ok(text) if !text.contains('\0') && !text.contains("\r\n") => quoting::text(text),
         _ => quoting::exact_text(text),
     }

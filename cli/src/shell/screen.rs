@@ -1,5 +1,10 @@
-//! Destinations of the shell's output. Files and pipes get the bytes of names and values. A terminal would
-//! execute their control characters, so it gets them as escapes.
+//! Writes the SQL shell's output to standard output or to a file, and protects terminals from control
+//! characters.
+//!
+//! Any client of the cluster can store names and values that contain terminal escape sequences. If the shell
+//! printed such data unchanged, the data could erase or fake parts of the screen. So when the output is a
+//! terminal, control characters are shown as visible escapes such as `\x1b`. Files and pipes receive the
+//! original bytes, so that exported data stays exact.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -8,7 +13,8 @@ use std::io::{self, BufWriter, IsTerminal, Write, stderr, stdout};
 
 use anyhow::{Context, Result};
 
-/// Standard output or a file.
+/// The buffered destination of the shell's results: standard output, or a file from `.output` or `.once`. If
+/// the destination is a terminal, everything written to it passes through [`printable`].
 pub struct Destination {
     out: BufWriter<Box<dyn Write>>,
     pub is_terminal: bool,
@@ -19,7 +25,7 @@ impl Destination {
         Destination::new(stdout())
     }
 
-    /// Creates or empties a file.
+    /// Opens the file `path` as a destination. The file is created, or truncated if it exists.
     pub fn file(path: &str) -> Result<Destination> {
         File::create(path).map(Destination::new).with_context(|| path.to_owned())
     }
@@ -28,7 +34,8 @@ impl Destination {
         Destination { is_terminal: out.is_terminal(), out: BufWriter::new(Box::new(out)) }
     }
 
-    /// Writes a line with a name, which in a terminal cannot pass for two names.
+    /// Writes `name` on a line of its own. In a terminal, line breaks and tabs in the name are escaped, so
+    /// that one name cannot look like two.
     pub fn name(&mut self, name: &str) -> io::Result<()> {
         let name = if self.is_terminal { one_line(name) } else { name.into() };
         writeln!(self, "{name}")
@@ -46,8 +53,8 @@ impl Write for Destination {
     }
 }
 
-/// Returns a text in which control characters other than LF and tab, and bytes that are not UTF-8, are
-/// escapes such as `\x1b`.
+/// Makes `bytes` safe to print in a terminal. Control characters other than LF and tab, and bytes that are
+/// not valid UTF-8, become escapes such as `\x1b`.
 pub fn printable(bytes: &[u8]) -> Cow<'_, str> {
     let is_escaped = |c: char| crate::output::is_active(c) && c != '\n' && c != '\t';
     if let Ok(text) = str::from_utf8(bytes)
@@ -69,12 +76,13 @@ pub fn printable(bytes: &[u8]) -> Cow<'_, str> {
     text.into()
 }
 
-/// Returns a printable text without line ends and tabs.
+/// Works like [`printable`], but also escapes LF and tab, so that the result is a single line.
 pub fn one_line(text: &str) -> String {
     printable(text.as_bytes()).replace('\n', "\\n").replace('\t', "\\t")
 }
 
-/// Prints a message on standard error. Messages quote names and values, which clients have chosen.
+/// Prints a message on standard error. In a terminal, the message is escaped, because it may quote names and
+/// values that other clients have chosen.
 pub fn warn(text: &str) {
     if stderr().is_terminal() {
         eprintln!("{}", one_line(text));

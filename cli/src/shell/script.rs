@@ -1,7 +1,16 @@
-//! Input of the shell: tells commands from statements, and executes them in their order.
+//! Reads the SQL shell's input, and executes its statements and dot commands (such as `.tables`) in order.
 //!
-//! A file with an invalid character is refused before its first statement, and a pipe at that line. Line ends
-//! of CR LF or CR become LF, also within quotes. The output of `.dump` is read byte for byte.
+//! The input can be a file, a pipe, a command-line argument, or lines typed in a terminal. Between
+//! statements, a line that starts with `.` is a dot command, and a line that starts with `#` is a comment.
+//! All other text goes to a [`Splitter`], which finds the end of each SQL statement.
+//!
+//! A script stops at its first error, but its earlier statements may be committed already. Simply running the
+//! script again would execute those statements twice. Two measures help the user to avoid that:
+//!
+//! * Before the first statement of a file runs, the whole file is checked for characters that are invalid in
+//!   its encoding. After such an error nothing has been executed, so the user can repeat the script with
+//!   another `--encoding`. A pipe cannot be read twice, so it is executed up to the invalid line.
+//! * The shell records the last line that has committed something, and names that line after an error.
 
 use std::fs::File;
 use std::io::{Seek, SeekFrom};
@@ -18,25 +27,26 @@ use super::text::{BYTE_ORDER_MARK, Encoding, Piece, Problem, Text};
 use crate::failure::Failure;
 use crate::halfway::Leftover;
 
-/// Number of files that can read one another with `.read`.
+/// The maximum nesting depth of `.read`. The limit stops a file that reads itself.
 const READ_DEPTH_MAX: usize = 10;
 
-/// Input between two of its lines.
+/// The parsing state of one input, such as a script file, which is carried from one line to the next.
 #[derive(Default)]
 pub struct Input {
-    /// Text in front of the number of a line in messages. Input that was typed has none.
+    /// The text that precedes a line number in messages, such as `schema.sql:` or `line `. `None` for typed
+    /// input, whose messages have no line numbers.
     place: Option<String>,
     splitter: Splitter,
     line: u64,
-    /// Number of bytes of the current line so far.
+    /// The number of bytes read so far from the current line.
     line_size: usize,
     has_raw_text: bool,
-    /// Number of statements and commands that have been executed.
+    /// The number of statements and dot commands that have succeeded.
     executed: u64,
 }
 
 impl Input {
-    /// Returns the input for what is typed, or is an argument.
+    /// Returns the initial state for input that is typed in a terminal or passed as an argument.
     pub fn typed() -> Input {
         Input::new(None, true)
     }
@@ -45,7 +55,7 @@ impl Input {
         Input { place: place.map(str::to_owned), splitter: Splitter::new(is_verbatim), ..Input::default() }
     }
 
-    /// Whether neither a statement nor a comment has begun.
+    /// Returns whether the input is between statements, with no unfinished statement or comment.
     pub fn is_empty(&self) -> bool {
         self.splitter.is_empty()
     }
@@ -61,7 +71,8 @@ impl Input {
         self.at(problem.line, anyhow!(problem.text).into())
     }
 
-    /// Counts a piece, and refuses what no script has.
+    /// Updates the line number and line size for `piece`. Fails if the piece contains NUL, or makes its line
+    /// longer than a statement may be.
     fn admit(&mut self, piece: &Piece) -> Result<(), Problem> {
         self.line_size = piece.bytes.len() + if piece.line == self.line { self.line_size } else { 0 };
         self.line = piece.line;
@@ -77,8 +88,11 @@ impl Input {
     }
 }
 
-/// Reads a file to its end and returns to its beginning. A script that is refused for its encoding can then
-/// be repeated with another one, and no statement is executed twice.
+/// Checks a script file without executing it, and then seeks back to the starting position. If the encoding
+/// is wrong, the user can therefore repeat the script with another encoding, and no statement runs twice.
+///
+/// A file that is read byte for byte, such as the output of `.dump`, has no encoding to violate and is not
+/// scanned.
 fn check(mut file: &File, encoding: Encoding) -> Result<(), Problem> {
     let unreadable = |error: std::io::Error| Problem { line: 1, text: error.to_string() };
     let start = file.stream_position().map_err(unreadable)?;
@@ -93,8 +107,8 @@ fn check(mut file: &File, encoding: Encoding) -> Result<(), Problem> {
 }
 
 impl Session<'_> {
-    /// Executes a script. Stops at the first statement that fails, and adds the number of its last line to
-    /// the error, after `place`.
+    /// Executes the script in `file` until its end, a `.quit`, or the first failure. An error message starts
+    /// with `place` and a line number. For a failed statement, that is the statement's last line.
     pub fn read(&mut self, file: &File, encoding: Encoding, place: &str) -> Result<(), Failure> {
         let refuse = |problem: Problem, state: &str| {
             Failure::Other(anyhow!("{}. {state}", problem.text)).at(place, problem.line)
@@ -116,7 +130,8 @@ impl Session<'_> {
         self.finish(&mut input)
     }
 
-    /// Takes whole lines and executes what is complete. Returns false at the end of the shell.
+    /// Adds whole `lines` to `input`, and executes each statement and dot command that is complete. Returns
+    /// false if the user has asked to quit.
     pub fn feed_lines(&mut self, input: &mut Input, lines: &str) -> Result<bool, Failure> {
         for bytes in lines.split_inclusive('\n').map(str::as_bytes) {
             let piece = Piece { bytes, line: input.line + 1, ends_line: true };
@@ -128,7 +143,8 @@ impl Session<'_> {
         Ok(true)
     }
 
-    /// Executes the last statement of an input, which needs no semicolon.
+    /// Handles the end of `input`: executes a last statement that has no semicolon, and warns of a comment
+    /// that was never closed.
     pub fn finish(&mut self, input: &mut Input) -> Result<(), Failure> {
         if let (Some(line), Some(place)) = (input.splitter.open_comment(), &input.place) {
             warn(&format!("{place}{line}: this comment is never closed, so all that follows is ignored"));
@@ -139,6 +155,8 @@ impl Session<'_> {
         }
     }
 
+    /// Processes one line, or one part of a long line. `begins_line` says whether `piece` is the start of its
+    /// line. Returns false after `.quit` or `.exit`.
     fn feed(&mut self, input: &mut Input, piece: &Piece, begins_line: bool) -> Result<bool, Failure> {
         let mut bytes = piece.bytes;
         if begins_line && input.is_empty() {
@@ -172,16 +190,20 @@ impl Session<'_> {
             let line = input.line;
             warn(&format!("{place}{line}: a text is not UTF-8. Such texts are stored with their bytes"));
         }
-        // sqlite3's dumps write virtual tables into the schema. RESET also lets this connection see them.
+        // A dump from `sqlite3` adds virtual tables by writing to the schema table, and then turns
+        // `writable_schema` off. `RESET` does the same and also reloads the schema, so that this connection
+        // sees the new tables.
         let ends_schema_change = statement.sql == "PRAGMA writable_schema=OFF;";
         let sql = if ends_schema_change { "PRAGMA writable_schema=RESET" } else { &statement.sql };
         self.execute(sql).map_err(|failure| input.at(input.line, failure))?;
-        // Dumps begin with a setting, and can be repeated after a failure.
+        // Do not count a `PRAGMA` as a commit. A dump starts with a `PRAGMA` and then runs in one
+        // transaction, so a failed dump can be repeated from its first line.
         self.count(input, self.shell.may_commit && first_words(sql)[0] != "PRAGMA");
         Ok(())
     }
 
-    /// Counts a statement or a command that has succeeded, and notes its place if it has committed.
+    /// Counts a statement or dot command that has succeeded. If `may_commit` is true and no transaction
+    /// remains open, records this position as the point up to which the input is committed.
     fn count(&mut self, input: &mut Input, may_commit: bool) {
         input.executed += 1;
         if may_commit && !self.shell.connection.is_in_transaction() {

@@ -1,4 +1,9 @@
-//! Commands of go-dqlite's shell, and more of their kind: those for the servers of the cluster.
+//! Implements the SQL shell's commands for inspecting and changing the cluster's membership, such as
+//! `.cluster`, `.leader` and `.remove`.
+//!
+//! Several of these commands come from the shell of go-dqlite (Canonical's Go library). They keep its output
+//! format, because existing scripts parse that output. The commands send requests to the running cluster. The
+//! exception is `.reconfigure`, which forces a new membership into the data directory of a stopped node.
 
 use std::io::Write;
 use std::path::Path;
@@ -15,7 +20,8 @@ use crate::failure::Failure;
 use crate::output::json_text;
 
 impl Shell {
-    /// Executes a command. Returns false if it is none of these.
+    /// Executes `words` if they are one of the dot commands for managing servers. Returns false for any other
+    /// command, and for wrong numbers of arguments.
     pub async fn server_command(&mut self, words: &[&str]) -> Result<bool, Failure> {
         match *words {
             [".cluster"] => self.cluster().await?,
@@ -53,7 +59,7 @@ impl Shell {
         Ok(true)
     }
 
-    /// Returns the id of the server with this id or address.
+    /// Returns the id of the cluster member that `server` names, either by id or by address.
     async fn id_of(&self, server: &str) -> Result<u64, Failure> {
         Ok(find(&self.client.servers().await?, server)?.id)
     }
@@ -77,7 +83,7 @@ impl Shell {
     }
 }
 
-/// Returns servers in the format of go-dqlite, with hexadecimal ids.
+/// Formats each server as a line `ID|ADDRESS|ROLE` with a hexadecimal id, as go-dqlite's shell does.
 fn as_lines(servers: &[Server]) -> String {
     let line = |server: &Server| format!("{:x}|{}|{}\n", server.id, server.address, role_name(server.role));
     servers.iter().map(line).collect()

@@ -1,8 +1,27 @@
-//! Statements in the lines that the shell reads.
+//! Splits the SQL shell's input into complete statements.
 //!
-//! `sqlite3_complete` decides whether a semicolon ends a statement. It reads its text from the beginning, so
-//! asking it at every semicolon would take quadratic time. It is therefore asked only about semicolons
-//! outside of quotes and comments, and within a trigger only about the text since the previous one.
+//! The input arrives line by line, and each statement should run as soon as it is complete. A semicolon does
+//! not always end a statement: it may be inside quotes, a comment, or the body of a `CREATE TRIGGER`.
+//! SQLite's function `sqlite3_complete` can decide this, but it always scans the statement from the start.
+//! Calling it at every semicolon would take quadratic time for a long statement.
+//!
+//! This module keeps the time linear in two ways. First, a small tokenizer tracks quotes and comments, and
+//! `sqlite3_complete` is called only for semicolons outside of them. Second, within a trigger,
+//! `sqlite3_complete` sees only the text since the previous semicolon. Everything before that text is
+//! replaced by the fixed prefix `CREATE TRIGGER t;`, which puts the function's state machine into the same
+//! state.
+//!
+//! For example, this statement leads to three calls:
+//!
+//! ```text
+//! CREATE TRIGGER x AFTER INSERT ON a BEGIN DELETE FROM b; DELETE FROM c; END;
+//! ```
+//!
+//! | text passed to `sqlite3_complete` | result |
+//! |---|---|
+//! | `CREATE TRIGGER x AFTER INSERT ON a BEGIN DELETE FROM b;` | incomplete |
+//! | `CREATE TRIGGER t; DELETE FROM c;` | incomplete |
+//! | `CREATE TRIGGER t; END;` | complete |
 
 use std::ffi::CStr;
 
@@ -10,28 +29,31 @@ use dqlite::tooling::sql_text::{first_words, is_complete};
 
 use super::text::{BYTE_ORDER_MARK, Problem};
 
-/// Largest size of a statement in bytes. With the client's copy, it fits into 1 GB of memory.
+/// The maximum size of a statement in bytes. With this limit, the statement and the client's copy of it fit
+/// into 1 GB of memory.
 pub const STATEMENT_SIZE_MAX: usize = 256 << 20;
-/// Text after which `sqlite3_complete` is in the state that it has after any semicolon within a trigger.
+/// A short prefix that puts `sqlite3_complete` into the state that it has after any semicolon within a
+/// trigger body.
 const OPEN_TRIGGER: &[u8] = b"CREATE TRIGGER t;";
 
-/// Kind of token in which a text ends.
+/// The state of the tokenizer: the kind of token that the last byte belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Token {
     #[default]
     Other,
     Word,
-    /// Parameter, such as `:name`.
+    /// A named parameter, such as `:name`.
     Variable,
-    /// Index of a parameter, as in `$name(index)`. A semicolon has no meaning in it.
+    /// The parenthesised suffix of a parameter, as in `$name(index)`. A semicolon in this suffix does not end
+    /// the statement.
     Index,
     Dash,
     Slash,
-    /// Text or name that ends with this byte.
+    /// A string or quoted identifier, which the given byte will close.
     Quoted(u8),
     LineComment,
     BlockComment,
-    /// Star within a block comment.
+    /// A `*` within a block comment. A following `/` ends the comment.
     Star,
 }
 
@@ -63,55 +85,62 @@ impl Token {
     }
 }
 
-/// Kinds of line ends that a script has outside of quotes.
+/// Records which line endings other than LF have occurred outside of quotes in a script.
 #[derive(Clone, Copy, Default)]
 struct LineEnds {
     has_crlf: bool,
     has_cr: bool,
 }
 
-/// Complete statement.
+/// A complete SQL statement, ready to be executed.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Statement {
     pub sql: String,
-    /// Whether it has a text that is not UTF-8, which `sql` expresses by its bytes.
+    /// Whether the input had a string literal that is not valid UTF-8. In `sql`, such a literal is replaced
+    /// by an expression that yields the same bytes.
     pub has_raw_text: bool,
 }
 
-/// Collector of one statement after the other.
+/// Accumulates input bytes, and returns each SQL statement as soon as it is complete.
 #[derive(Default)]
 pub struct Splitter {
-    /// Whether carriage returns are characters like others, and not line ends.
+    /// Whether carriage returns are kept as they are, instead of being treated as line endings.
     is_verbatim: bool,
     line_ends: LineEnds,
     text: Vec<u8>,
     token: Token,
-    /// Whether `text` has more than blanks, semicolons and comments.
+    /// Whether a statement has started, which means that the input since the previous statement has more than
+    /// whitespace, semicolons and comments.
     has_statement: bool,
-    /// Position after the last semicolon within a trigger, or 0.
+    /// The offset in `text` after the last semicolon that did not end the statement, as in a trigger body. 0
+    /// if there is no such semicolon.
     checked: usize,
-    /// Lines in which the statement and its last quote or comment begin.
+    /// The line on which the current statement starts. `token_line` is the line on which the most recent
+    /// quote or block comment starts.
     first_line: u64,
     token_line: u64,
 }
 
 impl Splitter {
-    /// Returns a splitter. Unless it is verbatim, all line ends of the script become LF.
+    /// Creates a splitter. Unless `is_verbatim` is true, the script's CR LF and CR line endings become LF.
+    /// [`convert_line_ends`] has the rule for line endings within quotes.
     pub fn new(is_verbatim: bool) -> Splitter {
         Splitter { is_verbatim, ..Splitter::default() }
     }
 
-    /// Whether neither a statement nor a comment has begun.
+    /// Returns whether the splitter is between statements, with no unfinished statement or comment.
     pub fn is_empty(&self) -> bool {
         !self.has_statement && self.token == Token::Other
     }
 
-    /// Returns the line in which a comment begins that is not closed yet.
+    /// If the input so far ends inside a block comment, returns the line on which that comment starts.
     pub fn open_comment(&self) -> Option<u64> {
         matches!(self.token, Token::BlockComment | Token::Star).then_some(self.token_line)
     }
 
-    /// Consumes bytes of a line, up to the end of a statement if there is one, and returns that statement.
+    /// Consumes `bytes`, which belong to line number `line`, until a statement is complete, and returns that
+    /// statement. `bytes` is advanced past the consumed part, so call this method again for the rest. Returns
+    /// `None` once all bytes are consumed without completing a statement.
     pub fn push(&mut self, bytes: &mut &[u8], line: u64) -> Result<Option<Statement>, Problem> {
         if self.text.len() + bytes.len() > STATEMENT_SIZE_MAX {
             let cause = format!("the statement is too long: the limit is {} MiB", STATEMENT_SIZE_MAX >> 20);
@@ -125,7 +154,8 @@ impl Splitter {
                 *bytes = rest;
                 self.token = found.map_or(self.token, |_| Token::Other);
             } else if self.is_empty() && bytes.starts_with(BYTE_ORDER_MARK) {
-                // Files that were joined have one each. `sqlite3_complete` would take it for a letter.
+                // Skip a byte order mark between statements. Concatenated files can have one each, and
+                // `sqlite3_complete` would take the mark for part of a word.
                 *bytes = &bytes[BYTE_ORDER_MARK.len()..];
             } else if let Some(byte) = self.next_byte(bytes)
                 && self.add(byte, line)
@@ -136,7 +166,8 @@ impl Splitter {
         Ok(None)
     }
 
-    /// Returns the last statement of the input, which needs no semicolon.
+    /// Handles the end of the input: returns the last statement if it had no semicolon. Fails if a quote is
+    /// still open.
     pub fn finish(&mut self, line: u64) -> Result<Option<Statement>, Problem> {
         match self.token {
             Token::Quoted(_) => Err(self.unfinished("the input ends within a statement")),
@@ -158,7 +189,8 @@ impl Splitter {
         Problem { line: self.first_line, text }
     }
 
-    /// Consumes a byte outside of quotes. Returns none for the CR of a CR LF.
+    /// Consumes and returns one byte outside of quotes. Unless the splitter is verbatim, a lone CR is
+    /// returned as LF, and the CR of a CR LF gives `None`.
     fn next_byte(&mut self, bytes: &mut &[u8]) -> Option<u8> {
         let byte = bytes[0];
         *bytes = &bytes[1..];
@@ -171,7 +203,8 @@ impl Splitter {
         (!is_crlf).then_some(b'\n')
     }
 
-    /// Adds a byte outside of quotes. Returns whether it ends a statement.
+    /// Adds a byte outside of quotes to the current statement, and returns whether the byte completes the
+    /// statement. Whitespace, semicolons and comments before a statement are discarded.
     fn add(&mut self, byte: u8, line: u64) -> bool {
         let before = self.token;
         let token = self.token.next(byte);
@@ -188,7 +221,8 @@ impl Splitter {
             if is_blank && before == Token::Other {
                 return false;
             }
-            // A dash or a slash may still turn out to begin a comment.
+            // A first `-` or `/` does not start a statement yet, because the next byte may turn it into a
+            // comment.
             self.has_statement = before != Token::Other || !matches!(token, Token::Dash | Token::Slash);
             self.first_line = line;
         }
@@ -208,7 +242,8 @@ impl Splitter {
         answer
     }
 
-    /// Removes the statement. `rest` is what follows it in its last line.
+    /// Returns the accumulated statement, and resets the splitter for the next one. `rest` is the remainder
+    /// of the statement's last line, whose ending shows which line endings the script uses.
     fn take(&mut self, rest: &[u8], line: u64) -> Result<Statement, Problem> {
         let mut text = std::mem::take(&mut self.text);
         text.shrink_to_fit();
@@ -234,8 +269,9 @@ impl Splitter {
     }
 }
 
-/// Converts the line ends within quotes to LF, if the script has the same ones outside. In a script whose
-/// lines end with LF, a carriage return within quotes is part of the value.
+/// Converts the line endings within quotes to LF, but only if the script uses such line endings outside of
+/// quotes too, as recorded in `ends`. In a script whose lines end with LF, a carriage return within quotes is
+/// part of the value and is kept.
 fn convert_line_ends(text: &mut Vec<u8>, ends: LineEnds) {
     if !(ends.has_crlf || ends.has_cr) || !text.contains(&b'\r') {
         return;
@@ -252,8 +288,12 @@ fn convert_line_ends(text: &mut Vec<u8>, ends: LineEnds) {
     text.truncate(size);
 }
 
-/// Replaces the texts that are not UTF-8, which sqlite3 writes into its dumps as they are, by expressions
-/// with the same value. Returns `None` if such bytes are elsewhere, or if SQLite would store the expression.
+/// Replaces each string literal that is not valid UTF-8 by an expression with the same value, such as
+/// `(X'e9'||'')`. `sqlite3` writes such literals into its dumps unchanged, but the client can send only UTF-8
+/// statements.
+///
+/// Returns `None` if invalid bytes also occur outside of string literals. Also returns `None` for `CREATE`
+/// and `ALTER`, because SQLite would store the rewritten text in the schema.
 fn with_texts_as_bytes(mut text: &[u8]) -> Option<String> {
     let mut sql = Vec::new();
     let mut token = Token::Other;
@@ -275,7 +315,8 @@ fn with_texts_as_bytes(mut text: &[u8]) -> Option<String> {
         value.pop();
         match str::from_utf8(&value) {
             Ok(_) => sql.extend_from_slice(&text[..text.len() - rest.len()]),
-            // Unlike a CAST, this has no affinity.
+            // Concatenation converts the blob to text. Unlike `CAST(... AS TEXT)`, the result has no
+            // affinity, just like the original literal.
             Err(_) => sql.extend_from_slice(format!("(X'{}'||'')", hex::encode(&value)).as_bytes()),
         }
         text = rest;

@@ -1,4 +1,12 @@
-//! Execution of statements. All run on one connection, so settings, temporary tables and savepoints last.
+//! Executes the SQL shell's statements on the cluster, and prints their results.
+//!
+//! [`Shell`] holds the connection and the output settings. All statements run on that one connection, not on
+//! a pool, so pragmas, temporary tables and savepoints last from one statement to the next, as in the
+//! `sqlite3` shell.
+//!
+//! A statement can fail in the middle of a transaction, for example when the leader changes, or the user can
+//! interrupt it with Ctrl-C. This module then tells the user whether the transaction was rolled back, or
+//! whether the statement may have been committed.
 
 use std::io::Write;
 use std::time::Instant;
@@ -14,37 +22,43 @@ use crate::cluster::arguments::explain_read;
 use crate::failure::Failure;
 use crate::halfway::Leftover;
 
-/// Whether this is rather a statement or a command of the shell than the name of a database.
+/// Returns whether the argument `name` looks like an SQL statement or a dot command instead of a database
+/// name. If so, the user has probably forgotten the database argument.
 pub fn is_statement(name: &str) -> bool {
     let verbs =
         ["ALTER", "BEGIN", "CREATE", "DELETE", "DROP", "INSERT", "PRAGMA", "SELECT", "UPDATE", "WITH"];
     name.starts_with('.') || name.contains(' ') && verbs.contains(&&*first_words(name)[0])
 }
 
-/// Connection with the settings that the shell has beside it.
+/// The shell's connection to one database, together with the shell's settings. The dot commands are methods
+/// of this type in the neighbouring modules.
 pub struct Shell {
     pub client: Client,
     pub connection: Connection,
-    /// Place where all databases are read.
+    /// Whether reads go to the leader, or may use another node's copy (`--max-age`). This also applies to
+    /// databases that are opened later.
     pub read_mode: ReadMode,
     pub out: Destination,
-    /// Whether `out` is for the next statement or command only.
+    /// Whether `out` was set by `.once`, and so applies only to the next statement or dot command.
     pub is_output_once: bool,
     pub format: Format,
-    /// Encoding of files, unless a command names another one.
+    /// The encoding of the files for `.read` and `.import`, unless the dot command names another encoding.
     pub encoding: Encoding,
     pub shows_time: bool,
-    /// Whether the user can be asked a question.
+    /// Whether the shell reads from a terminal, and so can prompt the user.
     pub is_interactive: bool,
-    /// Whether the last statement or command could commit changes.
+    /// Whether the most recent statement or dot command was of a kind that can commit changes.
     pub may_commit: bool,
-    /// Result so far of the statement or command that runs, if it commits.
+    /// A message that says what the running statement or dot command may have committed so far. It is printed
+    /// if the work is interrupted. `None` if the work commits nothing.
     pub left: Option<Leftover>,
-    /// Whether `.watch` runs, whose ordinary end is Ctrl-C.
+    /// Whether `.watch` is running. Ctrl-C is the normal way to end that command, and so is not reported as
+    /// an error.
     pub is_watching: bool,
 }
 
 impl Shell {
+    /// Creates a shell for `database` that writes its results to standard output.
     pub fn new(
         client: Client,
         database: &str,
@@ -68,7 +82,7 @@ impl Shell {
         }
     }
 
-    /// Executes a statement and prints its rows.
+    /// Executes one SQL statement, and prints its rows as they arrive.
     pub async fn execute(&mut self, sql: &str) -> Result<(), Failure> {
         let only_reads = outline(sql).only_reads;
         self.may_commit = match self.connection.is_in_transaction() {
@@ -97,41 +111,50 @@ impl Shell {
                 Err(error) => break Err(error),
             }
         };
-        // A write or a setting without rows has no result, not even an empty one.
+        // A write or a setting that returns no rows prints nothing, not even an empty result such as `[]` in
+        // JSON.
         if only_reads || !printer.is_empty() {
             printer.end()?;
         }
         Ok(result?)
     }
 
-    /// Returns the first column of a result.
+    /// Runs a query with one text column, and returns its values.
     pub async fn texts(&mut self, sql: &str, params: &[Value]) -> Result<Vec<String>, Failure> {
         Ok(self.connection.query_as(sql, params).await?)
     }
 
-    /// Rolls back the open transaction. Returns whether there was one.
+    /// Rolls back the open transaction, if there is one. Returns whether there was one.
     pub async fn roll_back(&mut self) -> bool {
         let is_open = self.connection.is_in_transaction();
         if is_open {
-            // If this fails, the connection is lost, and the transaction with it.
+            // If `ROLLBACK` fails, the connection is lost, which also ends the transaction.
             let _ = self.connection.execute("ROLLBACK", params![]).await;
         }
         is_open
     }
 
-    /// Rolls back a transaction that is open when the connection ends, and says so.
+    /// Prepares for giving up the connection: rolls back any open transaction, and warns the user about the
+    /// rollback.
     pub async fn close(&mut self) {
         if self.roll_back().await {
             warn("The open transaction was rolled back, because it has no COMMIT.");
         }
     }
 
-    /// Adds to a failure within a transaction that the transaction has ended with it, if it has.
+    /// Extends the message of a `failure` that occurred inside a transaction, so that the user learns whether
+    /// the transaction has ended.
+    ///
+    /// The failure is returned unchanged if the transaction is still usable, if the outcome of a commit is
+    /// unknown, or if only writing the output has failed.
     pub async fn with_fate_of_transaction(&mut self, failure: Failure) -> Failure {
         if self.connection.is_transaction_lost() {
-            // Lines that were pasted for the transaction may follow, and must not commit alone.
+            // In a terminal, the user may have pasted further statements of this transaction. After an
+            // automatic rollback, each of them would commit on its own. So leave the lost transaction open,
+            // which makes all statements fail until the user enters `ROLLBACK`.
             if self.is_interactive {
-                // The usual text says that the call can be repeated.
+                // Avoid the usual message, which says that the call can be repeated. That is not true within
+                // a lost transaction.
                 let text = match &failure {
                     Failure::Client(error) => explain_read(error),
                     _ => failure.to_string(),
@@ -152,7 +175,9 @@ impl Shell {
         }
     }
 
-    /// Cleans up after work that Ctrl-C has ended. Returns what is known about it.
+    /// Cleans up after Ctrl-C has cancelled a statement or dot command, by rolling back any open transaction.
+    /// Returns an error that says what may have been committed, or that the user's transaction was rolled
+    /// back.
     pub async fn interrupted(&mut self, had_transaction: bool) -> Failure {
         self.roll_back().await;
         Failure::Other(match &self.left {

@@ -1,4 +1,9 @@
-//! Shell in a terminal: lines with history, statements of several lines, and Ctrl-C.
+//! Runs the SQL shell interactively in a terminal, with line editing, history and Tab completion.
+//!
+//! This is the read-eval-print loop, built on the `rustyline` crate. A statement may span several lines, and
+//! is stored as one entry in `~/.dqlite_history`. Unlike a script, the interactive shell continues after an
+//! error. Ctrl-C does not terminate the process either: it discards the statement that is being typed, or
+//! interrupts the statement that is running.
 
 use std::time::Duration;
 
@@ -21,13 +26,14 @@ use super::statements::Shell;
 use super::{Session, report};
 use crate::failure::Failure;
 
-/// Time limit for the question who leads, while the user waits for the prompt.
+/// The time limit for looking up the current leader before each prompt. It is short, because the user is
+/// waiting for the prompt.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Prompt for the further lines of a statement.
+/// The prompt for the second and later lines of a statement.
 const CONTINUATION: &str = "   ...> ";
 
-/// Rules for keys: Tab completes words.
+/// The `rustyline` helper, which provides only Tab completion.
 struct Keys(Words);
 
 impl Helper for Keys {}
@@ -49,7 +55,8 @@ impl Completer for Keys {
     }
 }
 
-/// Returns a command of the shell that was typed without its dot, as in other shells.
+/// If `input` is `exit`, `quit` or `help`, returns the corresponding dot command. Users know these words
+/// without a dot from other shells.
 fn with_dot(input: &str) -> Option<&'static str> {
     match input.trim().trim_end_matches(';') {
         "exit" | "quit" => Some(".quit"),
@@ -58,7 +65,7 @@ fn with_dot(input: &str) -> Option<&'static str> {
     }
 }
 
-/// Reads and executes until the end of the input.
+/// Runs the interactive shell until the user quits. `leader` is the initial text after the `@` in the prompt.
 pub fn run(session: &mut Session, leader: String) -> Result<(), Failure> {
     let mut signals = Signals::new([SIGINT]).context("cannot wait for Ctrl-C")?;
     let (sender, receiver) = watch::channel(());
@@ -66,18 +73,18 @@ pub fn run(session: &mut Session, leader: String) -> Result<(), Failure> {
     session.interrupts = Some(receiver);
     crate::halfway::survive_ctrl_c();
     session.shell.is_interactive = true;
-    // Tab shows all words that fit, as in other shells.
+    // Make Tab list all candidates, as other shells do, instead of cycling through them.
     let config = Config::builder().completion_type(CompletionType::List).build();
     let editor = Editor::with_config(config).context("cannot use the terminal")?;
     println!("Enter .help for help.");
     converse(session, editor, leader)
 }
 
-/// Returns the prompt: the database and the leader, which may have changed. As in psql, a star is an open
-/// transaction.
+/// Returns the prompt, such as `app@10.0.0.1:9001> `, and first updates `leader`, because the leader may have
+/// changed. As in `psql`, a `*` before the `>` marks an open transaction.
 fn prompt(session: &Session, leader: &mut String) -> String {
     let Shell { client, connection, read_mode, .. } = &session.shell;
-    // Without a leader, the next statement says so.
+    // If no leader is found, keep the previous address. The next statement will report the problem.
     if *read_mode == dqlite::ReadMode::Leader
         && let Ok(found) = session.runtime.block_on(client.with_timeout(LEADER_TIMEOUT).leader())
     {
@@ -94,10 +101,10 @@ fn converse(
 ) -> Result<(), Failure> {
     let history = std::env::home_dir().map(|home| home.join(".dqlite_history"));
     if let Some(path) = &history {
-        // The first shell of a user has none.
+        // Ignore errors, because the file does not exist when a user runs the shell for the first time.
         let _ = editor.load_history(path);
     }
-    // The lines of a statement are one entry of the history.
+    // `entry` collects all lines of a statement, so that they become one entry in the history.
     let mut input = Input::typed();
     let mut entry = String::new();
     loop {
@@ -105,7 +112,8 @@ fn converse(
         let database = session.shell.connection.database().clone();
         editor.set_helper(Some(Keys(Words { runtime, database })));
         let prompt = if input.is_empty() { prompt(session, &mut leader) } else { CONTINUATION.into() };
-        // While the editor reads, Ctrl-C is a key. Afterwards it is for the statement that was typed.
+        // Forget any earlier SIGINT. While the editor reads a line, Ctrl-C arrives as a key press instead of
+        // a signal, so the next signal is meant for the statement that the user is about to enter.
         if let Some(interrupts) = &mut session.interrupts {
             interrupts.mark_unchanged();
         }
@@ -122,7 +130,7 @@ fn converse(
                 });
                 session.committed = None;
             }
-            // Ctrl-C abandons what is typed.
+            // Ctrl-C discards the unfinished statement.
             Err(ReadlineError::Interrupted) => input = Input::typed(),
             Err(ReadlineError::Eof) => {
                 if !input.is_empty() {
@@ -133,9 +141,9 @@ fn converse(
             Err(error) => return Err(anyhow!(error).context("cannot read from the terminal").into()),
         }
         if input.is_empty() {
-            // The statements of the next entry are counted anew.
+            // Reset the state, so that messages number the statements of the next entry from 1.
             input = Input::typed();
-            // The history is a convenience.
+            // Ignore errors, because the shell works without a history.
             let _ = editor.add_history_entry(std::mem::take(&mut entry).trim_end());
         }
         if !goes_on {

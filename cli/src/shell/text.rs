@@ -1,5 +1,17 @@
-//! Text files as people save them: converted to UTF-8, and cut at line ends of every kind. Memory does not
-//! depend on the size of the file or of a line.
+//! Reads SQL scripts and CSV files for the SQL shell, converts them to UTF-8, and splits them into lines.
+//!
+//! Such files come from many editors and spreadsheets. They may be in UTF-16 or a legacy encoding, may start
+//! with a byte order mark, and may end their lines with LF, CR LF or CR. [`Text`] handles these variants in
+//! one place. By default it expects UTF-8, or UTF-16 with a byte order mark, and the user can name another
+//! encoding. An invalid byte is an error with a line number. It is never replaced, because that would
+//! silently corrupt the data.
+//!
+//! The input is streamed, and a long line is returned in several pieces. Memory use therefore depends neither
+//! on the size of the file nor on the length of a line.
+//!
+//! An SQL dump from the `.dump` command, of this shell or of `sqlite3`, is recognised by its first bytes and
+//! is not converted. A dump can contain text values that are not valid UTF-8, and their bytes must be
+//! preserved.
 
 use std::io::{self, ErrorKind, Read};
 
@@ -8,10 +20,11 @@ use encoding_rs::{Decoder, DecoderResult, UTF_8};
 
 use crate::error::render;
 
-/// Number of bytes that are read at once. A longer line is returned in several pieces.
+/// The number of bytes that are read at once. A line that is longer than this may be returned in several
+/// pieces.
 const PIECE_SIZE: usize = 64 << 10;
 
-/// Beginnings of files that are no text in an encoding that can be read, with the cause and the remedy.
+/// The magic numbers of files that users may pass by mistake, each with an error message that names a remedy.
 const OTHER_FILES: [(&[u8], &str); 6] = [
     (b"\xff\xfe\0\0", "its encoding is UTF-32: save it as UTF-8"),
     (b"\0\0\xfe\xff", "its encoding is UTF-32: save it as UTF-8"),
@@ -21,26 +34,27 @@ const OTHER_FILES: [(&[u8], &str); 6] = [
     (b"SQLite format 3\0", "this is an SQLite database, not text: use the command restore or load"),
 ];
 
-/// Beginnings of the output of `.dump`, here and in sqlite3.
+/// The possible first bytes of the output of `.dump`, in this shell and in `sqlite3`.
 const DUMPS: [&[u8]; 2] =
     [b"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n", b"/* WARNING: Script requires that SQLITE_DBCONFIG"];
-/// Byte order mark of UTF-8.
+/// The byte order mark, encoded in UTF-8.
 pub const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// Encoding of a file.
+/// How the bytes of a file are decoded (`--encoding`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Encoding {
-    /// UTF-8, or UTF-16 with a byte order mark. A dump is read as [`Encoding::Bytes`].
+    /// UTF-8, or UTF-16 if the file has its byte order mark. The output of `.dump` is read as with
+    /// [`Encoding::Bytes`].
     #[default]
     Detected,
-    /// The encoding that the user has named, unless the file has a byte order mark.
+    /// The encoding that the user has named. A byte order mark in the file overrides it.
     Named(&'static encoding_rs::Encoding),
-    /// None: texts are stored with the bytes that they have in the file.
+    /// No conversion: text is stored with exactly the bytes that it has in the file.
     Bytes,
 }
 
 impl Encoding {
-    /// Returns the encoding with this name.
+    /// Parses a value of `--encoding`: `bytes`, or the name of a web encoding such as `windows-1252`.
     pub fn parse(name: &str) -> Result<Encoding> {
         match encoding_rs::Encoding::for_label_no_replacement(name.as_bytes()) {
             Some(encoding) => Ok(Encoding::Named(encoding)),
@@ -53,41 +67,43 @@ impl Encoding {
     }
 }
 
-/// Reason why a file cannot be read further.
+/// An error or a warning about one line of an input file.
 #[derive(Debug)]
 pub struct Problem {
-    /// Line that has the problem.
+    /// The number of the line, starting at 1.
     pub line: u64,
-    /// Cause and remedy.
+    /// The message for the user, with the cause and the remedy.
     pub text: String,
 }
 
-/// Line with its end, or a part of a long line.
+/// One line including its line ending, or one part of a long line.
 pub struct Piece<'a> {
     pub bytes: &'a [u8],
-    /// Number of the line, from 1.
+    /// The number of the line, starting at 1.
     pub line: u64,
-    /// Whether the line ends with this piece.
+    /// Whether this is the last piece of its line.
     pub ends_line: bool,
 }
 
-/// Reader of a text file.
+/// A streaming reader that decodes a text file and returns it line by line.
 pub struct Text<'a> {
     input: Box<dyn Read + 'a>,
     decoder: Option<Decoder>,
-    /// Converted text. The part before `start` was returned.
+    /// The decoded text. The part before `start` has already been returned to the caller.
     buffer: Vec<u8>,
     start: usize,
     line: u64,
-    /// Number of bytes that were read from the file.
+    /// The number of bytes read from the file so far, before decoding. Progress lines use this.
     pub position: u64,
     is_ended: bool,
-    /// Whether the buffer ends in front of bytes that are invalid in the encoding.
+    /// Whether decoding has stopped at invalid bytes. The error is reported once the complete lines in
+    /// `buffer` have been returned.
     is_malformed: bool,
 }
 
 impl<'a> Text<'a> {
-    /// Reads the first bytes, which tell the encoding.
+    /// Creates a reader, and reads the first bytes of `input` to determine the encoding. With
+    /// [`Encoding::Detected`], fails if those bytes show an unsupported kind of file, such as a ZIP archive.
     pub fn new(input: impl Read + 'a, encoding: Encoding) -> Result<Text<'a>, Problem> {
         let input = Box::new(input);
         let buffer = Vec::new();
@@ -95,7 +111,9 @@ impl<'a> Text<'a> {
         let is_malformed = false;
         let mut text =
             Text { input, decoder: None, buffer, start: 0, line: 1, position: 0, is_ended, is_malformed };
-        // Only an undecided beginning waits for more: the writer of a pipe may wait for an answer.
+        // Read more only while the bytes so far could still become one of the known prefixes. Waiting for a
+        // fixed number of bytes could deadlock, because the writer of a pipe may wait for the result of its
+        // first short statement.
         let signs = || OTHER_FILES.iter().map(|(sign, _)| *sign).chain(DUMPS).chain([BYTE_ORDER_MARK]);
         while !text.is_ended
             && signs().any(|sign| sign.len() > text.buffer.len() && sign.starts_with(&text.buffer))
@@ -119,12 +137,14 @@ impl<'a> Text<'a> {
         Ok(text)
     }
 
-    /// Whether the bytes of the file are returned as they are, so that they may not be UTF-8.
+    /// Returns whether the file's bytes are passed through without decoding. If so, they may not be valid
+    /// UTF-8.
     pub fn is_verbatim(&self) -> bool {
         self.decoder.is_none()
     }
 
-    /// Returns the next bytes without consuming them: at least `size`, unless there are no more.
+    /// Returns the next decoded bytes without consuming them. The result has at least `size` bytes, unless
+    /// the text ends earlier.
     pub fn peek(&mut self, size: usize) -> Result<&[u8], Problem> {
         while self.buffer.len() - self.start < size && !self.is_ended {
             self.fill()?;
@@ -132,7 +152,8 @@ impl<'a> Text<'a> {
         Ok(&self.buffer[self.start..])
     }
 
-    /// Returns the next line, which ends with LF, CR LF or CR. A long line comes in several pieces.
+    /// Returns the next line with its ending (LF, CR LF or CR), or `None` at the end of the file. A long line
+    /// is returned in several pieces.
     pub fn next(&mut self) -> Result<Option<Piece<'_>>, Problem> {
         let mut searched = 0;
         let (size, ends_line) = loop {
@@ -140,7 +161,8 @@ impl<'a> Text<'a> {
             match memchr::memchr2(b'\n', b'\r', &rest[searched..]).map(|found| searched + found) {
                 Some(end) if rest[end..].starts_with(b"\r\n") => break (end + 2, true),
                 Some(end) if rest[end..] != *b"\r" || self.is_ended => break (end + 1, true),
-                // The next byte decides whether this is CR or CR LF.
+                // The buffer ends with CR. Read on, because the next byte decides whether the line ending is
+                // CR or CR LF.
                 Some(end) => searched = end,
                 None if self.is_malformed => return Err(self.malformed()),
                 None if self.is_ended && rest.is_empty() => return Ok(None),
@@ -200,7 +222,8 @@ impl<'a> Text<'a> {
     }
 }
 
-/// Refuses a file whose first bytes show that it is neither UTF-8 nor UTF-16 with a byte order mark.
+/// Fails if the first bytes of a file match one of `OTHER_FILES`, or look like UTF-16 without a byte order
+/// mark.
 fn check_beginning(head: &[u8]) -> Result<()> {
     if let Some((_, problem)) = OTHER_FILES.iter().find(|(sign, _)| head.starts_with(sign)) {
         bail!(*problem);

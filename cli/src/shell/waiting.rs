@@ -1,4 +1,9 @@
-//! Notice that a statement of the shell waits for the transaction of another client.
+//! Tells the user of the SQL shell when a statement is waiting for another client's transaction.
+//!
+//! A database has only one writer at a time. If another client keeps a write transaction open, a write in the
+//! shell has to wait, and the shell would seem to hang for no reason. So once a write has run for a second,
+//! this module polls the leader for a transaction that blocks the database. If there is one, it prints a
+//! single message that describes that transaction.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -9,11 +14,14 @@ use super::screen::warn;
 use crate::cluster::arguments::ClusterArguments;
 use crate::cluster::blockers::{Blocker, blockers_of};
 
-/// Pause before each question whether the database has a blocker.
+/// The delay before the first check for a blocking transaction, and between later checks.
 const BLOCKER_CHECK_PERIOD: Duration = Duration::from_secs(1);
 
-/// Runs beside some work on a database, and says once who blocks it. Work that only reads is never blocked;
-/// `writes` is not called for work that ends soon.
+/// Prints one message if another client's transaction blocks `database`. This future never completes: run it
+/// in a `select!` next to the statement, and drop it when the statement ends.
+///
+/// `writes` returns whether the statement writes, because a read is never blocked. It is called only after
+/// `BLOCKER_CHECK_PERIOD`, so short statements do not pay for that test.
 pub async fn tell_blocker(
     cluster: &ClusterArguments,
     client: &Client,
@@ -34,7 +42,8 @@ pub async fn tell_blocker(
     std::future::pending().await
 }
 
-/// Returns the blocker of a database, unless it is the work of this shell. The work reports failures itself.
+/// Asks the leader for a transaction of another process that blocks `database`. Errors give `None`, because
+/// the waiting statement reports any trouble with the cluster itself.
 async fn other_blocker(client: &Client, database: &str) -> Option<Blocker> {
     let leader = client.leader().await.ok()?;
     let blockers = blockers_of(client, &leader.address).await.ok()?;

@@ -1,4 +1,9 @@
-//! `.watch SQL`: prints the result of a query, and again whenever a commit has changed it.
+//! Implements the SQL shell's `.watch SQL`, which prints the result of a query and prints it again whenever
+//! it changes.
+//!
+//! The command does not run the query on a timer. It waits until a transaction has been committed to the
+//! database, and then runs the query again. Many commits do not affect the query, so the result is printed
+//! only if it differs from the previous result. The user ends the command with Ctrl-C.
 
 use std::io::Write;
 
@@ -11,10 +16,11 @@ use super::statements::Shell;
 use crate::failure::Failure;
 
 impl Shell {
-    /// Runs until it is interrupted or the query fails.
+    /// Implements `.watch`. Returns only with an error: the normal end is Ctrl-C, at which the caller drops
+    /// the future.
     pub async fn watch(&mut self, sql: &str) -> Result<(), Failure> {
         let outline = outline(sql);
-        // A statement that writes would wake itself for ever.
+        // Reject writes. Each execution would commit, and so would trigger the next execution, forever.
         if outline.statements != 1 || !outline.only_reads {
             let text = ".watch needs one statement that only reads, as in: .watch SELECT count(*) FROM jobs";
             return Err(Failure::Other(anyhow!(text)));
@@ -36,7 +42,8 @@ impl Shell {
             }
             printer.end()?;
             if shown.as_ref() != Some(&text) {
-                // In most formats, a result that has lost its last row would not show otherwise.
+                // In most output modes, an empty result prints nothing. Print an empty line instead, so that
+                // the user sees when the last row disappears.
                 self.out.write_all(if text.is_empty() && shown.is_some() { b"\n" } else { &text })?;
                 self.out.flush()?;
                 shown = Some(text);

@@ -1,8 +1,13 @@
-//! Words of the shell's commands.
+//! Splits the arguments of the SQL shell's dot commands into words, and expands backslash escapes.
+//!
+//! Arguments are separated by whitespace, and quotes allow spaces within one argument, as in
+//! `.import "my data.csv" towns`. Escapes such as `\t` are expanded in a separate step, which only some
+//! commands use, for example `.separator`. A backslash in a file name therefore stays as it is.
 
 use anyhow::{Context, Result};
 
-/// Returns the words of a command. One in quotes can have spaces, and its own quote if that is doubled.
+/// Splits `line` at whitespace. A word in single or double quotes may contain whitespace, and a doubled quote
+/// within such a word stands for one quote. Fails if a quote is not closed.
 pub fn words(line: &str) -> Result<Vec<String>> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
@@ -28,7 +33,8 @@ pub fn words(line: &str) -> Result<Vec<String>> {
     Ok(words)
 }
 
-/// Replaces `\t`, `\n`, `\r`, `\\` and octal escapes such as `\037` by their characters.
+/// Replaces `\t`, `\n`, `\r`, `\\` and octal escapes such as `\037` by their characters. Any other backslash
+/// is kept.
 pub fn unescaped(word: &str) -> String {
     let mut text = String::new();
     let mut rest = word;

@@ -1,5 +1,32 @@
-//! Layout of a CSV file, found from its first rows: the separator, and where the table begins. A file that
-//! can be read in two ways is refused, with the options for both.
+//! Detects the separator of a CSV file, and where its data begins, for the SQL shell's `.import`.
+//!
+//! CSV files vary: many spreadsheets use semicolons instead of commas, and reports often have a title above
+//! the column names. A wrong guess would silently put wrong values into the table. So this module examines
+//! the first rows of the file. If the file can be read in two ways, the import is refused, and the error
+//! names the option that selects each way.
+//!
+//! # Separator
+//!
+//! The user can name the separator with `--separator`, and a file from Excel can name it in a first line such
+//! as `sep=;`. Otherwise the first rows are parsed four times: with commas, tabs, semicolons and `|`. The
+//! best separator gives the expected number of fields in the largest share of the rows. The expected number
+//! is the column count of the target table or, if the import creates the table, the number of fields in the
+//! first row. For example:
+//!
+//! ```text
+//! id;price
+//! 1;2,5
+//! 2;3,75
+//! ```
+//!
+//! Semicolons give 2, 2 and 2 fields, while commas give 1, 2 and 2 fields, so semicolons win. Without the
+//! line `id;price`, both separators would give two fields in every row, and the file would be refused.
+//!
+//! # Titles
+//!
+//! A first row looks like a title if, for example, it has fewer fields than the rows below it and would
+//! become the header of a new table. Such a file is refused too. The user then passes `--skip` to drop the
+//! title, or `--no-title` to keep the row.
 
 use std::collections::BTreeMap;
 
@@ -8,31 +35,35 @@ use super::records::{Record, Records};
 use crate::output::progress::counted;
 use crate::shell::text::{Encoding, Problem, Text};
 
-/// Separators that are recognised, with their names and their spelling as an option.
+/// The separators that can be detected. Each has its name for messages, and its spelling as a value of
+/// `--separator`.
 const SEPARATORS: [(u8, &str, &str); 4] =
     [(b',', "commas", ","), (b'\t', "tabs", "\\t"), (b';', "semicolons", ";"), (b'|', "bars", "|")];
-/// Size in bytes of the beginning of a file, and number of its rows, from which the layout is found.
+/// Detection looks at about the first `SAMPLE_SIZE` bytes of the file, and at no more than `SAMPLE_ROWS` rows
+/// after the skipped ones.
 const SAMPLE_SIZE: usize = 256 << 10;
 const SAMPLE_ROWS: usize = 100;
 
-/// Way to read a file.
+/// The result of detection: how to read a CSV file.
 #[derive(Debug)]
 pub struct Layout {
     pub separator: u8,
-    /// Number of records above the names of a new table, or above the rows for one that exists.
+    /// The number of records to skip. They are followed by the header if the table is new, or by the first
+    /// data row if the table exists.
     pub skipped: usize,
-    /// Things that the user may not expect, for the time when the rows are imported.
+    /// Warnings about things that the user may not expect. They are printed only if the import goes ahead.
     pub remarks: Vec<Problem>,
 }
 
-/// First records of a file, read with one separator.
+/// The first records of a file, parsed with one candidate separator.
 struct Sample {
     separator: u8,
     records: Vec<Record>,
     skipped: usize,
 }
 
-/// Finds the layout. `columns` are those of the table, or none if it is new.
+/// Detects the layout of `text` without consuming any of it. `columns` are the column names of the target
+/// table, and are empty if the table is new. Fails if the layout is ambiguous.
 pub fn find(text: &mut Text, options: &Options, columns: &[String]) -> Result<Layout, Problem> {
     let head = text.peek(SAMPLE_SIZE)?;
     let declared = declared_separator(head);
@@ -54,7 +85,8 @@ pub fn find(text: &mut Text, options: &Options, columns: &[String]) -> Result<La
     Ok(Layout { separator: sample.separator, skipped: sample.skipped, remarks: sample.remarks(columns) })
 }
 
-/// Returns the separator that a first line such as `sep=;` names for Excel.
+/// Returns the separator that the first line declares, if that line has Excel's form `sep=;`. The line may be
+/// quoted, or padded with further separators.
 fn declared_separator(head: &[u8]) -> Option<u8> {
     let line = head.split(|byte| matches!(byte, b'\r' | b'\n')).next()?;
     let line = line.strip_prefix(b"\"").and_then(|line| line.strip_suffix(b"\"")).unwrap_or(line);
@@ -66,7 +98,8 @@ fn declared_separator(head: &[u8]) -> Option<u8> {
     }
 }
 
-/// Returns the sample whose separator divides the rows most evenly, or `None` if there is only one column.
+/// Returns the sample with the best [`Sample::rank`]. Returns `None` if the table has one column or no
+/// separator is plausible. Fails if two separators are tied for the best rank.
 fn choose(samples: [Sample; 4], options: &Options, columns: usize) -> Result<Option<Sample>, Problem> {
     if columns == 1 {
         return Ok(None);
@@ -87,19 +120,21 @@ fn choose(samples: [Sample; 4], options: &Options, columns: usize) -> Result<Opt
     Err(Problem { line: one.rows().next().map_or(1, |(_, row)| row.line), text })
 }
 
-/// Returns the most frequent number, and the highest of several.
+/// Returns the most frequent of `numbers`, or 0 if there are none. The highest number wins a tie.
 fn most_frequent(numbers: impl Iterator<Item = usize>) -> usize {
     let mut counts = BTreeMap::new();
     numbers.for_each(|number| *counts.entry(number).or_insert(0) += 1);
     counts.into_iter().max_by_key(|(_, count)| *count).map_or(0, |(number, _)| number)
 }
 
-/// Returns the fields of a record in the form in which they are compared with the names of columns.
+/// Returns the fields of `record` for comparison with column names: trimmed, in lower case, and without
+/// trailing empty fields.
 fn as_names(record: &Record) -> Vec<Vec<u8>> {
     record.fields[..record.width()].iter().map(|field| field.trim_ascii().to_ascii_lowercase()).collect()
 }
 
-/// Whether a record has the names of the columns in any order, and if so, whether the order is theirs.
+/// Checks whether `record` consists of the names in `columns`. Returns `Some(true)` if the order is the same,
+/// `Some(false)` if the order differs, and `None` if the record has other content.
 fn has_names(record: &Record, columns: &[String]) -> Option<bool> {
     let mut found = as_names(record);
     let mut names: Vec<_> = columns.iter().map(|name| name.as_bytes().to_ascii_lowercase()).collect();
@@ -112,12 +147,12 @@ fn has_names(record: &Record, columns: &[String]) -> Option<bool> {
 impl Sample {
     fn read(head: &[u8], separator: u8, options: &Options, skipped: usize) -> Sample {
         let mut records = Vec::new();
-        // Problems are reported when the file itself is read.
+        // Ignore errors here. They are reported when the whole file is read.
         if let Ok(text) = Text::new(head, Encoding::Bytes) {
             let mut reader = Records::new(text, separator, options.quotes);
             let wanted = skipped.saturating_add(SAMPLE_ROWS);
             records.extend(std::iter::from_fn(|| reader.next().ok().flatten()).take(wanted));
-            // The end of the sample may have cut the last one.
+            // Drop the last record, because the end of the sample may have cut it short.
             if head.len() >= SAMPLE_SIZE && records.len() > 1 {
                 records.pop();
             }
@@ -125,14 +160,26 @@ impl Sample {
         Sample { separator, records, skipped }
     }
 
-    /// Returns the records after the skipped ones that are not blank, with their positions.
+    /// Returns the non-blank records after the skipped ones, each with its index in `records`.
     fn rows(&self) -> impl Iterator<Item = (usize, &Record)> {
         self.records.iter().enumerate().skip(self.skipped).filter(|(_, record)| !record.is_blank())
     }
 
-    /// Returns how well the separator fits, or `None` if it does not seem to be one.
+    /// Rates how well this sample's separator fits, or returns `None` if the separator is not plausible.
+    /// `columns` is the column count of the table, or 0 for a new table. `likely` is the separator that the
+    /// user's settings suggest.
+    ///
+    /// A greater tuple is a better fit. Its elements are, in order of importance:
+    ///
+    /// 1. Whether the most frequent number of fields is the expected number, and is more than one.
+    /// 2. The percentage of rows that have the most frequent number of fields, and no malformed quotes.
+    /// 3. Whether this separator is the `likely` one.
+    /// 4. The most frequent number of fields.
+    ///
+    /// If another separator is `likely`, this separator is plausible only if it fits every row.
     fn rank(&self, columns: usize, likely: Option<u8>) -> Option<(bool, usize, bool, usize)> {
-        // The last skipped line often has the names, in which there are no decimal commas.
+        // For an existing table, also rate the last skipped line. That line is often the header, which is
+        // good evidence because it contains no decimal commas.
         let first = self.skipped.saturating_sub(usize::from(columns > 0));
         let first = if first < self.records.len() { first } else { 0 };
         let rows: Vec<_> = self.records[first..].iter().filter(|record| !record.is_blank()).collect();
@@ -151,7 +198,11 @@ impl Sample {
         is_possible.then_some((fits, percent, likely == Some(self.separator), usual))
     }
 
-    /// Decides whether `--skip` counts the line `sep=`, as sqlite3 does, or only what Excel shows.
+    /// Resolves what `--skip` means for a file that starts with a `sep=` line. `sqlite3` counts that line,
+    /// but Excel hides it, so the user may not have counted it.
+    ///
+    /// If the first record after the skipped ones has the table's column names, the user meant to skip that
+    /// header, and it is skipped too. Otherwise `--skip 1` is ambiguous and is refused.
     fn skip_names_below_declaration(&mut self, options: &Options, columns: &[String]) -> Result<(), Problem> {
         if self.records.get(self.skipped).is_some_and(|record| has_names(record, columns).is_some()) {
             self.skipped += 1;
@@ -163,11 +214,22 @@ impl Sample {
         Ok(())
     }
 
-    /// Refuses a file whose first row is rather a title than a part of the table.
+    /// Fails if the first row after the skipped ones looks like a title instead of a header or a data row.
+    ///
+    /// For a new table, the first row looks like a title in any of these cases:
+    ///
+    /// * It has fewer fields than most rows below it have values.
+    /// * Its number of fields is unusual for the file, and a blank line follows.
+    /// * At least half of its fields are empty, and it has fewer values than most rows below it.
+    ///
+    /// For an existing table, the first row must fail to match the table's column count. In addition, either
+    /// the table's column names appear further down and not in a skipped line, or the first row's number of
+    /// fields is unusual for the file and a blank line follows.
     fn check_title(&self, columns: &[String]) -> Result<(), Problem> {
         let rows: Vec<_> = self.rows().collect();
         let [(position, first), below @ ..] = &rows[..] else { return Ok(()) };
-        // The number of values in such a row means nothing. Its flaw is reported when the file is read.
+        // A space before a quote makes a row split at the wrong places, so its number of fields means
+        // nothing. That flaw is reported when the whole file is read.
         if rows.iter().any(|(_, row)| row.has_space_before_quote) {
             return Ok(());
         }
@@ -179,7 +241,8 @@ impl Sample {
         let is_full = |(_, row): &&(usize, &Record)| row.width() >= width && 2 * row.filled() > width;
         let names = below.iter().find(|(_, row)| has_names(row, columns).is_some());
         let (beginning, is_title) = if columns.is_empty() {
-            // Spreadsheets fill the line of a title with separators. pandas leaves the first name out.
+            // Spreadsheets pad a title line with separators, so a title has many empty fields. But a header
+            // such as `,value` is no title: pandas leaves the name of the first column empty.
             let is_sparse = 2 * filled <= count && filled < width && (count, first.width()) != (2, 2);
             (below.iter().find(is_full), count < width || stands_apart || is_sparse)
         } else if names.is_some() && (filled != columns.len() || count != columns.len()) {
@@ -209,6 +272,8 @@ impl Sample {
         Err(Problem { line: first.line, text })
     }
 
+    /// Returns warnings about a header whose order differs from the table's, a header that will be imported
+    /// as data, and spaces after the separators.
     fn remarks(&self, columns: &[String]) -> Vec<Problem> {
         let mut remarks = Vec::new();
         let mut remark = |record: &Record, text: String| remarks.push(Problem { line: record.line, text });

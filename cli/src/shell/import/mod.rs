@@ -1,11 +1,26 @@
-//! `.import`: adds the rows of a CSV file to a table, in the manner of sqlite3.
+//! Implements the SQL shell's `.import FILE TABLE`, which adds the rows of a CSV file to a table.
 //!
-//! A file is read twice. The first time finds what is ambiguous before anything is written, so that the
-//! command can be repeated with another option and doubles no row. A pipe can be read only once.
+//! The command works like `.import` in SQLite's `sqlite3` shell. If the table does not exist, it is created
+//! with the column names from the file's first row. The separator (comma, tab, semicolon or `|`) is detected
+//! automatically. The file is streamed, so memory use depends on the longest row, but not on the size of the
+//! file.
 //!
-//! Commas, tabs, semicolons, bars and Excel's line `sep=;` are recognised. Values keep their spaces and their
-//! quoted line ends. An empty line is an empty value in a table of one column, and otherwise no row. A
-//! deferred foreign key extends a transaction until it holds. Memory depends only on the longest row.
+//! # Why the file is read twice
+//!
+//! The rows are committed in many short transactions, so that a large import does not block other writers for
+//! long. An import that stops halfway therefore leaves rows in the table, and repeating the import would
+//! insert those rows again. To avoid this for problems in the file, a first pass reads the whole file and
+//! writes nothing. If that pass finds, for example, an invalid character in line 90,000, the table is
+//! untouched, and the user can simply repeat the command with `--encoding`.
+//!
+//! A pipe can be read only once, so it gets no first pass. If the import of a pipe stops, the error message
+//! says which rows were imported.
+//!
+//! # Submodules
+//!
+//! * `layout` detects the separator, and title lines above the data.
+//! * `records` parses the text into rows and fields.
+//! * `writer` inserts the rows and commits the transactions.
 
 mod layout;
 mod records;
@@ -31,15 +46,16 @@ use layout::Layout;
 use records::{NO_SEPARATOR, Quotes, Record, Records};
 use writer::{Rows, Writer};
 
-/// Largest number of rows in a transaction. Each can need a statement of its own.
+/// The maximum number of rows in one batch, which is normally one transaction. The limit keeps the
+/// transaction short even if each row needs a statement of its own.
 const ROWS_MAX: usize = 5000;
-/// Size in bytes of the rows from which a transaction ends.
+/// A batch also ends as soon as its rows reach this size in bytes.
 const SIZE_MAX: usize = 1 << 20;
 const USAGE: &str = "use: .import [--csv] [--separator CHARACTER|none] [--encoding NAME] \
                      [--quotes double|backslash|none] [--skip LINES] [--skip-empty] [--no-title] \
                      [--schema NAME] FILE TABLE";
 
-/// Arguments of the command.
+/// The arguments of `.import`, combined with the shell's settings.
 #[derive(Debug, Default)]
 struct Options {
     path: String,
@@ -47,18 +63,19 @@ struct Options {
     schema: Option<String>,
     encoding: Encoding,
     separator: Option<u8>,
-    /// Separator that the mode or the name of the file suggests. It yields to one that clearly fits better.
+    /// The separator that `--csv`, the shell's output mode or the file extension `.tsv` suggests. Unlike
+    /// `separator`, this is only a preference: detection picks another separator that clearly fits better.
     likely_separator: Option<u8>,
     quotes: Quotes,
-    /// Number of lines at the beginning of the file that are no rows.
+    /// The number of records to skip at the start of the file (`--skip`).
     skipped: usize,
-    /// Whether rows are left out whose values are all empty.
+    /// Whether to omit rows whose values are all empty (`--skip-empty`).
     skips_empty: bool,
     has_no_title: bool,
 }
 
 impl Options {
-    /// Adds the arguments to the settings of the shell.
+    /// Applies the command's arguments, `words`, on top of the defaults in `self`.
     fn parse(mut self, words: &[&str]) -> Result<Options> {
         let mut words = words.iter().copied();
         let mut names = Vec::new();
@@ -106,24 +123,28 @@ fn separator(text: &str) -> Result<u8> {
     }
 }
 
-/// Rows of a file.
+/// Reads the data rows of a CSV file, after the skipped lines and the header. Values keep their spaces, and
+/// quoted values keep their line breaks.
 struct Source<'a> {
     records: Records<'a>,
     options: &'a Options,
-    /// Names in the first row, if the table is new.
+    /// The row with the column names, if the table is new. Empty if the table exists.
     header: Record,
     columns: usize,
-    /// Line of the first row whose values are all empty, and the number of such rows.
+    /// If there were rows whose values are all empty: the line of the first such row, and the number of such
+    /// rows.
     empty: Option<(u64, u64)>,
 }
 
 impl<'a> Source<'a> {
-    /// Reads what is above the first row. `columns` is the number of columns of the table, or 0 if it is new.
+    /// Consumes the skipped lines and, for a new table, the header row. `columns` is the number of columns of
+    /// the table, or 0 if the table is new.
     fn new(text: Text<'a>, options: &'a Options, layout: &Layout, columns: usize) -> Result<Self, Problem> {
         let mut records = Records::new(text, layout.separator, options.quotes);
         for _ in 0..layout.skipped {
             match records.next()? {
-                // A title can have any quotes, unless they take further lines with them.
+                // Malformed quotes in a skipped line do not matter, unless an open quote has swallowed
+                // further lines, which may be data.
                 Some(Record { flaw: Some(flaw), has_several_lines: true, .. }) => return Err(flaw),
                 Some(_) => {}
                 None => break,
@@ -138,7 +159,8 @@ impl<'a> Source<'a> {
         Ok(source)
     }
 
-    /// Returns the next row. An empty line is one only in a table of one column, where it is an empty cell.
+    /// Returns the next row, or `None` at the end of the file. In a table with one column, an empty line is a
+    /// row with an empty value. In other tables, empty lines are skipped.
     fn next(&mut self) -> Result<Option<Record>, Problem> {
         while let Some(mut record) = self.records.next()? {
             record.flaw.take().map_or(Ok(()), Err)?;
@@ -157,7 +179,9 @@ impl<'a> Source<'a> {
         Ok(None)
     }
 
-    /// Reads all rows. Returns the number of columns up to the last one that has a name or a value.
+    /// Performs the first pass: reads all rows, and fails at the first problem. Returns the number of columns
+    /// up to the last column that has a name or a value in any row. `size` is the file's size, for the
+    /// progress line.
     async fn check(mut self, size: u64) -> Result<usize, Problem> {
         let mut progress = Progress::new(&format!("checking {}", self.options.path), true);
         let mut width = self.header.width();
@@ -167,14 +191,15 @@ impl<'a> Source<'a> {
             if position != self.records.text.position {
                 position = self.records.text.position;
                 progress.update(position, size);
-                // Ctrl-C is noticed here.
+                // Yield, so that the shell can notice Ctrl-C during a long pass.
                 tokio::task::yield_now().await;
             }
         }
         Ok(width)
     }
 
-    /// Returns the names of the columns. Those that occur twice get their position, as in sqlite3.
+    /// Returns the column names for a new table. As in `sqlite3`, duplicate names get their position as a
+    /// suffix: the header `a,b,a` gives `a_1`, `b` and `a_3`. An empty name gets such a suffix too.
     fn names(&self) -> Result<Vec<String>, Problem> {
         let name =
             |bytes: &Vec<u8>| String::from_utf8(bytes.clone()).ok().filter(|name| !name.contains('\0'));
@@ -190,7 +215,9 @@ impl<'a> Source<'a> {
         Ok(unique.collect())
     }
 
-    /// Adds the rows of the next transaction, which are none at the end.
+    /// Appends the next batch of rows to `rows`, or nothing at the end of the file. A short row is padded
+    /// with NULL and a long row is truncated, each with a warning. After an error, `rows` still holds the
+    /// rows before the error.
     fn read(&mut self, rows: &mut Rows) -> Result<(), Problem> {
         let mut size = 0;
         while rows.lines.len() < ROWS_MAX
@@ -216,6 +243,8 @@ impl<'a> Source<'a> {
     }
 }
 
+/// Converts a field to a parameter value. A field that contains NUL or is not UTF-8 becomes a blob, which the
+/// writer converts back to text in SQL.
 fn to_value(field: Vec<u8>) -> Value {
     match String::from_utf8(field) {
         Ok(text) if !text.contains('\0') => Value::Text(text),
@@ -225,7 +254,8 @@ fn to_value(field: Vec<u8>) -> Value {
 }
 
 impl Shell {
-    /// Adds the rows of a file to a table, which is created if it does not exist.
+    /// Implements `.import` with the arguments `words`: adds the rows of a file to a table, and creates the
+    /// table if it does not exist.
     pub async fn import(&mut self, words: &[&str]) -> Result<(), Failure> {
         let options = self.import_options(words)?;
         let unreadable = || options.path.clone();
@@ -241,7 +271,8 @@ impl Shell {
             (&file).rewind().with_context(unreadable)?;
             let text = Text::new(&file, options.encoding).map_err(untouched)?;
             source = Source::new(text, &options, &layout, columns.len()).map_err(untouched)?;
-            // Separators at the end of every line make no column. With one column, empty lines would be rows.
+            // If every line ends with separators, do not create empty columns for them. But never reduce the
+            // table to one column, because empty lines would then count as rows.
             if columns.is_empty() && width > 1 {
                 source.columns = source.columns.min(width);
             }
@@ -280,7 +311,8 @@ impl Shell {
         }
     }
 
-    /// Returns the name of the table as SQL, and its columns, which are none if it does not exist.
+    /// Returns the quoted name of the target table for use in SQL, and the names of its columns. The list of
+    /// columns is empty if the table does not exist.
     async fn find_table(&mut self, options: &Options) -> Result<(String, Vec<String>), Failure> {
         let schema = options.schema.as_ref().map(|name| format!("{}.", identifier(name))).unwrap_or_default();
         let table = identifier(&options.table);
@@ -293,7 +325,8 @@ impl Shell {
         Ok((format!("{schema}{table}"), columns?))
     }
 
-    /// Writes all rows. `remedy` is the advice if only some are committed.
+    /// Inserts all rows of `source` into `table`, batch by batch. `size` is the file's size, for the progress
+    /// line. `remedy` is the advice to print if the import stops after some of the rows are committed.
     async fn copy_rows(
         &mut self,
         mut source: Source<'_>,

@@ -1,45 +1,53 @@
-//! Records of a CSV file.
+//! Parses CSV text into records (rows of fields) for the SQL shell's `.import`, and detects malformed
+//! quoting.
 //!
-//! The parser of the crate csv accepts any input and passes over empty lines. It is therefore fed line by
-//! line, which gives exact line numbers and limits, and the quotes of each record are checked afterwards.
+//! The parsing itself is done by the `csv_core` crate, which accepts any input and silently skips empty
+//! lines. That is too lenient for an import. For example, a quote that is never closed would turn the rest of
+//! the file into one value, and all later rows would be lost without an error.
+//!
+//! So this module feeds the parser one line at a time. That way it sees empty lines, knows the line number of
+//! each record, and can limit a record's size. It then checks the quotes in the raw text of each record, and
+//! attaches any problem to the record for the caller to report.
 
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 
 use crate::shell::text::{Problem, Text};
 
-/// Largest size of a record in bytes. With its copies on the way to the cluster, it fits into 1 GB of memory.
+/// The maximum size of a record in bytes. A record is copied several times on its way to the cluster, and
+/// with this limit all copies fit into 1 GB of memory.
 const RECORD_SIZE_MAX: usize = 128 << 20;
-/// Largest number of columns with which SQLite can be compiled.
+/// The highest column limit with which SQLite can be compiled.
 const COLUMNS_MAX: usize = 32_767;
-/// Separator of a file with one value in each line. UTF-8 does not have this byte.
+/// The separator for `--separator none`, which reads each line as one value. This byte never occurs in UTF-8.
 pub const NO_SEPARATOR: u8 = 0xff;
 
-/// Meaning of the quotes in a file.
+/// How double quotes in the file are interpreted (`--quotes`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Quotes {
-    /// They enclose values, and are doubled within them, as in RFC 4180.
+    /// Quotes enclose a value, and a quote within the value is doubled, as in RFC 4180.
     #[default]
     Double,
-    /// They enclose values, and a backslash precedes quotes and backslashes within them.
+    /// Quotes enclose a value, and a quote or backslash within the value is escaped with a backslash.
     Backslash,
-    /// They are characters like others.
+    /// Quotes are ordinary characters.
     None,
 }
 
-/// Row of a file. An empty line has no fields.
+/// One row of a CSV file. An empty line gives a record without fields.
 #[derive(Debug, Default)]
 pub struct Record {
-    /// Line in which the record begins.
+    /// The number of the line on which the record starts.
     pub line: u64,
     pub has_several_lines: bool,
     pub fields: Vec<Vec<u8>>,
-    /// Quote whose meaning is not clear. The fields are a guess then.
+    /// Describes malformed quoting in the record. If this is set, `fields` is only the parser's guess.
     pub flaw: Option<Problem>,
-    /// Whether the flaw is a space before a quote, which says nothing against the separator.
+    /// Whether `flaw` is a space before an opening quote. Unlike other flaws, this one is no sign that the
+    /// wrong separator was tried.
     pub has_space_before_quote: bool,
 }
 
-/// Quote in a row whose meaning is not clear.
+/// Malformed quoting that [`Records::check_quotes`] has found.
 struct QuoteFlaw {
     problem: Problem,
     /// Becomes [`Record::has_space_before_quote`].
@@ -47,7 +55,7 @@ struct QuoteFlaw {
 }
 
 impl Record {
-    /// Whether the line is empty, or has only spaces.
+    /// Returns whether the record is an empty line, or a single field that contains only whitespace.
     pub fn is_blank(&self) -> bool {
         self.fields.len() <= 1 && self.fields.iter().all(|field| field.trim_ascii().is_empty())
     }
@@ -63,13 +71,13 @@ impl Record {
     }
 }
 
-/// Reader of records.
+/// Reads the records of a CSV file one at a time.
 pub struct Records<'a> {
     pub text: Text<'a>,
     parser: Reader,
     separator: u8,
     quotes: Quotes,
-    /// Positions at which the fields of the current record end.
+    /// For each field of the current record, the offset at which the field ends in the parser's output.
     ends: Vec<usize>,
 }
 
@@ -93,7 +101,8 @@ impl<'a> Records<'a> {
                 if raw.is_empty() {
                     return Ok(None);
                 }
-                // The last line needs no end. If it has one, a quote is open, which the check finds.
+                // The file may end without a line break, so supply one. If the record is still incomplete
+                // after that, a quote is open, which `check_quotes` reports below.
                 let _ = self.parse(&raw[parsed..], &mut values, &mut count, record.line)?
                     || self.parse(b"\n", &mut values, &mut count, record.line)?;
                 break;
@@ -130,7 +139,9 @@ impl<'a> Records<'a> {
         Ok(Some(record))
     }
 
-    /// Parses a line into `values` and the first `count` of `ends`. Returns whether it ends the record.
+    /// Feeds one line, `bytes`, to the parser. Appends the unquoted field contents to `values` and their end
+    /// offsets to `self.ends`, and adds the number of completed fields to `count`. Returns whether the line
+    /// completes the record. `line` is only used in an error.
     fn parse(
         &mut self,
         bytes: &[u8],
@@ -138,7 +149,7 @@ impl<'a> Records<'a> {
         count: &mut usize,
         line: u64,
     ) -> Result<bool, Problem> {
-        // For the parser, no input is the end of the file.
+        // Do not pass an empty slice, which the parser would take for the end of the file.
         if bytes.is_empty() {
             return Ok(false);
         }
@@ -157,7 +168,9 @@ impl<'a> Records<'a> {
         Ok(result == ReadRecordResult::Record)
     }
 
-    /// Checks that each value that begins with a quote ends with one.
+    /// Checks the quoting in `raw`, the unparsed text of a record that starts on `first_line`. A value that
+    /// starts with a quote must end with a quote, directly before a separator or the end of the record. Also
+    /// rejects invalid backslash escapes, and the case that [`Records::splits_quoted_value`] describes.
     fn check_quotes(&self, raw: &[u8], first_line: u64) -> Result<(), QuoteFlaw> {
         let line_of = |position: usize| first_line + line_ends(&raw[..position]);
         let escape = if self.quotes == Quotes::Backslash { b'\\' } else { b'"' };
@@ -201,8 +214,9 @@ impl<'a> Records<'a> {
         }
     }
 
-    /// Whether `rest` begins with spaces and a value in quotes that has a separator. After a space, quotes
-    /// do not keep a value together.
+    /// Returns whether `rest` starts with spaces and then a quoted value that contains the separator, like
+    /// the second value in `1, "Smith, J."`. The parser recognises a quote only as the first byte of a field,
+    /// so it would split such a value in two.
     fn splits_quoted_value(&self, rest: &[u8]) -> bool {
         let is_space = |byte: &&u8| matches!(byte, b' ' | b'\t') && **byte != self.separator;
         let [b'"', value @ ..] = &rest[rest.iter().take_while(is_space).count()..] else { return false };
@@ -211,7 +225,7 @@ impl<'a> Records<'a> {
             if value.get(quote + 1) != Some(&b'"') {
                 return value[..quote].contains(&self.separator);
             }
-            // A doubled quote is a part of the value.
+            // A doubled quote is part of the value, so skip its second half.
             quotes.next();
         }
         false
@@ -231,7 +245,9 @@ fn too_long(record: &Record) -> Problem {
     Problem { line: record.line, text }
 }
 
-/// Describes a quote after `before` that neither is doubled nor ends its value.
+/// Returns the error message for a quote inside a quoted value that is not doubled and does not end the
+/// value. `before` is the record's text before that quote. The value starts on `opened_line`, and the stray
+/// quote is on `line`.
 fn stray_quote(before: &[u8], opened_line: u64, line: u64) -> String {
     if before.ends_with(b"\\") {
         "a quote follows a backslash. If the file escapes quotes in this way, use --quotes backslash".into()

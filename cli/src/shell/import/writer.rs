@@ -1,8 +1,17 @@
-//! Rows of `.import` on their way into the table.
+//! Inserts the rows of a CSV file into a table, for the SQL shell's `.import`.
 //!
-//! sqlite3 inserts row by row in one transaction. Here a statement has many rows, to save round trips, and
-//! the rows are committed in many short transactions, so that a file can have any size and other writers
-//! never wait for long. A statement that the table refuses is undone and retried row by row.
+//! SQLite's own shell inserts one row at a time, all in one transaction. In a cluster, that would cost a
+//! network round trip for each row, and would block other writers for the whole import. So this module puts
+//! many rows into each `INSERT` statement, and commits after each batch of up to 5,000 rows. If the user has
+//! opened a transaction with `BEGIN`, the rows join that transaction instead, and the user commits them.
+//!
+//! A row that violates a constraint must be reported and skipped, without losing the other rows of its
+//! statement. Each multi-row statement therefore runs inside a savepoint. If the table rejects the statement,
+//! the savepoint is rolled back, and the same rows are inserted one at a time.
+//!
+//! For example, a statement inserts lines 1 to 64 of the file, and line 40 has a duplicate key. The statement
+//! is undone, and 64 single-row statements follow. Line 40 is reported as not imported, and the other 63 rows
+//! are committed with the rest of the batch.
 
 use std::ops::Range;
 
@@ -14,29 +23,34 @@ use crate::import::reading::Encoding;
 use crate::import::rows::{rows_per_statement, text_placeholder};
 use crate::shell::screen::warn;
 
-/// Number of times in a row that a transaction is retried after it was lost with its leader.
+/// The maximum number of consecutive retries of a transaction that is known not to have committed, for
+/// example because the leader has changed.
 const RETRIES_MAX: usize = 10;
-/// Codes of SQLite for a row that the table refuses.
+/// The primary SQLite result codes which mean that the table rejects a row. Any other error stops the import.
 const ROW_REFUSALS: [i32; 2] = [ffi::SQLITE_CONSTRAINT, ffi::SQLITE_MISMATCH];
 
-/// Rows with their lines in the file. A blob stands for a text that the protocol cannot express.
+/// A batch of rows. `values` holds the values of all rows, one row after another, and `lines` holds each
+/// row's line number in the file. A `Value::Blob` represents text that cannot be sent as a text parameter,
+/// because it contains NUL or is not UTF-8.
 #[derive(Default)]
 pub struct Rows {
     pub values: Vec<Value>,
     pub lines: Vec<u64>,
 }
 
-/// Row that the table has refused.
+/// A row whose `INSERT` has failed. `row` is its index in the batch.
 struct Refused {
     row: usize,
     reason: String,
-    /// Whether the row stays in the table, because a trigger has raised FAIL after it was inserted.
+    /// Whether the row is in the table despite the error. This happens if a trigger calls `RAISE(FAIL)` after
+    /// the insertion.
     is_stored: bool,
 }
 
-/// Reason why a transaction has ended without a commit.
+/// The reason why an attempt to insert and commit some rows was aborted.
 enum Stop {
-    /// One of these rows has met a constraint or a trigger that demands ROLLBACK.
+    /// SQLite has rolled back the whole transaction, because one of the rows in this range hit
+    /// `ON CONFLICT ROLLBACK` or `RAISE(ROLLBACK)`.
     RolledBack(Range<usize>, SqlError),
     Failed(Failure),
 }
@@ -47,26 +61,31 @@ impl From<Error> for Stop {
     }
 }
 
-/// Writer of the rows of one file.
+/// Inserts the batches of one file into a table, and counts the rejected rows.
 pub struct Writer<'a> {
     connection: &'a mut Connection,
     file: &'a str,
-    /// Name of the table as SQL.
+    /// The quoted name of the table, for use in SQL.
     table: &'a str,
     columns: usize,
-    /// Whether the user has opened a transaction, to which the rows then belong.
+    /// Whether the user had a transaction open when the import started. The writer then neither begins nor
+    /// commits a transaction.
     is_nested: bool,
-    /// Refusal of the last commit for a deferred foreign key. Later rows may satisfy it, so the transaction
-    /// is still open.
+    /// The error of the last `COMMIT`, if a deferred foreign key was violated. Later rows may supply the
+    /// missing parent row, so the transaction stays open, and the writer tries to commit again after the next
+    /// batch.
     deferred: Option<SqlError>,
-    /// Line of the first row that is not committed.
+    /// The line number of the first row in the writer's current transaction. All rows before that line are
+    /// committed or were reported as rejected.
     pub open_line: u64,
-    /// Numbers of rows that were refused, and that were stored in spite of an error.
+    /// The number of rows that the table has rejected. `stored_with_error` counts the rows that were inserted
+    /// although a trigger failed.
     pub refused: u64,
     pub stored_with_error: u64,
 }
 
 impl<'a> Writer<'a> {
+    /// Creates a writer for `table`, which is a quoted name. `file` is only used in messages.
     pub fn new(connection: &'a mut Connection, file: &'a str, table: &'a str, columns: usize) -> Writer<'a> {
         Writer {
             is_nested: connection.is_in_transaction(),
@@ -81,7 +100,17 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Inserts rows, commits them unless the user has opened a transaction, and reports the refused ones.
+    /// Inserts a batch, commits it unless the user has opened a transaction, and prints a warning for each
+    /// rejected row.
+    ///
+    /// A constraint or trigger with the action `ROLLBACK` undoes the whole transaction, so a savepoint cannot
+    /// contain the failure. The batch is then split and retried. For example, if a batch has the rows 0 to 11
+    /// and the statement for rows 4 to 7 causes a rollback, six transactions follow: one for rows 0 to 3, one
+    /// for each of the rows 4 to 7, and one for rows 8 to 11. The row that fails alone is reported as
+    /// rejected.
+    ///
+    /// A retry is possible only if the transaction contains nothing but rows of this batch. If the
+    /// transaction is the user's, or is still open from an earlier batch, the import fails instead.
     pub async fn write(&mut self, rows: &Rows) -> Result<(), Failure> {
         let mut pending = Vec::new();
         let mut retries = 0;
@@ -105,7 +134,8 @@ impl<'a> Writer<'a> {
                         Refused { row: range.start, reason: refusal.message, is_stored: false },
                     );
                 }
-                // Each of the suspects gets a transaction of its own.
+                // It is unknown which row of the statement caused the rollback, so give each of those rows
+                // its own transaction. `pending` is a stack, so push the ranges in reverse order.
                 Err(Stop::RolledBack(suspects, _)) if is_own => {
                     pending.push(suspects.end..range.end);
                     pending.extend(suspects.clone().rev().map(|row| row..row + 1));
@@ -125,20 +155,22 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Checks at the end of the file that all rows are committed.
+    /// Checks at the end of the file that no rows are waiting for a commit. Fails if a deferred foreign key
+    /// is still violated.
     pub fn finish(&mut self) -> Result<(), Failure> {
         self.deferred.take().map_or(Ok(()), |refusal| Err(Error::Sql(refusal).into()))
     }
 
-    /// Whether the rows so far wait for a commit that this writer makes.
+    /// Returns whether the writer's transaction is still open because a deferred foreign key is violated.
     pub fn is_deferred(&self) -> bool {
         self.deferred.is_some()
     }
 
-    /// Rolls back what is not committed, unless the transaction is the user's.
+    /// Rolls back the writer's open transaction, if there is one. A transaction that the user has opened is
+    /// left alone.
     pub async fn abandon(&mut self) {
         if !self.is_nested && self.connection.is_in_transaction() {
-            // If this fails, the connection is lost, and the transaction with it.
+            // If `ROLLBACK` fails, the connection is lost, which also ends the transaction.
             let _ = self.connection.execute("ROLLBACK", params![]).await;
         }
     }
@@ -152,13 +184,15 @@ impl<'a> Writer<'a> {
         warn(&format!("{}:{}: {state}: {}", self.file, rows.lines[refused.row], refused.reason));
     }
 
-    /// Inserts rows into the open transaction, and commits it unless it is the user's.
+    /// Inserts the rows in `range` into the open transaction, and tries to commit unless the transaction is
+    /// the user's. Returns the rows that the table has rejected.
     async fn attempt(&mut self, rows: &Rows, range: Range<usize>) -> Result<Vec<Refused>, Stop> {
         let rows_max = self.rows_max().await?;
         let mut refused = Vec::new();
         let mut next = range.start;
         while next < range.end {
-            // Few different numbers of rows mean few statements to prepare.
+            // Round the number of rows down to a power of two, so that only a few different statements have
+            // to be prepared.
             let together = next..next + (1 << rows_max.min(range.end - next).ilog2());
             next = together.end;
             if together.len() > 1 && self.insert_all_or_none(rows, together.clone()).await? {
@@ -186,15 +220,19 @@ impl<'a> Writer<'a> {
         Ok(refused)
     }
 
-    /// Returns the number of rows that fit into a statement. Each leader may have another release.
+    /// Returns how many rows fit into one statement. This is determined anew for each attempt, because a new
+    /// leader may run a release with a different limit on parameters.
     async fn rows_max(&mut self) -> Result<usize, Stop> {
-        // Releases before 1.12 take the beginning of a longer list for an empty one.
+        // Probe whether the leader accepts more than 255 parameters. C dqlite before 1.12 mistakes the start
+        // of a longer parameter list for an empty list, so `?256` is NULL there.
         let values: Vec<Value> = (1..=256).map(Value::Integer).collect();
         let last: Vec<Option<i64>> = self.connection.query_as("SELECT ?256", &values).await?;
         rows_per_statement(self.table, self.columns, last == [Some(256)]).map_err(Stop::Failed)
     }
 
-    /// Returns whether the table has accepted the rows. After FAIL, SQLite itself would keep the first ones.
+    /// Inserts the rows in `range` with one statement inside a savepoint, and returns whether the table has
+    /// accepted all of them. If not, none of the rows stays. The savepoint is needed because, with the
+    /// conflict action `FAIL`, SQLite keeps the rows before the failing row.
     async fn insert_all_or_none(&mut self, rows: &Rows, range: Range<usize>) -> Result<bool, Stop> {
         self.connection.execute("SAVEPOINT dqlite_import", params![]).await?;
         let result = self.insert(rows, range).await;
@@ -208,7 +246,8 @@ impl<'a> Writer<'a> {
         Ok(result?.is_none())
     }
 
-    /// Inserts rows with one statement. Returns the reason if the table refuses one of them.
+    /// Inserts the rows in `range` with one statement. Returns `Ok(Some(error))` if the table rejects a row
+    /// and the transaction is still open, and `Stop::RolledBack` if the rejection has ended the transaction.
     async fn insert(&mut self, rows: &Rows, range: Range<usize>) -> Result<Option<SqlError>, Stop> {
         let values = &rows.values[range.start * self.columns..range.end * self.columns];
         let has_blobs = values.iter().any(|value| matches!(value, Value::Blob(_)));
