@@ -1,4 +1,25 @@
-//! States that a continuous backup can restore, and its gaps, as far as the names of its files tell.
+//! Works out from the file names of a continuous backup which states it can restore, and from which files.
+//!
+//! A continuous backup consists of *base backups* (full copies of a database) and *change files* (the pages
+//! that later transactions wrote). The name of a base backup contains its Raft log index and its time. The
+//! name of a change file contains the index after which the file starts, and the index and the time at which
+//! it ends. So one directory listing is enough to plan a restore, to find gaps and to choose the files to
+//! prune. This module does no I/O.
+//!
+//! A state can be restored if a base backup is at or before the state, and an unbroken chain of change files
+//! leads from there to the state.
+//!
+//! # Example
+//!
+//! ```text
+//! base backup at 100    changes 100 to 150    changes 150 to 190
+//! base backup at 300    changes 300 to 320
+//! ```
+//!
+//! The states from index 100 to 190 and from 300 to 320 can be restored. For index 160, [`Contents::plan`]
+//! selects the first base backup and both change files after it. Between 190 and 300 there is a *gap*,
+//! perhaps because the backup was stopped for so long that the cluster discarded those log entries. A request
+//! for index 250 fails, because the state at 190 might lack transactions that the user expects.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -9,121 +30,136 @@ use dqlite::Position;
 use crate::backup::storage::Entry;
 use crate::backup::time::utc;
 
-/// Position that the backup has, and the time at which it was the newest one.
+/// A position in the cluster's Raft log, together with a time at which that position was the newest. Points
+/// mark where the files of a backup start and end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Point {
     pub position: Position,
-    /// Milliseconds since 1970.
+    /// Time in milliseconds since 1970.
     pub time_ms: u64,
 }
 
-/// File with changes.
+/// The range of the log that a change file covers. The range also determines the name of the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Piece {
-    /// Index after which it begins.
+    /// The file has the database's transactions after this index, up to and including `end`.
     pub after: u64,
     pub end: Point,
 }
 
-/// State of a database that somebody wants back.
+/// The state of a database that a restore asks for.
 #[derive(Debug, Clone, Copy)]
 pub enum Target {
-    /// State after the transaction with this index.
+    /// The state that includes all transactions up to and including this log index.
     Index(u64),
-    /// State at this time, in milliseconds since 1970.
+    /// The state at this time, in milliseconds since 1970.
     Time(u64),
 }
 
-/// Range in which every state can be restored.
+/// An unbroken range of the history in which every state can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stretch {
     pub first: Point,
     pub last: Point,
 }
 
-/// Range without states, between two points that the backup has reached.
+/// A range of the history in which no state can be restored, although the backup has files before and after
+/// the range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gap {
-    /// Last state before it.
+    /// The last state before the gap that can be restored.
     pub after: Point,
-    /// First state after it. Without one, the newest point of the changes that no copy leads to.
+    /// The first state after the gap that can be restored. If `is_open` is set, there is no such state, and
+    /// this is the end of the newest change file.
     pub before: Point,
-    /// Whether no state follows.
+    /// Whether only change files follow the gap. Without a base backup, those files cannot be applied.
     pub is_open: bool,
 }
 
-/// Span in which transactions were committed at unknown times. Its states can be restored only by index.
+/// A span of the history whose transactions have unknown commit times. Its states can be restored by index,
+/// but not by time.
+///
+/// The Raft log contains no times, so the backup gets them from the leader's memory. The leader does not know
+/// them for older entries, for example after it has restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Untimed {
-    /// Last point before it.
+    /// The last point before the span.
     pub after: Point,
-    /// Its last transaction, with a time by which all were committed.
+    /// The last transaction of the span, with a time by which all transactions of the span had been
+    /// committed.
     pub last: Point,
 }
 
-/// Piece without changes that is stored as a note in a lease: `AFTER-INDEX-TERM-TIME-DIGEST`, in decimal.
+/// The statement that a database did not change between the end of its last file and a later point.
+///
+/// This says the same as an empty change file, but needs no file for each database. A writer stores it as a
+/// short text (a *note*) in its S3 lease, or in the progress record of a backup of all databases.
 #[derive(Debug, Clone, Copy)]
 pub struct Progress {
     pub piece: Piece,
+    /// The digest of the unchanged database.
     pub digest: u64,
 }
 
-/// Files of a backup, oldest first.
+/// The files of the backup of one database, as parsed from a directory listing. The lists of points and
+/// ranges are sorted from oldest to newest.
 #[derive(Debug, Default)]
 pub struct Contents {
-    /// Positions of the copies.
+    /// The points of the base backups.
     pub copies: Vec<Point>,
     pub pieces: Vec<Piece>,
-    /// Spans as they were recorded, which may overlap.
+    /// The spans without known commit times, as they were recorded. They may overlap.
     untimed: Vec<Untimed>,
-    /// Points at which the database was found deleted.
+    /// The points by which the database had been deleted. There can be several, because a database can be
+    /// created again.
     deletions: Vec<Point>,
-    /// Piece without changes that has no file.
+    /// Idle time after the newest file, if the writer has recorded any without a file.
     pub progress: Option<Progress>,
-    /// All copies and pieces, with their sizes.
+    /// The names and sizes of all base backups and change files.
     pub files: Vec<Entry>,
 }
 
-/// Files that lead to a state.
+/// The files from which a state is restored: a base backup, and the change files to apply to it, in order.
 pub struct Plan {
     pub copy: Point,
     pub pieces: Vec<Piece>,
-    /// Point up to which these files know the history.
+    /// The point up to which the history is known from these files, including idle time after the last
+    /// change.
     pub end: Point,
 }
 
 impl Point {
-    /// Returns the point with these numbers.
+    /// Creates a point from a log index, the term of that entry, and a time in milliseconds since 1970.
     pub fn new(index: u64, term: u64, time_ms: u64) -> Point {
         Point { position: Position { index, term }, time_ms }
     }
 
-    /// Returns the index of the position.
+    /// Returns the Raft log index.
     pub fn index(self) -> u64 {
         self.position.index
     }
 
-    /// Returns the name of the copy at this point.
+    /// Returns the file name of a base backup at this point.
     pub fn copy_name(self) -> String {
         format!("copy-{}.db.lz4", self.in_name())
     }
 
-    /// Returns the name of the file which says that the database was deleted by this point.
+    /// Returns the name of the file that records that the database had been deleted by this point.
     pub fn deletion_name(self) -> String {
         format!("deleted-{}", self.in_name())
     }
 
-    /// Returns its numbers as the names of files have them.
+    /// Formats the point as `INDEX-TERM-TIME`, for use in file names.
     pub(super) fn in_name(self) -> String {
         format!("{:012}-{}-{}", self.index(), self.position.term, self.time_ms)
     }
 
-    /// Reverses [`Point::in_name`].
+    /// Parses the format of [`Point::in_name`].
     pub(super) fn parse(text: &str) -> Option<Point> {
         numbers_of(text, "", "").map(|[index, term, time_ms]| Point::new(index, term, time_ms))
     }
 
-    /// Returns the key by which points are sorted.
+    /// Returns the sort key: the index, and for equal indexes the time.
     pub fn order(&self) -> (u64, u64) {
         (self.index(), self.time_ms)
     }
@@ -165,7 +201,7 @@ impl fmt::Display for Untimed {
 }
 
 impl Untimed {
-    /// Returns the name of the file.
+    /// Returns the name of the file that records this span.
     pub fn name(self) -> String {
         format!("untimed-{}-{}", self.after.in_name(), self.last.in_name())
     }
@@ -180,38 +216,38 @@ impl Untimed {
 }
 
 impl Piece {
-    /// Returns the name of the file.
+    /// Returns the name of the change file that covers this range.
     pub fn name(self) -> String {
         format!("changes-{:012}-{}.lz4", self.after, self.end.in_name())
     }
 }
 
 impl Progress {
-    /// Returns the text of the note.
+    /// Formats the progress as a note for a lease: `AFTER-INDEX-TERM-TIME-DIGEST`, in decimal.
     pub fn note(self) -> String {
         format!("{}-{}-{}", self.piece.after, self.piece.end.in_name(), self.digest)
     }
 
-    /// Parses a note.
+    /// Parses the format of [`Progress::note`].
     pub fn parse(note: &str) -> Option<Progress> {
         let [after, index, term, time_ms, digest] = numbers_of(note, "", "")?;
         Some(Progress { piece: Piece { after, end: Point::new(index, term, time_ms) }, digest })
     }
 
-    /// Whether it continues one of these files, and knows more than they do.
+    /// Returns whether the progress starts where a file of `contents` ends, and reaches beyond all files.
     pub fn extends(self, contents: &Contents) -> bool {
         self.continues(contents)
             && contents.newest().is_some_and(|newest| newest.order() < self.piece.end.order())
     }
 
-    /// Whether it begins where one of these files ends.
+    /// Returns whether the progress starts where a base backup or change file of `contents` ends.
     pub fn continues(self, contents: &Contents) -> bool {
         contents.points().any(|point| point.index() == self.piece.after)
     }
 }
 
 impl Target {
-    /// Whether a transaction with this index and time is a part of the state.
+    /// Returns whether the target state includes a transaction with this index and commit time.
     pub fn includes(self, index: u64, time_ms: u64) -> bool {
         match self {
             Target::Index(last) => index <= last,
@@ -219,7 +255,7 @@ impl Target {
         }
     }
 
-    /// Whether the state is that of a point, or an earlier one.
+    /// Returns whether the target is at or before `point`.
     pub(super) fn is_by(self, point: Point) -> bool {
         match self {
             Target::Index(index) => index <= point.index(),
@@ -227,13 +263,13 @@ impl Target {
         }
     }
 
-    /// Whether the state may have transactions after a point.
+    /// Returns whether the target state may include transactions after `point`.
     fn is_after(self, point: Point) -> bool {
         self.includes(point.index().saturating_add(1), point.time_ms)
     }
 }
 
-/// Parses the numbers in a name, which have hyphens between them.
+/// Parses a name that consists of the prefix `begin`, `N` numbers separated by hyphens, and the suffix `end`.
 fn numbers_of<const N: usize>(name: &str, begin: &str, end: &str) -> Option<[u64; N]> {
     let text = name.strip_prefix(begin)?.strip_suffix(end)?;
     let numbers: Vec<u64> = text.split('-').map(str::parse).collect::<Result<_, _>>().ok()?;
@@ -241,7 +277,7 @@ fn numbers_of<const N: usize>(name: &str, begin: &str, end: &str) -> Option<[u64
 }
 
 impl Contents {
-    /// Sorts the files of a place. Ignores those with other names.
+    /// Parses a directory listing. Ignores files whose names contain no point.
     pub fn of(entries: Vec<Entry>) -> Contents {
         let mut contents = Contents::default();
         for entry in entries {
@@ -263,7 +299,7 @@ impl Contents {
         contents
     }
 
-    /// Returns the spans without known times, oldest first. Those that touch are joined.
+    /// Returns the spans without known commit times, oldest first. Spans that touch or overlap are merged.
     pub fn untimed(&self) -> Vec<Untimed> {
         let mut spans = self.untimed.clone();
         spans.dedup_by(|next, span| {
@@ -281,18 +317,19 @@ impl Contents {
         self.pieces.iter().map(|piece| piece.end).chain(self.copies.iter().copied())
     }
 
-    /// Returns the newest point of any copy or piece.
+    /// Returns the newest point that a base backup or change file reaches.
     pub fn newest(&self) -> Option<Point> {
         self.points().max_by_key(Point::order)
     }
 
-    /// Returns the point by which the database was deleted, if the backup ends with that.
+    /// Returns the point by which the database was deleted, unless the backup has a newer file.
     pub fn deletion(&self) -> Option<Point> {
         let is_last = |deletion: &Point| self.points().all(|point| point.order() <= deletion.order());
         self.deletions.last().copied().filter(is_last)
     }
 
-    /// Returns the deletion after which the backup has no state until the target.
+    /// Returns the last deletion at or before `target`, unless the backup has resumed since, with a new
+    /// database of the same name.
     pub(super) fn deletion_before(&self, target: Target) -> Option<Point> {
         let is_early = |point: &&Point| target.includes(point.index(), point.time_ms);
         let deletion = *self.deletions.iter().rfind(is_early)?;
@@ -300,12 +337,14 @@ impl Contents {
         (!has_copy && !self.leads_through(deletion)).then_some(deletion)
     }
 
-    /// Whether a piece goes on after a deletion, with the next database of this name.
+    /// Returns whether a change file continues past `deletion`. That happens if a database of the same name
+    /// was created again while the writer could still follow the log.
     fn leads_through(&self, deletion: Point) -> bool {
         self.pieces.iter().any(|piece| (piece.after..piece.end.index()).contains(&deletion.index()))
     }
 
-    /// Follows the pieces from a copy towards a state, as far as they have no gap.
+    /// Collects the change files that lead from the base backup `copy` towards `target`. Stops when the
+    /// target is reached, or at a gap. The caller can tell the two cases apart by [`Plan::end`].
     pub fn follow(&self, copy: Point, target: Target) -> Plan {
         let mut pieces = Vec::new();
         let mut end = copy;
@@ -314,7 +353,7 @@ impl Contents {
                 break;
             }
             if piece.end.index() == end.index() {
-                // It knows how long nothing followed.
+                // This file adds no transaction, but it shows until when the state stayed the same.
                 end.time_ms = end.time_ms.max(piece.end.time_ms);
             } else if piece.end.index() > end.index() {
                 if !target.is_after(end) {
@@ -332,14 +371,14 @@ impl Contents {
         Plan { copy, pieces, end }
     }
 
-    /// Returns the size of the files of a plan in bytes.
+    /// Returns the total size of the files of `plan`, in bytes.
     pub fn size_of(&self, plan: &Plan) -> u64 {
         let names = plan.pieces.iter().map(|piece| piece.name()).chain([plan.copy.copy_name()]);
         let names: HashSet<String> = names.collect();
         self.files.iter().filter(|file| names.contains(&file.name)).map(|file| file.size).sum()
     }
 
-    /// Returns the ranges that can be restored, oldest first.
+    /// Returns the ranges in which every state can be restored, oldest first.
     pub fn stretches(&self) -> Vec<Stretch> {
         let mut stretches: Vec<Stretch> = Vec::new();
         for copy in &self.copies {
@@ -352,7 +391,8 @@ impl Contents {
         stretches
     }
 
-    /// Returns the gaps, oldest first. The time between a deletion and the next copy is none.
+    /// Returns the gaps, oldest first. The range between a deletion and the next base backup is not a gap,
+    /// because the database did not exist then.
     pub fn gaps(&self) -> Vec<Gap> {
         self.interruptions().into_iter().filter(|gap| !self.follows_deletion(*gap)).collect()
     }
@@ -361,7 +401,7 @@ impl Contents {
         !gap.is_open && self.deletions.iter().any(|deletion| deletion.index() == gap.after.index())
     }
 
-    /// Returns the ranges without states, oldest first.
+    /// Returns all ranges that cannot be restored, oldest first, including those that follow a deletion.
     fn interruptions(&self) -> Vec<Gap> {
         let stretches = self.stretches();
         let between = |pair: &[Stretch]| Gap { after: pair[0].last, before: pair[1].first, is_open: false };
@@ -371,9 +411,13 @@ impl Contents {
         stretches.windows(2).map(between).chain(open).collect()
     }
 
-    /// Returns the files that lead to a state, beginning with the newest copy before it. A time after the
-    /// end of the backup gets the newest state. A state in a gap is an error, and so is a time in a span
-    /// without known times.
+    /// Selects the files from which `target` is restored, starting with the newest base backup at or before
+    /// the target. A time after the end of the backup selects the newest state.
+    ///
+    /// # Errors
+    /// Fails if the target is before the first base backup, in a gap, between a deletion and the next base
+    /// backup, or an index after the end of the backup. Also fails for a time inside a span without known
+    /// commit times.
     pub fn plan(&self, target: Target) -> Result<Plan> {
         let is_early = |copy: &&Point| target.includes(copy.index(), copy.time_ms);
         let Some(copy) = self.copies.iter().rev().find(is_early) else {
@@ -413,23 +457,31 @@ impl Contents {
         }
     }
 
-    /// Returns the oldest copy that the states since this time need.
+    /// Returns the oldest base backup that is needed to restore every state since `since_ms`. Returns `None`
+    /// if there is no base backup, or if all are newer than that time and so must be kept.
     pub fn oldest_needed(&self, since_ms: u64) -> Option<Point> {
         let by_time = self.copies.iter().rfind(|copy| copy.time_ms <= since_ms).copied();
-        // The time after a deletion has no states, unless pieces lead through it.
+        // If the database was deleted before `since_ms`, its states up to the deletion have all expired, and
+        // the next base backup is the oldest one needed. This does not hold if change files continue past the
+        // deletion, because the later states are then restored from an earlier base backup.
         let is_end = |deletion: &&Point| deletion.time_ms <= since_ms && !self.leads_through(**deletion);
         let next_copy = |end: &Point| self.copies.iter().find(|copy| copy.order() > end.order()).copied();
         self.deletions.iter().filter(is_end).filter_map(next_copy).chain(by_time).max_by_key(Point::order)
     }
 
-    /// Returns the next time that the oldest kept state must pass before more files can be removed.
+    /// Returns the next time that the start of the retention period, currently `since_ms`, must reach before
+    /// more files can be removed.
     pub fn next_outdating_ms(&self, since_ms: u64) -> Option<u64> {
         let points = self.copies.iter().skip(1).copied().chain(self.deletion());
         points.map(|point| point.time_ms).filter(|time_ms| *time_ms > since_ms).min()
     }
 
-    /// Returns the names of the files that no state since this time needs if this copy is the oldest one. The
-    /// copies come first: without them the older pieces are of no use, but not the other way round.
+    /// Returns the names of the files that can be removed if `oldest` is the oldest base backup to keep, and
+    /// all states since `since_ms` must remain.
+    ///
+    /// The caller must remove the files in this order, which has the base backups first. If the removal is
+    /// interrupted, leftover change files without a base backup are simply unused. A leftover base backup
+    /// without its change files would show up as a gap.
     pub fn outdated(&self, oldest: Point, since_ms: u64) -> Vec<String> {
         let copies = self.copies.iter().filter(|copy| copy.order() < oldest.order());
         let pieces = self.pieces.iter().filter(|piece| piece.end.order() <= (oldest.index(), since_ms));
@@ -440,7 +492,8 @@ impl Contents {
         names.chain(deletions.map(|deletion| deletion.deletion_name())).collect()
     }
 
-    /// Returns the names of all files with states, and of all deletions but the last one.
+    /// Returns the names of the files to remove when all states of a deleted database have expired: every
+    /// file with a point in its name, except for the record of the last deletion.
     pub fn all_states(&self) -> Vec<String> {
         let mut names = self.outdated(Point::new(u64::MAX, 0, u64::MAX), u64::MAX);
         if !self.deletions.is_empty() {

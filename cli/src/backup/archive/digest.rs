@@ -1,33 +1,45 @@
-//! Digest of a database, as the servers have it in their table `dqlite_digests`, computed from a copy and the
-//! changes after it. Needs 8 bytes of memory for each page.
+//! Computes the digest of a database from the files of its backup, without keeping the database itself.
+//!
+//! The *digest* is a 64-bit checksum of a database's content, which the servers also compute and show in
+//! their status table `dqlite_digests`. A continuous backup compares its own digest with the leader's, to
+//! make sure that it appends to the history of the right cluster. It also writes the digest into its files,
+//! so that a restore can check its result.
+//!
+//! The digest is a sum with one term for each page, and each term depends on the number and the content of
+//! its page. [`Digest`] keeps all terms, which needs 8 bytes of memory for each page. To apply a transaction,
+//! it subtracts the old term of each written page and adds the new term. [`DigestChange`] holds the new terms
+//! of one or more transactions, so that they can be applied later.
 
 use std::collections::BTreeMap;
 
 use dqlite::tooling::digests::digest_part;
 
+/// Size of a page in bytes. All databases of a cluster have this page size.
 pub const PAGE_SIZE: usize = 4096;
 pub type Page = [u8; PAGE_SIZE];
 
-/// Effect of one or more transactions on a digest.
+/// The effect of one transaction, or of several consecutive transactions, on a [`Digest`].
 #[derive(Debug, Default)]
 pub struct DigestChange {
-    /// Index of the last of them.
+    /// Log index of the last transaction.
     pub index: u64,
-    /// Number of pages afterwards, if they have written it. A deleted database declares 0.
+    /// Number of pages of the database afterwards, if a transaction wrote page 1, which contains that number.
+    /// The transaction that deletes a database sets the number to 0.
     size: Option<u32>,
-    /// Smallest number of pages between them. Pages after it that were not written again are zeros.
+    /// The smallest number of pages that the database had between the transactions. Pages beyond that number
+    /// were truncated, so they consist of zeros unless a later transaction wrote them.
     least_size: Option<u32>,
-    /// Parts of the written pages in the digest, by their numbers.
+    /// The new term of each written page, by page number.
     parts: BTreeMap<u32, u64>,
 }
 
 impl DigestChange {
-    /// Returns the effect of the transaction with this index before it has written a page.
+    /// Starts to record the effect of the transaction at `index`. Add its pages with [`DigestChange::write`].
     pub fn new(index: u64) -> DigestChange {
         DigestChange { index, ..DigestChange::default() }
     }
 
-    /// Notes a page that the transaction has written.
+    /// Records that the transaction wrote `page` as the page with this `number`.
     pub fn write(&mut self, number: u32, page: &Page) {
         if number == 1 {
             self.size = Some(u32::from_be_bytes([page[28], page[29], page[30], page[31]]));
@@ -35,7 +47,7 @@ impl DigestChange {
         self.parts.insert(number, digest_part(number, page));
     }
 
-    /// Adds the effect of the next transaction.
+    /// Merges the effect of the following transaction into `self`.
     pub fn append(&mut self, next: DigestChange) {
         if let Some(size) = self.size {
             self.least_size = Some(self.least_size.map_or(size, |least| least.min(size)));
@@ -47,22 +59,22 @@ impl DigestChange {
     }
 }
 
-/// Digest that follows the changes of a database.
+/// The digest of a database, in a form that can be updated as the database changes.
 #[derive(Debug, Default)]
 pub struct Digest {
-    /// Part of each page.
+    /// The term that each page contributes to `sum`, starting with page 1.
     parts: Vec<u64>,
     sum: u64,
     is_deleted: bool,
 }
 
 impl Digest {
-    /// Returns the digest of the pages.
+    /// Returns the digest, even if the database is deleted.
     pub fn sum(&self) -> u64 {
         self.sum
     }
 
-    /// Returns the digest as a server reports it, which has none for a deleted database.
+    /// Returns the digest as a server would report it: `None` if the database is deleted.
     pub fn reported(&self) -> Option<u64> {
         (!self.is_deleted).then_some(self.sum)
     }
@@ -72,25 +84,25 @@ impl Digest {
         self.parts.len() as u64 * PAGE_SIZE as u64
     }
 
-    /// Adds a page at the end.
+    /// Appends a page to the database. Used while a full copy is read from start to end.
     pub fn push(&mut self, page: &Page) {
         let part = digest_part(self.parts.len() as u32 + 1, page);
         self.parts.push(part);
         self.sum = self.sum.wrapping_add(part);
     }
 
-    /// Applies the effect of transactions.
+    /// Updates the digest with the effect of the next transactions.
     pub fn apply(&mut self, step: &DigestChange) {
         for size in [step.least_size, step.size].into_iter().flatten() {
             let count = size.max(1) as usize;
             let removed = self.parts.drain(count.min(self.parts.len())..);
             self.sum = removed.fold(self.sum, u64::wrapping_sub);
-            // Pages that no transaction writes are zeros.
+            // If the database grows, pages that no transaction has written consist of zeros.
             (self.parts.len()..count).for_each(|_| self.push(&[0; PAGE_SIZE]));
             self.is_deleted = size == 0;
         }
         for (number, part) in &step.parts {
-            // A transaction may write pages before it removes them.
+            // Ignore pages beyond the end: a transaction may write a page and then truncate the database.
             if let Some(old) = self.parts.get_mut(*number as usize - 1) {
                 self.sum = self.sum.wrapping_sub(std::mem::replace(old, *part)).wrapping_add(*part);
             }

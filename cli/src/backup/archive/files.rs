@@ -1,4 +1,15 @@
-//! Continuous backup of one database: how it is opened, and how files are added and removed.
+//! Opens the continuous backup of one database, and adds files to it.
+//!
+//! [`Archive`] is the handle through which the rest of the `dqlite` command uses such a backup. A backup
+//! consists of *base backups* (full copies of the database), *change files* (the pages that later
+//! transactions wrote) and a few metadata files, in a directory or an S3 bucket. Any number of processes can
+//! read a backup, but only one process at a time can open it for writing.
+//!
+//! The writer may be killed at any moment, and a corrupt file would be noticed only when somebody needs to
+//! restore it. So each base backup and change file is written under a temporary name, synced, and read back
+//! with its checksums, before it gets its final name. The next writer removes leftover temporary files.
+//!
+//! The methods of `Archive` that restore, verify and prune a backup are in the neighbouring modules.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, Write};
@@ -20,26 +31,33 @@ use crate::backup::storage::{LOCK, temporary};
 use crate::files::{create, remove};
 use crate::output::print_warning;
 
-/// Number of copied bytes between two syncs. A single one at the end would delay the log of a node on the
-/// same disk.
+/// Number of bytes of a base backup that are compressed between two syncs. One large sync at the end would
+/// delay the Raft log of a node that uses the same disk.
 const SYNC_SIZE: u64 = 4 << 20;
-/// Content of [`CLOSED`] in a folder of a backup of all databases in a bucket, while that runs. A writer of
-/// 0.1.0 would take the folder's lease for expired, and is refused with this text instead.
+/// Content of the file [`CLOSED`] while a backup of all databases is writing to this subdirectory of a
+/// bucket.
+///
+/// Such a backup renews the lease of a subdirectory only before it writes there. Release 0.1.0 would conclude
+/// that the lease has expired, and take over. But that release refuses a destination that has the file
+/// `CLOSED`, and shows this text.
 const IN_SET: &str = "another backup is writing to this folder, as a part of all databases. If that one has \
     ended, use its release, or remove the file \"closed\"";
 
-/// Files of the backup of one database.
+/// The continuous backup of one database, open for reading or for writing. The methods that change the backup
+/// panic unless it was opened for writing.
 pub struct Archive {
     pub(super) place: Place,
-    /// Whether it is of version 1 and must not be continued.
+    /// Whether a writer of format version 1 has marked the backup as one that must not be continued.
     is_closed: bool,
-    /// Progress that the last writer had noted when the backup was opened.
+    /// The idle time after the last file, as the previous writer had recorded it when the backup was opened.
     note: Option<Progress>,
 }
 
 impl Archive {
-    /// Reads the small files of an open place. `set` has the progress of a set around it, if that is read.
-    /// If the file with the name of the database is lost, the place must know that name.
+    /// Opens a backup for reading, from the metadata files of `place`.
+    ///
+    /// `set` is the progress record of the enclosing backup of all databases, if the caller has already read
+    /// that record. `place.database` must hold the name to assume if the file [`DATABASE`] is lost.
     pub(super) fn read(mut place: Place, set: Option<&SetProgress>) -> Result<Archive> {
         let location = &place.location;
         match place.text(DATABASE)? {
@@ -67,11 +85,13 @@ impl Archive {
         Ok(Archive { place, is_closed, note })
     }
 
-    /// Opens the backup of this database to continue it, or begins a new one.
+    /// Opens the backup of `database` at `location` as its only writer, or starts a new backup there.
     pub fn write(location: &str, database: &str, access: Access) -> Result<Archive> {
         Archive::write_to(Place::at(location, access.part_size, access.key)?, database, access.waiting)
     }
 
+    /// Works like [`Archive::write`] for a destination that is not open yet. Fails if the destination has the
+    /// data of a different database.
     pub(super) fn write_to(mut place: Place, database: &str, waiting: &dyn Fn(&str)) -> Result<Archive> {
         place.database = database.into();
         let place = place.write(DATABASE, waiting, |place| {
@@ -81,7 +101,8 @@ impl Archive {
                 bail!(reason);
             }
             match found.filter(|found| found != database) {
-                // A mistyped name leaves a place without data, which may get another name.
+                // A run with a mistyped database name leaves a destination without data. Such a destination
+                // may be reused under another name.
                 Some(found) if !Contents::of(place.list()?).files.is_empty() => {
                     Err(anyhow!("{location} has a backup of {found:?}: use another place"))
                 }
@@ -91,7 +112,8 @@ impl Archive {
         if place.text(DATABASE)?.as_deref() != Some(database) {
             place.add_kind(DATABASE, database, || place.find_mark())?;
         } else if place.lacks_mark() {
-            // The disk may be full, and the backup is right without a mark.
+            // Add a backup id to an encrypted backup from release 0.1. Ignore a failure, such as a full disk,
+            // because the backup is valid without an id.
             let _ = place.add_kind(DATABASE, database, || Ok(None));
         }
         let mut archive = Archive { place, is_closed: false, note: None };
@@ -100,11 +122,16 @@ impl Archive {
         Ok(archive)
     }
 
-    /// Turns the note of the last writer into a file, and says in [`CLOSED`] whether this one is in a set.
+    /// Takes over the idle time that the previous writer has recorded without a file.
+    ///
+    /// In a bucket, that record is a note in the lease, which this writer is going to overwrite. So the note
+    /// is first turned into an empty change file. The file [`CLOSED`] is then created if this writer backs up
+    /// all databases, and removed otherwise (see [`IN_SET`]).
     fn take_over(&mut self) -> Result<()> {
         let is_in_set = self.place.is_in_set;
         let Some(notes) = self.place.notes() else {
-            // A directory may be full, so the note only tells where to continue.
+            // In a directory, write no file, because the disk may be full. The record only tells this writer
+            // where to continue.
             if !is_in_set {
                 self.note = SetProgress::read(&self.place).of(self.database());
             }
@@ -127,29 +154,34 @@ impl Archive {
         Ok(())
     }
 
-    /// Removes [`CLOSED`]. If a bucket forbids that, only writers of 0.1.0 are affected.
+    /// Removes the file [`CLOSED`], which keeps out writers of release 0.1.0. A failure is ignored, because
+    /// it affects only that release.
     fn admit_old_writers(&self) {
         if self.place.has(CLOSED) {
             let _ = self.place.remove(CLOSED);
         }
     }
 
-    /// Records the version that this program writes, which must precede the first copy or piece.
+    /// Records the format version that this release writes. Must be called before the first base backup or
+    /// change file is added.
     pub fn upgrade(&self) -> Result<()> {
         self.place.upgrade()
     }
 
-    /// Writes the small files again that outlast the states, so that none is older than the newest copy.
+    /// Rewrites the long-lived metadata files, so that none is older than the newest base backup. A lifecycle
+    /// rule of a bucket could otherwise expire them.
     pub fn renew(&self) -> Result<()> {
         self.place.renew(true)
     }
 
-    /// Fails if another writer has taken over. Costs no request while all is well.
+    /// Fails if another writer has taken over the destination. Sends no request to S3 as long as the lease is
+    /// being renewed.
     pub fn check_writer(&self) -> Result<()> {
         self.place.check_writer()
     }
 
-    /// Removes the folder of a backup without states, and so ends the writing.
+    /// Removes the directory of a backup whose states have all been pruned. Nothing can be written
+    /// afterwards.
     pub fn remove_place(&self) -> Result<()> {
         self.remove_incomplete();
         let is_own =
@@ -177,20 +209,23 @@ impl Archive {
         }
     }
 
-    /// Ends the writing: removes incomplete files, and lets the next writer begin without a wait.
+    /// Finishes writing: removes incomplete files, and releases the lease so that the next writer need not
+    /// wait for it to expire.
     pub fn release(&self) {
         self.remove_incomplete();
         self.admit_old_writers();
         self.place.release();
     }
 
-    /// Gives up the descriptor of a folder of a set, until [`Archive::resume`].
+    /// Closes the file descriptor and removes the temporary directories of this backup, until
+    /// [`Archive::resume`]. A backup of all databases calls this for each database that it is not working on,
+    /// because there may be thousands.
     pub fn rest(&self) {
         self.remove_private_directory();
         self.place.rest();
     }
 
-    /// Prepares a folder of a set for writing again.
+    /// Prepares the backup for writing again after [`Archive::rest`].
     pub fn resume(&self) -> Result<()> {
         self.place.resume()
     }
@@ -200,32 +235,33 @@ impl Archive {
         &self.place.database
     }
 
-    /// Returns the name that a file has in the storage.
+    /// Returns the name under which the file `name` is stored, which differs if the backup is encrypted.
     pub fn stored_name(&self, name: &str) -> String {
         self.place.stored(name)
     }
 
-    /// Returns the directory or the URL.
+    /// Returns the path or the S3 URL of the backup.
     pub fn location(&self) -> &str {
         &self.place.location
     }
 
-    /// Returns the version of the format.
+    /// Returns the format version that the backup had when it was opened.
     pub fn version(&self) -> u32 {
         self.place.version
     }
 
-    /// Whether the backup is encrypted.
+    /// Returns whether the backup is encrypted.
     pub fn is_encrypted(&self) -> bool {
         self.place.key.is_some()
     }
 
-    /// Whether the last cluster that a writer has met had another history.
+    /// Returns whether the last cluster that a writer contacted had a history that contradicts this backup.
     pub fn has_diverged(&self) -> bool {
         self.place.has(DIVERGED) || self.is_closed
     }
 
-    /// Notes for later writers that the cluster has another history, or with `None` that it has this one.
+    /// Records for later writers that the cluster's history contradicts this backup, and why. `None` removes
+    /// that record.
     pub fn set_diverged(&self, reason: Option<&str>) -> Result<()> {
         match reason {
             Some(reason) => self.place.add_text(DIVERGED, reason),
@@ -233,29 +269,32 @@ impl Archive {
         }
     }
 
-    /// Returns the id of the cluster, if the backup has recorded one.
+    /// Returns the id of the cluster that the data comes from, if the backup has recorded an id.
     pub fn cluster(&self) -> Result<Option<ClusterId>> {
         let cluster = self.place.text(CLUSTER)?.map(|text| text.trim().parse()).transpose();
         let file = self.place.shown(CLUSTER);
         cluster.map_err(|_| anyhow!("{file} is damaged: remove it, and the next backup writes it again"))
     }
 
-    /// Records the id of the cluster.
+    /// Records the id of the cluster. The caller must have verified that the backup has the history of that
+    /// cluster.
     pub fn set_cluster(&self, cluster: ClusterId) -> Result<()> {
         self.place.add_text(CLUSTER, &format!("{cluster}\n"))
     }
 
-    /// Returns the path of an incomplete file.
+    /// Returns the local path at which the file `name` is written until it is complete.
     pub(super) fn path(&self, name: &str) -> PathBuf {
         self.place.path(name)
     }
 
-    /// Returns the directory for files without a name, which are not encrypted.
+    /// Returns the directory for unlinked temporary files that hold unencrypted pages. For an encrypted
+    /// backup this is `TMPDIR`, so that no plaintext reaches the destination.
     pub fn spool_directory(&self) -> PathBuf {
         if self.place.key.is_some() { std::env::temp_dir() } else { self.path("") }
     }
 
-    /// Creates the plain file in which a copy is received and checked.
+    /// Creates the uncompressed, unencrypted file into which a new base backup is downloaded, and in which
+    /// SQLite checks it.
     pub fn begin_copy(&self) -> Result<Partial> {
         let private = self.place.private_directory();
         private.iter().try_for_each(|path| temporary::create_private(path)).map_err(at(self.location()))?;
@@ -263,7 +302,7 @@ impl Archive {
         if self.is_encrypted() { partial.without_name() } else { Ok(partial) }
     }
 
-    /// Lists the copies and pieces.
+    /// Lists the files of the backup, together with the idle time that was recorded after them.
     pub fn contents(&self) -> Result<Contents> {
         let mut contents = Contents::of(self.place.list()?);
         let progress = self.note.filter(|note| note.extends(&contents));
@@ -271,12 +310,14 @@ impl Archive {
         Ok(contents)
     }
 
-    /// Compresses a complete SQLite file, and adds it as a copy. Returns its digest.
+    /// Compresses the complete SQLite file `from`, and stores it as the base backup at `point`. Returns the
+    /// digest of the database.
     pub fn add_copy(&self, from: &File, point: Point) -> Result<Digest> {
         self.add_copy_by("copy.partial", point, |to| self.compress(from, to, point))
     }
 
-    /// Adds the copy that `write` puts into a new file, which has this name meanwhile. Returns its digest.
+    /// Stores the base backup at `point`, whose final bytes `write` produces. `name` is the temporary name of
+    /// the file. Reads the file back before storing it, and returns the digest of the database.
     pub(super) fn add_copy_by(
         &self,
         name: &str,
@@ -299,13 +340,14 @@ impl Archive {
         added.inspect_err(|_| remove(&partial))
     }
 
-    /// Begins a piece after this index.
+    /// Starts a change file for the transactions after the index `after`.
     pub fn begin_piece(&self, after: u64) -> Result<PieceWriter> {
         let path = self.path("changes.partial");
         PieceWriter::create(path.clone(), after, self.place.key).map_err(at(path.display()))
     }
 
-    /// Stores a piece that has everything up to this point. `digest` is that of the database there.
+    /// Completes and stores a change file, which must contain every transaction up to `end`. `digest` is the
+    /// digest of the database at `end`.
     pub fn add_piece(&self, mut writer: PieceWriter, end: Point, digest: u64) -> Result<Piece> {
         let piece = writer.until(end);
         let name = &piece.name();
@@ -319,7 +361,8 @@ impl Archive {
         Ok(piece)
     }
 
-    /// Lets the next renewal of the lease store progress. Returns false if the storage has no leases.
+    /// Puts `progress` into the S3 lease, whose next renewal stores it without an extra request. Returns
+    /// false if that is not possible, as in a directory, which has no lease.
     pub fn note_progress(&self, progress: Progress) -> bool {
         let Some(notes) = self.place.notes() else { return false };
         let Ok(note) = self.place.encode(SINGLE_NOTE, &progress.note()) else { return false };
@@ -327,13 +370,17 @@ impl Archive {
         true
     }
 
-    /// Records that the database had no tables up to this point.
+    /// Records that the database had no tables up to `point`. A restore of all databases can then skip this
+    /// database for an earlier target.
     pub fn add_creation(&self, point: Point) -> Result<()> {
         self.place.add_text(CREATED, &format!("{}\n", point.in_name()))
     }
 
-    /// Returns the reason if the database is known to have no state at the target. That its backup begins
-    /// later is no such reason: older states may be pruned, or were never stored.
+    /// Returns an explanation if the backup proves that the database did not exist at `target`, because it
+    /// had been deleted or not yet created.
+    ///
+    /// A backup that merely starts after `target` proves nothing: older states may have been pruned, or never
+    /// stored.
     pub fn absence(&self, contents: &Contents, target: Target) -> Result<Option<String>> {
         if let Some(deletion) = contents.deletion_before(target) {
             self.place.check_texts()?;
@@ -346,22 +393,24 @@ impl Archive {
         Ok(created.filter(|point| target.is_by(*point)).map(|point| format!("it was created after {point}")))
     }
 
-    /// Records that the database was deleted by this point.
+    /// Records that the database had been deleted by `point`.
     pub fn add_deletion(&self, point: Point) -> Result<()> {
         self.place.add_text(&point.deletion_name(), "The database was deleted\n")
     }
 
-    /// Records a span without known times. Must be called before its transactions are stored.
+    /// Records a span whose commit times are unknown. Must be called before the transactions of the span are
+    /// stored, because a restore would otherwise trust their times after a crash.
     pub fn add_untimed(&self, span: Untimed) -> Result<()> {
         self.place.add_text(&span.name(), &format!("The backup has {span}\n"))
     }
 
-    /// Removes a piece that another one covers.
+    /// Removes a change file that a longer change file or a base backup replaces.
     pub fn remove_piece(&self, piece: Piece) -> Result<()> {
         self.place.remove(&piece.name())
     }
 
-    /// Writes a complete SQLite file in the form of the copy at this point.
+    /// Compresses the complete SQLite file `from` into `to`, in the format of the base backup at `point`.
+    /// Also encrypts it if the backup has a key.
     pub(super) fn compress(&self, mut from: &File, to: &File, point: Point) -> io::Result<()> {
         from.rewind()?;
         let mut encoder = encoder(Sink::new(to.try_clone()?, self.place.key)?, BlockMode::Independent);

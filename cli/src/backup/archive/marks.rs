@@ -1,8 +1,16 @@
-//! Marks, by which an encrypted backup refuses the files of another one with the same key.
+//! Detects encrypted files that were copied into a continuous backup from a different backup.
 //!
-//! The mark of a place is that of its file `database` or `databases`, and a set passes its own on to its
-//! folders. A writer stores it there before it marks any other file. Files without a mark are accepted,
-//! because 0.1 writes none, and so are all files while the place has none.
+//! Two backups may use the same encryption key and the same database name, for example those of a test
+//! cluster and of a production cluster. A file of one backup would then decrypt without an error in the
+//! other, and a restore could return the wrong data.
+//!
+//! So each encrypted backup has a random id (a [`Mark`]), which is stored inside every encrypted file. The
+//! authoritative id is the one in the metadata file `database`. A backup of all databases uses the metadata
+//! file `databases` instead, and all its subdirectories share that id. A writer stores the id in this
+//! metadata file before it uses the id in any other file. A reader refuses a file that has a different id.
+//!
+//! Release 0.1 writes no ids. For compatibility, a file without an id is accepted, and so is every file of a
+//! backup that has no id yet.
 
 use std::io;
 
@@ -14,12 +22,13 @@ use super::place::Place;
 use crate::backup::encryption::{Mark, new_mark};
 
 impl Place {
-    /// Returns the mark for new files.
+    /// Returns the backup id to put into new files, if the backup has one.
     pub fn mark(&self) -> Option<Mark> {
         *self.own_mark.lock()
     }
 
-    /// Fails if the file with this name has the mark of another backup.
+    /// Fails if `found`, the backup id in the file `name`, belongs to a different backup. If the file is
+    /// [`DATABASE`] or [`DATABASES`], remembers its id as the id of this backup.
     pub(super) fn check_mark(&self, name: &str, found: Option<Mark>) -> io::Result<()> {
         let expected = self.set_mark.or(self.mark());
         if found.zip(expected).is_some_and(|(found, expected)| found != expected) {
@@ -35,13 +44,14 @@ impl Place {
         Ok(())
     }
 
-    /// Whether the place is encrypted, and has no mark yet.
+    /// Returns whether the destination is encrypted but has no backup id yet.
     pub(super) fn lacks_mark(&self) -> bool {
         self.key.is_some() && self.mark().is_none()
     }
 
-    /// Stores the file [`DATABASE`] or [`DATABASES`]. If the place lacks a mark, it gets that of its set, or
-    /// the one that `find` returns, or a new one.
+    /// Stores the metadata file `kind`, which is [`DATABASE`] or [`DATABASES`]. If the destination has no
+    /// backup id yet, chooses one first. A subdirectory of a backup of all databases takes the id of that
+    /// backup. Any other destination takes the id that `find` returns, or else a new id.
     pub(super) fn add_kind(
         &self,
         kind: &str,
@@ -59,7 +69,8 @@ impl Place {
         self.add_text(kind, text).inspect_err(|_| *self.own_mark.lock() = former)
     }
 
-    /// Returns the mark of the set around the place, if there is such a set.
+    /// Returns the enclosing backup of all databases, if this destination is one of its subdirectories. Looks
+    /// at the parent directory if the destination was opened on its own.
     fn mark_of_set(&self) -> Option<Option<Mark>> {
         if self.is_in_set {
             return Some(self.set_mark);
@@ -68,7 +79,8 @@ impl Place {
         Some(self.key?.open_text(DATABASES, list).ok()?.1)
     }
 
-    /// Returns the mark of a backup of one database: that of its name, or else of its newest copy.
+    /// Returns the id of a backup of one database. The id comes from the file [`DATABASE`] or, if that file
+    /// is lost, from the newest readable base backup that has an id.
     pub(super) fn find_mark(&self) -> Result<Option<Mark>> {
         let Some(key) = self.key else { return Ok(None) };
         if self.text(DATABASE)?.is_some() {

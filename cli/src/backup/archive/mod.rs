@@ -1,37 +1,75 @@
-//! Files of a continuous backup: copies of one database, and the changes after them. docs/backup.md has the
-//! format for users.
+//! Defines the files of a continuous backup, and writes, reads and prunes them.
+//!
+//! A continuous backup must be able to restore any recent state of a database, and its writer may be killed
+//! at any time. The backup therefore consists of immutable files of two kinds. A *base backup* is a
+//! compressed copy of the whole database. A *change file* has the pages that later transactions wrote. To
+//! restore a state, we take the newest base backup before that state, and apply the change files that follow
+//! it. `docs/backup.md` has the user's view.
+//!
+//! # Files
+//!
+//! The files are in one directory or under one S3 prefix, the *destination*. Their names say which part of
+//! the history they cover. `INDEX` and `TERM` identify an entry of the cluster's Raft log, and `TIME` is a
+//! moment at which that entry was the newest, in milliseconds since 1970. The three numbers together are
+//! called a *point*.
 //!
 //! ```text
-//! format                                     version: "2", or "3" if encrypted; version 1 has no such file
-//! database                                   name of the database
-//! writer                                     lock or lease of the process that writes
-//! cluster                                    id of the cluster, once one has told it and proven its history
-//! diverged                                   exists while the last cluster seen had another history
-//! closed                                     version 1: reason why the backup must not be continued;
-//!                                            version 2: keeps writers of 0.1.0 out of a folder of a set
-//! .created                                   INDEX-TERM-TIME up to which a set knows that it had no tables
-//! deleted-INDEX-TERM-TIME                    the database was found deleted at this point
-//! copy-INDEX-TERM-TIME.db.lz4                SQLite file with the pages that servers had at this position
-//! changes-AFTER-INDEX-TERM-TIME.lz4          piece: what was committed after AFTER, up to INDEX
-//! untimed-INDEX-TERM-TIME-INDEX-TERM-TIME    the times of the transactions between two points are not known
-//! *.partial                                  what is being written; on this machine, of no use after a crash
+//! copy-INDEX-TERM-TIME.db.lz4         base backup: the database as the servers had it at this point
+//! changes-AFTER-INDEX-TERM-TIME.lz4   change file: the transactions after index AFTER, up to this point
+//! deleted-INDEX-TERM-TIME             the database had been deleted by this point
+//! untimed-INDEX-TERM-TIME-INDEX-TERM-TIME
+//!                                     the commit times between these two points are unknown
+//! format                              format version: "2", or "3" if encrypted; missing in version 1
+//! database                            name of the database
+//! cluster                             the random id of the cluster that the data comes from
+//! writer                              lock file (in S3: lease) that excludes a second writer
+//! diverged                            exists if the cluster last contacted had a different history
+//! closed                              keeps out writers of older releases; see `naming::CLOSED`
+//! *.partial                           a file that is still being written; useless after a crash
 //! ```
 //!
-//! INDEX and TERM are a position in the history of the cluster, and TIME is the number of milliseconds since
-//! 1970 at which it was the newest one. Each piece begins where the one before it ends. Copies and pieces are
-//! LZ4 frames with checksums. They get their names when they are on disk and were read back, and never change
-//! afterwards. A piece without changes is replaced by one that ends at the position that the backup has
-//! reached meanwhile. After a crash both may be there, so pieces may overlap. In a bucket, a note in the
-//! lease takes the place of such pieces while the backup runs: see [`Progress`].
+//! Each change file starts where the previous file ends. For example, `copy-100-…`, `changes-100-150-…` and
+//! `changes-150-190-…` can restore every state from index 100 to index 190.
 //!
-//! A backup of all databases has `format`, `writer`, the list `databases`, and a folder with the files above
-//! for each database. In place of pieces without changes it has `.progress` and `.idle`: see [`progress`].
+//! Base backups and change files are LZ4 frames with checksums. Each file gets its name only after it has
+//! been synced and read back, so a crash cannot leave an incomplete file under a final name.
 //!
-//! No state depends on `format`, `database`, `databases` or `cluster`, which a lifecycle rule may take for
-//! their age. The writer renews them, and readers fall back on the names of the folders.
+//! # Idle databases
 //!
-//! In version 3, all files but `format` and `writer` are [encrypted](super::encryption), and so are the notes
-//! in a lease. Their names end with `.age`, except for `.progress`. See [`naming`] for their labels.
+//! A backup also records that nothing was committed. Otherwise a restore could not tell an idle database from
+//! a backup that has stopped. The writer stores an empty change file for this purpose. As time passes, it
+//! stores a longer empty file with the same start, and then removes the shorter one. A crash in between
+//! leaves both files, so change files may overlap. In S3, a running writer puts this information into its
+//! lease instead, which it must rewrite regularly anyway (see [`Progress`]).
+//!
+//! # Backups of all databases
+//!
+//! The destination of `dqlite backup --all` is called a *backup set*. It records idle time once for all
+//! databases, and not with an empty change file for each.
+//!
+//! ```text
+//! format, writer      as above
+//! databases           names of the databases
+//! .progress, .idle    the point up to which each database is known to be unchanged
+//! NAME/               a subdirectory for each database, with the files above
+//! NAME/.created       a point up to which the database had no tables
+//! ```
+//!
+//! # Submodules
+//!
+//! | module | job |
+//! |---|---|
+//! | `files` | [`Archive`], the backup of one database: opens it, and adds files |
+//! | `set` | opens a backup set, and keeps its list of databases |
+//! | `place` | opens and locks a destination, and stores files in it safely |
+//! | `naming` | the names of the metadata files, and of encrypted files (which end in `.age`) |
+//! | `piece` | the byte format of base backups and change files |
+//! | `contents` | computes from the file names which states can be restored |
+//! | `replay`, `verify` | restore a state; check all files |
+//! | `digest` | computes a checksum of the database that can be compared with the servers' checksum |
+//! | `retention`, `rebase` | remove old files; free space on a full disk |
+//! | `progress` | the files `.progress` and `.idle` |
+//! | `marks` | detects encrypted files that belong to a different backup |
 
 mod contents;
 mod digest;

@@ -1,56 +1,79 @@
-//! Names of the files of a backup, which differ if it is encrypted, and the refusal of a mixture.
+//! Defines the names of the files of a continuous backup, and how encryption changes those names.
+//!
+//! The rest of the code always uses a file's plain name, such as `database`. An encrypted backup stores that
+//! file as `database.age`, after the encryption tool age. This module converts between the two forms. Three
+//! names never change: `format` (the format version) and `writer` (the lock), which are not encrypted, and
+//! `.progress` (the record of idle databases), which is.
+//!
+//! This module also detects a directory that mixes plain and encrypted files. Anybody who can write to the
+//! directory can create a plain file without the key, so an encrypted backup must not trust such a file. And
+//! silently ignoring files of the other kind could make a backup seem to end earlier than it does.
 
 use super::contents::Contents;
 use crate::backup::storage::{Entry, LOCK, SET_NOTE_FILE};
 
-/// File with the version.
+/// File with the format version.
 pub const FORMAT: &str = "format";
-/// File with the name of the database, in a backup of one.
+/// File with the name of the database, in a backup of one database.
 pub const DATABASE: &str = "database";
-/// File with the names of the databases, in a backup of all.
+/// File with the names of the databases, in a backup of all databases.
 pub const DATABASES: &str = "databases";
-/// File with the progress of most idle databases, in a backup of all.
+/// File with the table of idle databases, in a backup of all databases. See the module `progress`.
 pub const IDLE: &str = ".idle";
-/// File with a point up to which the database had no tables.
+/// File with a point up to which the database had no tables. Only a backup of all databases writes this file.
 pub const CREATED: &str = ".created";
-/// File of version 1 with the reason why the backup must not be continued.
+/// File that makes a writer refuse the destination, and contains the reason. In format version 1, it marks a
+/// backup that must not be continued. In later versions, it keeps writers of release 0.1.0 out of a
+/// subdirectory that a backup of all databases is using.
 pub const CLOSED: &str = "closed";
-/// File that exists since a cluster with another history was met, until one with this history is.
+/// File that is created when a writer finds that the cluster's history contradicts the backup. It is removed
+/// when a cluster proves to have the backup's history.
 pub const DIVERGED: &str = "diverged";
-/// File with the id of the cluster that has this history.
+/// File with the id of the cluster that the data comes from. It is written once a cluster has reported an id
+/// and has proved to have the backup's history.
 pub const CLUSTER: &str = "cluster";
-/// Names that a place has besides copies, pieces and folders.
+/// Names that the top directory of a backup uses for its own files. The subdirectory of a database must not
+/// have one of these names.
 pub const OWN_FILES: [&str; 4] = [FORMAT, LOCK, DATABASE, DATABASES];
-/// Small files that outlast the states, and so must be written again from time to time.
+/// Metadata files that live longer than the retention period.
+///
+/// A lifecycle rule of a bucket may expire these files because of their age, so the writer rewrites them from
+/// time to time. No state depends on [`FORMAT`], [`DATABASE`], [`DATABASES`] or [`CLUSTER`]: if those files
+/// are lost, a reader takes the database names from the names of the directories.
 pub const LASTING: [&str; 6] = [FORMAT, DATABASE, DATABASES, IDLE, CLUSTER, CLOSED];
-/// End of the name of an encrypted file.
+/// Suffix of the name of an encrypted file.
 pub const AGE: &str = ".age";
 
-/// Files that are read without the name of a database.
+/// Files whose [`label`] contains no database name, because a reader opens them before it knows such a name,
+/// or because they concern all databases.
 const UNBOUND: [&str; 4] = [DATABASE, DATABASES, IDLE, SET_NOTE_FILE];
 
-/// Whether an encrypted backup encrypts this file. In a set, most names may be those of folders.
+/// Returns whether an encrypted backup encrypts the file `name`. `is_set` is true for the top directory of a
+/// backup of all databases. There, a name such as `cluster` is the subdirectory of a database, and not a
+/// file.
 pub fn is_secret(name: &str, is_set: bool) -> bool {
     let has_point = ["copy-", "changes-", "deleted-", "untimed-"].iter().any(|start| name.starts_with(start));
     UNBOUND.contains(&name) || !is_set && (has_point || [CREATED, CLOSED, DIVERGED, CLUSTER].contains(&name))
 }
 
-/// Returns the name that a file has in an encrypted backup.
+/// Returns the name under which an encrypted backup stores the file `name`.
 pub fn encrypted(name: &str) -> String {
     if [FORMAT, LOCK, SET_NOTE_FILE].contains(&name) { name.into() } else { format!("{name}{AGE}") }
 }
 
-/// Returns the label in the seal of a file, which keeps it from passing for another one.
+/// Returns the label that is authenticated inside the encrypted file `name`. A reader expects the same label,
+/// so the file cannot be passed off under another name or for another database.
 pub fn label(database: &str, name: &str) -> String {
     if UNBOUND.contains(&name) { name.into() } else { format!("{database}/{name}") }
 }
 
-/// Name of a file that is not encrypted, although it is in an encrypted backup.
+/// The error that an encrypted backup contains an unencrypted file with this name.
 #[derive(Debug, PartialEq, thiserror::Error)]
 #[error("{0} is not encrypted")]
 pub struct PlainFile(pub String);
 
-/// Gives the files of an encrypted backup their plain names.
+/// Converts the listing of an encrypted backup to plain names. Fails if the listing contains a plain file
+/// that should be encrypted.
 pub fn decrypted(mut entries: Vec<Entry>) -> Result<Vec<Entry>, PlainFile> {
     let list = encrypted(DATABASES);
     let is_set = entries.iter().any(|entry| entry.name == list || entry.name == SET_NOTE_FILE);
@@ -64,8 +87,9 @@ pub fn decrypted(mut entries: Vec<Entry>) -> Result<Vec<Entry>, PlainFile> {
     Ok(entries)
 }
 
-/// Returns an encrypted file among those of a plain backup, if the backup seems to end earlier without it.
-/// Others do no harm: people encrypt files of a plain backup, to copy them elsewhere.
+/// Looks in the listing of a plain backup for an encrypted file that is newer than all plain files. Ignoring
+/// such a file would make the backup seem to end earlier than it does. Other encrypted files are harmless,
+/// and can exist because users encrypt files of a plain backup to copy them elsewhere.
 pub fn stray(entries: &[Entry]) -> Option<&Entry> {
     let end = |name: &str| Some(Contents::of(vec![Entry { name: name.into(), size: 0 }]).newest()?.index());
     let encrypted = entries.iter().filter_map(|entry| Some((end(entry.name.strip_suffix(AGE)?)?, entry)));

@@ -1,14 +1,24 @@
-//! Content of copies and pieces.
+//! Reads and writes the two kinds of data file of a continuous backup.
+//!
+//! A *base backup* is a compressed copy of a whole database. A *change file* has the pages that a series of
+//! later transactions wrote. Both are standard LZ4 frames with checksums, so the readers here detect a file
+//! that is corrupt or truncated.
 //!
 //! ```text
-//! copy     LZ4 frame of an SQLite file
-//! piece    LZ4 frame of (change, ..., u64 zero), trailer
-//! change   u64 index, u64 time, u64 n, n x u64 page number, n x page        all little-endian
-//! trailer  u32 0x184d2a50, u32 8, u64 digest of the database at the end of the piece
+//! base backup   LZ4 frame of an SQLite file
+//! change file   LZ4 frame of (change, ..., change, u64 zero), trailer
+//! change        u64 index, u64 time, u64 n, n x u64 page number, n x page
+//! trailer       u32 0x184d2a50, u32 8, u64 digest
 //! ```
 //!
-//! The trailer is a skippable frame of LZ4. Pieces of version 1 have none. A piece with linked blocks must
-//! have one: version 1 has independent blocks, so the header tells whether a trailer was cut off.
+//! All numbers are little-endian. A change is one transaction, with its Raft log index and its commit time in
+//! milliseconds since 1970. The digest is a checksum of the whole database after the last change, with which
+//! a restore checks its result. The trailer has the form of an LZ4 skippable frame, so other LZ4 tools ignore
+//! it.
+//!
+//! Change files of format version 1 have no trailer. A reader must still notice if a newer file has lost its
+//! trailer, and tells the two apart by a flag in the LZ4 header. Version 1 compresses each LZ4 block
+//! independently. Later versions use linked blocks, so a change file with linked blocks must have a trailer.
 
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::PathBuf;
@@ -21,15 +31,16 @@ use super::digest::{DigestChange, PAGE_SIZE, Page};
 use crate::backup::encryption::{Key, Mark, Plaintext, Sink};
 use crate::files::{create, remove};
 
-/// Largest number of pages in a change. A response of a server has fewer.
+/// Upper limit for the number of pages in one change, used to detect a corrupt file. No response of a server
+/// has that many pages.
 const PAGES_MAX: u64 = 1 << 23;
-/// Bytes of the trailer before the digest.
+/// The bytes of the trailer before the digest: the magic number and the size of a skippable frame.
 const TRAILER: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 8, 0, 0, 0];
-/// Offset of the flags in an LZ4 frame, and the flag for independent blocks.
+/// Offset of the flags byte in an LZ4 frame, and the flag for independent blocks.
 const FLAGS_OFFSET: usize = 4;
 const INDEPENDENT_BLOCKS: u8 = 0x20;
 
-/// Returns a writer of an LZ4 frame with all checksums.
+/// Returns a writer for an LZ4 frame that has checksums of each block and of the whole content.
 pub fn encoder<W: Write>(out: W, mode: BlockMode) -> FrameEncoder<BufWriter<W>> {
     let info = FrameInfo::new().content_checksum(true).block_checksums(true).block_mode(mode);
     FrameEncoder::with_frame_info(info, BufWriter::new(out))
@@ -41,11 +52,14 @@ fn decoder(file: Plaintext) -> Decoder {
     BufReader::with_capacity(16 * PAGE_SIZE, FrameDecoder::new(Uncut { file, start: Vec::new() }))
 }
 
-/// File whose end is an error. The decoder notices the end of a frame before it, and would take the end of a
-/// file that was cut off between two blocks for that of the frame.
+/// A reader that treats the end of its file as an error.
+///
+/// If a file is truncated between two blocks, the LZ4 decoder would mistake the end of the file for the end
+/// of the frame. In an intact file, the decoder finds the frame's end marker and never reads up to the end of
+/// the file.
 struct Uncut {
     file: Plaintext,
-    /// Its bytes up to the flags.
+    /// The first bytes of the file, up to and including the LZ4 flags.
     start: Vec<u8>,
 }
 
@@ -61,19 +75,20 @@ impl Read for Uncut {
     }
 }
 
-/// Copy that is being read.
+/// Reads the pages of a base backup in order.
 pub struct CopyReader {
     from: Decoder,
     is_empty: bool,
 }
 
 impl CopyReader {
-    /// Begins to read a file.
+    /// Starts to read `file`, which is already decrypted.
     pub fn new(file: Plaintext) -> CopyReader {
         CopyReader { from: decoder(file), is_empty: true }
     }
 
-    /// Reads the next page. Returns false at the end, when the checksum was right.
+    /// Reads the next page. Returns false at the end of the file, once the checksum of the content has been
+    /// verified.
     pub fn page(&mut self, page: &mut Page) -> io::Result<bool> {
         if self.from.fill_buf()?.is_empty() {
             return if self.is_empty { Err(io::Error::other("it is empty")) } else { Ok(false) };
@@ -83,25 +98,25 @@ impl CopyReader {
     }
 }
 
-/// Beginning of a change.
+/// The header of one transaction in a change file.
 pub struct Head {
     pub index: u64,
-    /// Time by which it was committed.
+    /// Time by which the transaction was committed, in milliseconds since 1970.
     pub time_ms: u64,
-    /// Numbers of the pages that follow.
+    /// Page numbers of the pages that follow the header, in order.
     pub numbers: Vec<u32>,
 }
 
-/// Piece that is being read.
+/// Reads the transactions of a change file in order.
 pub struct PieceReader {
     from: Decoder,
-    /// Index of the last change, and of the end of the piece.
+    /// Index of the last transaction read, and the index at which the file ends according to its name.
     last: u64,
     end: u64,
 }
 
 impl PieceReader {
-    /// Begins to read a file.
+    /// Starts to read `file`, which is already decrypted and must cover the range `piece`.
     pub fn new(file: Plaintext, piece: Piece) -> PieceReader {
         PieceReader { from: decoder(file), last: piece.after, end: piece.end.index() }
     }
@@ -112,7 +127,8 @@ impl PieceReader {
         Ok(u64::from_le_bytes(word))
     }
 
-    /// Reads the beginning of the next change. All its pages must be read then.
+    /// Reads the header of the next transaction, or returns `None` after the last transaction. The caller
+    /// must read all pages of a transaction with [`PieceReader::page`] before it calls this method again.
     pub fn change(&mut self) -> io::Result<Option<Head>> {
         let index = self.word()?;
         if index == 0 {
@@ -131,14 +147,15 @@ impl PieceReader {
         Ok(Some(Head { index, time_ms, numbers: (0..count).map(number).collect::<io::Result<_>>()? }))
     }
 
-    /// Reads the next page of a change.
+    /// Reads the next page of the current transaction.
     pub fn page(&mut self, page: &mut Page) -> io::Result<()> {
         self.from.read_exact(page)
     }
 
-    /// Checks what follows the last change. Returns the digest in the trailer, if there is one.
+    /// Checks the rest of the file after the last transaction. Returns the digest from the trailer, or `None`
+    /// for a file of format version 1.
     pub fn finish(mut self) -> io::Result<Option<u64>> {
-        // The checksum is after the last byte.
+        // The decoder verifies the checksum of the content only when asked for more than the last byte.
         let is_whole = self.from.fill_buf()?.is_empty();
         let Uncut { file, start } = self.from.into_inner().into_inner();
         let may_lack_trailer = start.get(FLAGS_OFFSET).is_some_and(|flags| flags & INDEPENDENT_BLOCKS != 0);
@@ -151,7 +168,7 @@ impl PieceReader {
         }
     }
 
-    /// Reads everything, and so checks the checksums.
+    /// Reads the whole file and discards the content, to verify its structure and checksums.
     pub fn check(mut self) -> io::Result<()> {
         let mut page = [0; PAGE_SIZE];
         while let Some(head) = self.change()? {
@@ -161,7 +178,8 @@ impl PieceReader {
     }
 }
 
-/// Piece that is being written. Its file is removed unless it was stored.
+/// Writes a change file under a temporary name. Dropping the writer removes the file, unless the file has
+/// been moved to its final name.
 pub struct PieceWriter {
     pub path: PathBuf,
     after: u64,
@@ -170,20 +188,24 @@ pub struct PieceWriter {
 }
 
 impl PieceWriter {
-    /// Begins a piece after this index.
+    /// Creates a file at `path` for the transactions after the index `after`. With a `key`, the file is
+    /// encrypted.
     pub fn create(path: PathBuf, after: u64, key: Option<&'static Key>) -> io::Result<PieceWriter> {
         remove(&path);
         let sink = Sink::new(create(&path)?, key).inspect_err(|_| remove(&path))?;
         Ok(PieceWriter { out: encoder(sink, BlockMode::Linked), path, after, size: 0 })
     }
 
-    /// Returns the number of bytes so far, before their compression.
+    /// Returns the number of bytes written so far, before compression.
     pub fn size(&self) -> usize {
         self.size
     }
 
-    /// Adds a change, which was committed by this time. Returns its effect on the digest. `next_spooled`
-    /// reads the pages that have no content in the change. After an error the piece is of no use.
+    /// Appends a transaction that had been committed by `time_ms`, and returns its effect on the digest.
+    ///
+    /// The client keeps the pages of a very large transaction in a temporary file, and leaves them empty in
+    /// `change`. `next_spooled` must read the next such page. After an error, the change file must be
+    /// discarded.
     pub fn add(
         &mut self,
         change: &Change,
@@ -211,12 +233,13 @@ impl PieceWriter {
         self.out.write_all(bytes)
     }
 
-    /// Returns the piece that it is if it ends at this point.
+    /// Returns the range that the file covers if it ends at `end`.
     pub fn until(&self, end: Point) -> Piece {
         Piece { after: self.after, end }
     }
 
-    /// Completes the file. `digest` is that of the database at its end, and the rest is for its seal.
+    /// Completes the file. `digest` is the digest of the database after the last transaction. An encrypted
+    /// file is also bound to `label` and to the backup id `mark`.
     pub fn finish(&mut self, digest: u64, label: &str, mark: Option<Mark>) -> io::Result<()> {
         self.out.write_all(&[0; 8])?;
         self.out.try_finish()?;

@@ -1,4 +1,20 @@
-//! Directory or prefix that belongs to a continuous backup: its version, its one writer, its small files.
+//! Opens and locks the destination of a continuous backup, and stores files in it safely.
+//!
+//! A *destination* ([`Place`]) is a directory or an S3 prefix. It holds the backup of one database, or a
+//! backup of all databases, whose subdirectories are destinations too. The module `storage` only lists,
+//! reads, adds and removes files. This module adds the rules that every destination needs:
+//!
+//! * **Format.** Opening fails if the backup has a newer format version than this release knows. It also
+//!   fails if an encrypted backup is opened without a key, or a plain backup with a key. A writer refuses a
+//!   directory that holds something other than the kind of backup that it wants to write, so a mistyped path
+//!   does no harm.
+//! * **One writer.** Two writers would interleave their files and prune each other's data. So a writer takes
+//!   a file lock, or in S3 a lease. It makes sure that it still holds the lease before it adds or removes a
+//!   file.
+//! * **Complete files.** The writer may crash at any time. So a file is first written to a local work
+//!   directory and synced, and only then renamed or uploaded.
+//! * **Encryption.** Callers use plain file names. If the backup has a key, this module translates the names,
+//!   encrypts and decrypts the small metadata files, and decrypts the data files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -16,63 +32,72 @@ use crate::backup::encryption::{Key, Mark, Plaintext};
 use crate::backup::storage::{self, ARCHIVED, Entry, LOCK, Lock, Notes, SET_NOTE_FILE, Storage, temporary};
 use crate::files::remove;
 
-/// Versions of the format that this program writes. It reads all up to these.
+/// The format versions that this release writes, without and with encryption. It can read all versions up to
+/// these.
 const PLAIN_VERSION: u32 = 2;
 const ENCRYPTED_VERSION: u32 = 3;
-/// Number of bytes that are read of a small file.
+/// Maximum number of bytes that are read from a metadata file.
 const TEXT_SIZE_MAX: u64 = 16 << 20;
 
-/// Settings for writing to a place.
+/// Options for opening a destination for writing.
 #[derive(Clone, Copy)]
 pub struct Access<'a> {
-    /// Size in bytes above which a bucket gets a file in parts.
+    /// Files larger than this many bytes are uploaded to S3 in parts.
     pub part_size: u64,
     pub key: Option<&'static Key>,
-    /// Receiver of a sentence if it takes time to find out whether another writer is alive.
+    /// Called with a message for the user if opening must wait to see whether another writer is alive.
     pub waiting: &'a dyn Fn(&str),
 }
 
-/// Place that is open.
+/// The directory or S3 prefix of a backup. Open it with [`Place::read`] or [`Place::write`].
 pub struct Place {
-    /// Name of the place for error messages.
+    /// The path or URL, as shown in messages.
     pub location: String,
     pub storage: Box<dyn Storage>,
     pub key: Option<&'static Key>,
-    /// Name of the database, once it is known. A set has none.
+    /// Name of the database, once it is known. Empty for the top directory of a backup of all databases.
     pub database: String,
-    /// Version of the format when the place was opened.
+    /// The format version that was found when the destination was opened.
     pub version: u32,
-    /// Whether it had a copy, a piece or a deletion then.
+    /// Whether the destination had a base backup, a change file or a record of a deletion when it was opened.
     pub has_states: bool,
-    /// Whether it was reached as a folder of a backup of all databases.
+    /// Whether the destination was opened as a subdirectory of a backup of all databases.
     pub is_in_set: bool,
-    /// Notes of the lease of that set, if it is written in a bucket.
+    /// The notes in the lease of the enclosing backup of all databases, if this process writes that backup to
+    /// a bucket.
     set_notes: Option<Notes>,
-    /// Names of the small files: those of that moment, with the changes of this writer.
+    /// Names of all files except base backups and change files. Listed when the destination is opened, and
+    /// then updated as this writer adds and removes files.
     names: Mutex<BTreeSet<String>>,
-    /// Contents of the [`LASTING`] files that were read or written.
+    /// Contents of those [`LASTING`] files that were read or written, so that [`Place::renew`] can rewrite
+    /// them.
     lasting: Mutex<BTreeMap<String, String>>,
-    /// [Marks](super::marks) of the place, and of the set around it.
+    /// The [backup id](super::marks) of this destination, and that of the enclosing backup of all databases.
     pub(super) own_mark: Mutex<Option<Mark>>,
     pub(super) set_mark: Option<Mark>,
     writer: Option<Writer>,
 }
 
+/// The part of a [`Place`] that exists only if it was opened for writing.
 struct Writer {
-    /// Directory for incomplete files.
+    /// Local directory for incomplete files. Unless the destination is a bucket, this is the destination
+    /// itself.
     work: PathBuf,
-    /// Right to write. In a directory, that of a set covers its folders.
+    /// The lock or lease that excludes other writers. `None` for a subdirectory of a backup of all databases
+    /// on a file system, where the lock of the top directory covers all subdirectories.
     lock: Option<Box<dyn Lock>>,
-    /// The open work directory, which is locked, unless the writer rests.
+    /// The open work directory, on which this process holds a file lock. `None` between [`Place::rest`] and
+    /// [`Place::resume`].
     work_lock: Mutex<Option<File>>,
 }
 
-/// Returns a problem with the name of the file that has it.
+/// Returns a function that formats an I/O error with `place`, the path or URL that the error concerns.
 pub fn at(place: impl Display) -> impl Fn(io::Error) -> anyhow::Error {
     move |error| anyhow!(error).context(place.to_string())
 }
 
-/// Whether a new place may have this file: file systems, tools for buckets and interrupted starts leave it.
+/// Returns whether a destination that has a file of this name still counts as empty. Such files are left by
+/// file systems, by S3 tools, or by a backup that was interrupted while it started.
 fn is_harmless(name: &str) -> bool {
     [FORMAT, LOCK, "lost+found"].contains(&name)
         || name.starts_with('.')
@@ -81,7 +106,7 @@ fn is_harmless(name: &str) -> bool {
 }
 
 impl Place {
-    /// Returns a place that is not open yet.
+    /// Creates a handle for the destination at `location`, without opening it.
     pub fn at(location: &str, part_size: u64, key: Option<&'static Key>) -> Result<Place> {
         Ok(Place::in_storage(location.into(), storage::at(location, part_size).map_err(at(location))?, key))
     }
@@ -104,21 +129,24 @@ impl Place {
         }
     }
 
-    /// Returns a folder of this set, which is not open yet.
+    /// Returns a handle for the subdirectory `name` of this backup of all databases, without opening it.
     pub fn folder(&self, name: &str) -> Place {
         let set_notes = self.writer.as_ref().and_then(|_| self.notes().cloned());
         let folder = Place::in_storage(self.below(name), self.storage.folder(name), self.key);
         Place { is_in_set: true, set_notes, set_mark: self.mark(), ..folder }
     }
 
-    /// Opens the place to read it.
+    /// Opens the destination for reading. Takes no lock.
     pub fn read(mut self) -> Result<Place> {
         self.look()?;
         Ok(self)
     }
 
-    /// Opens the place as its only writer. Unless it is new it must be of this `kind`: [`DATABASE`] or
-    /// [`DATABASES`]. `check` may refuse it before anything is written, and again under the lock.
+    /// Opens the destination as its only writer.
+    ///
+    /// `kind` is [`DATABASE`] for a backup of one database, and [`DATABASES`] for a backup of all. The
+    /// destination must be empty or hold a backup of that kind. `check` can refuse the destination for other
+    /// reasons. It is called before any file is written, and again once the lock is held.
     pub fn write(
         self,
         kind: &str,
@@ -129,7 +157,8 @@ impl Place {
         let location = &place.location.clone();
         let work = place.storage.work_directory().map_err(at(location))?;
         let work_lock = place.lock(&work)?;
-        // A set keeps only its own lock all the time.
+        // A backup of all databases locks a subdirectory only while it works there. So if the parent
+        // directory is such a backup, also make sure that nobody holds the parent's lock.
         let above = work.join("..");
         if !place.is_in_set && [DATABASES, LOCK].iter().all(|name| above.join(place.stored(name)).is_file()) {
             place.lock(&above.join(LOCK))?;
@@ -148,8 +177,11 @@ impl Place {
         Ok(place)
     }
 
-    /// Lets a new identity of the key open the small files, which no pruning replaces. The backup is right
-    /// without, as on a full disk, and `verify` with the new identity alone names what is left.
+    /// Encrypts the metadata files again, for all identities of the key.
+    ///
+    /// During a key rotation, pruning gradually replaces the data files, but never these files. Errors such
+    /// as a full disk are ignored, because the backup remains valid. `dqlite backup verify` with only the new
+    /// identity reports any file that was missed.
     fn encrypt_texts_again(&self) {
         for name in self.secret_texts() {
             if let Ok(Some(text)) = self.text(&name) {
@@ -158,19 +190,20 @@ impl Place {
         }
     }
 
-    /// Returns the names of the small files that are encrypted.
+    /// Returns the names of the encrypted metadata files.
     fn secret_texts(&self) -> Vec<String> {
         let is_set = self.has(DATABASES);
         let is_secret = |name: &&String| self.key.is_some() && naming::is_secret(name, is_set);
         self.names.lock().iter().filter(is_secret).cloned().collect()
     }
 
-    /// Fails if an encrypted small file was changed.
+    /// Reads all encrypted metadata files, and fails if one of them cannot be decrypted or authenticated.
     pub fn check_texts(&self) -> Result<()> {
         self.secret_texts().iter().try_for_each(|name| self.text(name).map(drop))
     }
 
-    /// Writes the [`LASTING`] files again. Unless all are due, writes only those that a directory has lost.
+    /// Rewrites all [`LASTING`] files if `is_due` is set. Otherwise rewrites only those that have disappeared
+    /// from a directory, and does nothing in a bucket.
     pub fn renew(&self, is_due: bool) -> Result<()> {
         let is_lost = |name: &str| self.notes().is_none() && !self.path(&self.stored(name)).exists();
         let lasting = self.lasting.lock().clone();
@@ -178,15 +211,17 @@ impl Place {
         wanted.try_for_each(|(name, text)| self.add_text(name, text))
     }
 
-    /// Locks a file or a directory until the result is dropped.
+    /// Takes an exclusive lock on a file or directory, without waiting. The lock lasts until the returned
+    /// file is dropped.
     fn lock(&self, path: &Path) -> Result<File> {
-        // NFS locks a file only if it is open for writing.
+        // NFS grants an exclusive lock only on a file that is open for writing.
         let file = File::options().read(true).write(path.is_file()).open(path).map_err(at(path.display()))?;
         let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
         locked.map(|()| file).map_err(|_| anyhow!("another backup is writing to {}", self.location))
     }
 
-    /// Gives up the descriptor of a folder, and its directory in `TMPDIR`, until [`Place::resume`].
+    /// Closes and unlocks the work directory until [`Place::resume`]. For a bucket, also removes that
+    /// directory from `TMPDIR`. An idle database of a backup of all databases then uses no local resources.
     pub fn rest(&self) {
         if self.notes().is_some() {
             let _ = fs::remove_dir(&self.writer().work);
@@ -194,7 +229,7 @@ impl Place {
         *self.writer().work_lock.lock() = None;
     }
 
-    /// Prepares a folder for writing again.
+    /// Opens and locks the work directory again after [`Place::rest`].
     pub fn resume(&self) -> Result<()> {
         if self.notes().is_some() {
             self.storage.work_directory().map_err(at(&self.location))?;
@@ -203,14 +238,15 @@ impl Place {
         Ok(())
     }
 
-    /// Records the version that this program writes. An existing place is opened without that, so that it can
-    /// be pruned on a full disk.
+    /// Records the format version that this release writes. Opening an existing destination does not do this,
+    /// because a backup on a full disk must be able to open and prune without writing.
     pub fn upgrade(&self) -> Result<()> {
         let version = if self.key.is_some() { ENCRYPTED_VERSION } else { PLAIN_VERSION };
         if self.version == version { Ok(()) } else { self.add_text(FORMAT, &format!("{version}\n")) }
     }
 
-    /// Reads the names and the version. Returns all files.
+    /// Lists the destination, reads its format version, and checks that a key was given exactly if the backup
+    /// is encrypted. Returns all files under their plain names.
     fn look(&mut self) -> Result<Vec<Entry>> {
         let location = &self.location;
         let stored = match self.storage.list() {
@@ -255,6 +291,8 @@ impl Place {
         Ok(entries)
     }
 
+    /// Lists the destination again, and fails unless it is empty or holds a backup of this `kind`. Also
+    /// recognizes a backup that has lost its file [`DATABASE`] or [`DATABASES`].
     fn check_kind(&mut self, kind: &str) -> Result<()> {
         let entries = self.look()?;
         let location = &self.location;
@@ -278,22 +316,23 @@ impl Place {
         }
     }
 
-    /// Whether the place has no file of any kind.
+    /// Returns whether the destination has no files at all.
     pub fn is_empty(&self) -> bool {
         !self.has_states && self.names.lock().is_empty()
     }
 
-    /// Whether the place has this small file.
+    /// Returns whether the destination has the metadata file `name`. Uses the cached listing.
     pub fn has(&self, name: &str) -> bool {
         self.names.lock().contains(name)
     }
 
-    /// Reads a small file, if the place has it.
+    /// Reads the metadata file `name`. Returns `None` if the destination does not have that file.
     pub fn text(&self, name: &str) -> Result<Option<String>> {
         if self.has(name) { self.read_text(name) } else { Ok(None) }
     }
 
-    /// Reads a small file, unless it was removed or archived.
+    /// Reads a metadata file. Returns `None` if the file has been removed, or moved to an archival storage
+    /// class of S3.
     fn read_text(&self, name: &str) -> Result<Option<String>> {
         let text = match self.storage.open(&self.stored(name)) {
             Err(error) if [ErrorKind::NotFound, ARCHIVED].contains(&error.kind()) => return Ok(None),
@@ -310,7 +349,8 @@ impl Place {
         }
     }
 
-    /// Returns the text of a small file or a note in the form in which it is stored.
+    /// Converts the text of a metadata file or of a lease note to its stored form, which is encrypted if the
+    /// backup has a key.
     pub fn encode(&self, name: &str, text: &str) -> io::Result<String> {
         match self.key.filter(|_| name != FORMAT) {
             Some(key) => key.close_text(&self.label(name), self.mark(), text),
@@ -318,26 +358,28 @@ impl Place {
         }
     }
 
-    /// Reverses [`Place::encode`].
+    /// Reads what [`Place::encode`] has produced. Fails if an encrypted text was written under another name,
+    /// or by another backup.
     pub fn decode(&self, name: &str, from: impl Read) -> io::Result<String> {
         let Some(key) = self.key.filter(|_| name != FORMAT) else { return io::read_to_string(from) };
         let (text, mark) = key.open_text(&self.label(name), from)?;
         self.check_mark(name, mark).map(|()| text)
     }
 
-    /// Returns the content of the copy or piece with this name.
+    /// Returns a reader for the base backup or change file `name`, which decrypts `file` if the backup has a
+    /// key.
     pub fn plaintext(&self, name: &str, file: File) -> io::Result<Plaintext> {
         let Some(key) = self.key else { return Ok(Box::new(file)) };
         let (content, mark) = key.open_file(&self.label(name), file)?;
         self.check_mark(name, mark).map(|()| content)
     }
 
-    /// Returns the label for the seal of a file.
+    /// Returns the label to which the encrypted file `name` is bound. See [`naming::label`].
     pub fn label(&self, name: &str) -> String {
         naming::label(&self.database, name)
     }
 
-    /// Lists all files, by the names that they have without encryption.
+    /// Lists all files under their plain names. Fails if plain and encrypted files are mixed.
     pub fn list(&self) -> Result<Vec<Entry>> {
         self.with_plain_names(self.storage.list().map_err(at(&self.location))?)
     }
@@ -354,17 +396,17 @@ impl Place {
         }
     }
 
-    /// Returns the name that a file has in the storage.
+    /// Returns the name under which the file `name` is stored, which differs if the backup is encrypted.
     pub fn stored(&self, name: &str) -> String {
         if self.key.is_some() { naming::encrypted(name) } else { name.into() }
     }
 
-    /// Returns the name of a complete file for error messages.
+    /// Returns the full path or URL of the stored file `name`, for messages.
     pub fn shown(&self, name: &str) -> String {
         self.below(&self.stored(name))
     }
 
-    /// Returns the location of a file or folder.
+    /// Returns the path or URL of `name` inside this destination.
     pub fn below(&self, name: &str) -> String {
         format!("{}/{name}", self.location.trim_end_matches('/'))
     }
@@ -373,12 +415,14 @@ impl Place {
         self.writer.as_ref().expect("only a place that was opened for writing is written")
     }
 
-    /// Returns the path of an incomplete file.
+    /// Returns the path of `name` in the local work directory, where files are written until they are
+    /// complete.
     pub fn path(&self, name: &str) -> PathBuf {
         self.writer().work.join(name)
     }
 
-    /// Returns the directory in `TMPDIR` for plaintext, if the work directory is an encrypted place itself.
+    /// Returns the path of a directory in `TMPDIR` for unencrypted data, if one is needed. That is the case
+    /// for an encrypted backup in a directory, whose work directory is the destination itself.
     pub fn private_directory(&self) -> Option<PathBuf> {
         let work = &self.writer().work;
         let whole = || fs::canonicalize(work).unwrap_or_else(|_| work.clone());
@@ -386,7 +430,7 @@ impl Place {
         (self.key.is_some() && self.notes().is_none()).then(directory)
     }
 
-    /// Stores a small file, or replaces it.
+    /// Stores a metadata file, or replaces it atomically.
     pub fn add_text(&self, name: &str, text: &str) -> Result<()> {
         let partial = self.path(&format!("{name}.partial"));
         let written = self.encode(name, text).and_then(|text| fs::write(&partial, text));
@@ -397,12 +441,14 @@ impl Place {
         Ok(())
     }
 
-    /// Syncs a file, lets `check` read it back from the disk, and stores it under its name.
+    /// Syncs the local file `partial`, lets `check` read it back, and then stores it under `name`. Returns
+    /// the result of `check`.
     pub fn add<T>(&self, partial: &Path, name: &str, check: impl FnOnce(File) -> io::Result<T>) -> Result<T> {
         let checked = || {
             let file = File::open(partial)?;
             file.sync_all()?;
-            // Otherwise the check would see the memory of the system. It is allowed to ignore this.
+            // Evict the file from the page cache, so that the check reads from the disk. The kernel may
+            // ignore this advice.
             let _ = fadvise(&file, 0, None, Advice::DontNeed);
             check(file)
         };
@@ -421,8 +467,9 @@ impl Place {
         Ok(())
     }
 
-    /// Removes a place that has no states any more, and so ends the writing. What tells that it is a backup
-    /// goes last. Files of other programs stay.
+    /// Removes a destination whose states have all been pruned. Nothing can be written afterwards. Removes
+    /// the files that `is_own` selects first, and the files that identify the directory as a backup last.
+    /// Files of other programs stay.
     pub fn remove_itself(&self, is_own: impl Fn(&str) -> bool) -> Result<()> {
         let names = self.names.lock().clone();
         let own = names.iter().map(String::as_str).filter(|name| is_own(name));
@@ -431,22 +478,24 @@ impl Place {
         Ok(())
     }
 
-    /// Returns the notes of the writer's lease, if the storage has leases.
+    /// Returns the notes that this writer stores with each renewal of its lease. Returns `None` for a
+    /// directory, which has no lease, so callers also use this method to recognize a bucket.
     pub fn notes(&self) -> Option<&Notes> {
         self.writer().lock.as_ref()?.notes()
     }
 
-    /// Fails if another writer has taken over. Costs no request while all is well.
+    /// Fails if another writer has taken over. Sends no request to S3 as long as the lease is being renewed.
     pub fn check_writer(&self) -> Result<()> {
         self.writer().lock.iter().try_for_each(|lock| lock.check()).map_err(at(&self.location))
     }
 
-    /// Makes sure that no other writer can take over during the next write.
+    /// Fails if another writer has taken over. Renews the lease first unless it was renewed recently, so that
+    /// it does not expire just as a write starts.
     fn confirm(&self) -> Result<()> {
         self.writer().lock.iter().try_for_each(|lock| lock.confirm()).map_err(at(&self.location))
     }
 
-    /// Lets the next writer begin without a wait.
+    /// Releases the lease, so that the next writer need not wait for it to expire.
     pub fn release(&self) {
         self.writer().lock.iter().for_each(|lock| lock.release());
     }

@@ -1,8 +1,25 @@
-//! Progress of the idle databases of a set: until when nothing was committed after their last files.
+//! Records how far a continuous backup of all databases has got with the databases that do not change.
 //!
-//! One short note stands for all of them. It is in the lease of a bucket, or in the file `.progress`. It
-//! names only the databases that differ from the table in the file `.idle`, which is rewritten when those are
-//! many. Both are a [`Record`] in JSON. Without them the backup of an idle database merely ends earlier.
+//! If the last file of a database ends at Raft log index 40, a restore needs to know whether the database has
+//! been idle since then or whether the backup has stopped. A restarted backup also needs a recent index to
+//! continue from, because the cluster discards old log entries. So the writer records every few seconds up to
+//! which index each database is known to be unchanged. With thousands of databases, a file for each, or even
+//! one full list, would be too expensive to write that often.
+//!
+//! The record therefore has two parts, each a [`Record`] in JSON:
+//!
+//! * The *table* is the file `.idle`. For each database, it has the index at which the database's files end,
+//!   and a checksum of the database's content. The table is rarely rewritten.
+//! * The *note* is rewritten every time. It has one index up to which all databases of the table are
+//!   unchanged, and a list of the exceptions. The note is the file `.progress`. In S3 it is part of the
+//!   writer's lease, which must be rewritten regularly anyway.
+//!
+//! For example, the table lists 1,000 databases, and only `shop` has changed since the table was written. The
+//! note then says: "All databases are unchanged up to index 900. For `shop`, the files now end at index 870,
+//! and not where the table says." When there are more than [`NOTED_MAX`] exceptions, the writer stores a new
+//! table, and the note becomes short again.
+//!
+//! Losing either part loses no transaction. The backup of an idle database merely appears to end earlier.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -16,36 +33,41 @@ use super::place::{Place, at};
 use crate::backup::storage::{SET_NOTE, SET_NOTE_FILE};
 use crate::backup::time::milliseconds;
 
-/// Name by which the note of a single database is sealed.
+/// The name to which the encrypted lease note of a single database is bound, in place of a file name.
 pub(super) const SINGLE_NOTE: &str = "note";
-/// Number of databases in the note above which the table is rewritten.
+/// Maximum number of exceptions in the note. With more, the table is rewritten.
 const NOTED_MAX: usize = 128;
 
-/// Index, term and time of a point.
+/// The index, term and time of a [`Point`], as stored in JSON.
 type Numbers = [u64; 3];
 
-/// Index at which the files of a database end, its digest, and its own end if that is not the common one.
+/// The entry of one database in a [`Record`]: the index at which its files end, its digest, and the point up
+/// to which it is unchanged. That point is `None` if it equals [`Record::end`].
 type Mark = (u64, u64, Option<Numbers>);
 
+/// The JSON content of the table or of the note.
 #[derive(Serialize, Deserialize, Default)]
 struct Record {
-    /// Version of the table, or 0 if there is none.
+    /// Version of the table, or 0 if there is no table. In a note, this identifies the table that the note
+    /// refers to.
     table: u64,
-    /// Common end.
+    /// The point up to which the databases are unchanged, unless their entries name another point.
     end: Numbers,
-    /// Point at which the list had every database with tables. Only a note has it.
+    /// A point at which the file `databases` listed every database that had tables. A database that is added
+    /// later had no tables at this point. Only the note has this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     listed: Option<Numbers>,
-    /// Marks by the names of databases. `None` withdraws that of the table.
+    /// The entries by database name. In the note, `None` cancels the table's entry for that database.
     databases: BTreeMap<String, Option<Mark>>,
 }
 
-/// Progress that a writer has stored without files in the folders.
+/// The idle time of all databases of a backup, as recorded outside their subdirectories.
 #[derive(Default)]
 pub struct SetProgress {
     table: Record,
     note: Record,
-    /// Notes about single databases, as a backup of one and 0.1.1 write them.
+    /// Lease notes that each concern a single database, by database name. A backup of one database writes
+    /// such a note, and so does release 0.1.1 for each of all databases.
     single: BTreeMap<String, String>,
 }
 
@@ -54,12 +76,14 @@ fn numbers(point: Point) -> Numbers {
 }
 
 impl SetProgress {
-    /// Reads it for a set, or for one of its folders.
+    /// Reads the record. `place` is the top directory of a backup of all databases, or the backup of one
+    /// database, which may be a subdirectory of the former. Parts that cannot be read count as empty.
     pub(super) fn read(place: &Place) -> SetProgress {
         SetProgress::with_notes(place, place.storage.notes())
     }
 
-    /// Does the same with notes that were read already.
+    /// Works like [`SetProgress::read`] if the caller has already read the stored notes, and passes them in
+    /// `single`.
     pub(super) fn with_notes(place: &Place, mut single: BTreeMap<String, String>) -> SetProgress {
         let parse = |text: String| serde_json::from_str(&text).ok();
         let decode = |name, note: String| place.decode(name, note.as_bytes()).ok();
@@ -73,24 +97,26 @@ impl SetProgress {
         SetProgress { table: table.unwrap_or_default(), note, single: single.collect() }
     }
 
-    /// Returns a point at which the list had every database with tables.
+    /// Returns a point at which the file `databases` listed every database that had tables.
     pub(super) fn listed(&self) -> Option<Point> {
         self.note.listed.map(|[index, term, time_ms]| Point::new(index, term, time_ms))
     }
 
-    /// Returns the databases that have progress, or `None` if there is no note of a set.
+    /// Returns the names of the databases that have recorded progress, or `None` if no backup of all
+    /// databases has left a note.
     pub(super) fn databases(&self) -> Option<impl Iterator<Item = &String> + Clone> {
         let names = self.table.databases.keys().chain(self.note.databases.keys());
         (self.note.end != [0; 3]).then(|| names.filter(|name| self.of(name).is_some()))
     }
 
-    /// Returns the progress of a database.
+    /// Returns how far `database` is known to be unchanged after its last file.
     pub fn of(&self, database: &str) -> Option<Progress> {
         let SetProgress { table, note, single } = self;
         let (mark, common_end) = match note.databases.get(database) {
             Some(mark) => (*mark, note.end),
             None => {
-                // The note says nothing about the databases of another table than its own.
+                // The note applies only to the version of the table that it was written for. The versions can
+                // differ after a crash between the two writes. Then use the table's own end.
                 let end = if note.table == table.table { note.end } else { table.end };
                 (table.databases.get(database).copied().flatten(), end)
             }
@@ -103,7 +129,9 @@ impl SetProgress {
         marked.into_iter().chain(noted).max_by_key(|progress| progress.piece.end.order())
     }
 
-    /// Replaces all progress. Those databases cost nothing that have stayed idle until `end`.
+    /// Replaces the record with the progress in `all`. A database takes no space in the note if it is
+    /// unchanged up to `end` and matches its entry in the table. In a bucket, the next renewal of the lease
+    /// stores the note.
     pub(super) fn store(
         &mut self,
         place: &Place,

@@ -1,9 +1,25 @@
-//! New oldest copy for a backup on a full disk.
+//! Frees space in a continuous backup whose disk is full, by merging old changes into a new base backup.
 //!
-//! Pieces can be removed only up to a copy, for which such a disk has no space. So the copy is computed from
-//! the backup itself, in a *stash* below `TMPDIR`, and takes the space of pieces that it replaces. The stash
-//! is synced before the first piece goes, so the next start can finish after a crash. The former copy goes
-//! last: if the stash is lost too, the backup has a gap, but still older states.
+//! A backup consists of *base backups* (full copies of a database) and *change files* (the pages that later
+//! transactions wrote). A change file that is older than the retention period can be removed only when a base
+//! backup follows it, because later states are restored by applying all change files in order. But a full
+//! disk has no space for a new base backup. Without this module, the backup would be stuck.
+//!
+//! [`Archive::rebase`] therefore computes the new base backup from the backup's own files, in a directory
+//! under `TMPDIR` (the *stash*), which must be on another disk. For example, there is a base backup at log
+//! index 100, and the change files from 100 to 500 are older than the retention period:
+//!
+//! 1. Restore the state at index 500, and compress it into the stash. Give up if the result needs more space
+//!    than those change files occupy.
+//! 2. Sync the stash.
+//! 3. Remove change files, starting with the one that ends at 500 and going backwards, until the new base
+//!    backup fits on the disk.
+//! 4. Store the new base backup in the backup, and remove the stash.
+//! 5. Remove the base backup at 100 and its remaining change files.
+//!
+//! During steps 3 and 4, the states from 500 on depend on the stash. If the process crashes then, the next
+//! start finds the stash and completes the work. If the stash is lost too, the backup has a gap. But the old
+//! base backup is removed last and the change files newest first, so the oldest states can still be restored.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,14 +34,17 @@ use super::place::at;
 use crate::backup::storage::{Directory, Storage, temporary};
 use crate::error::Reword;
 
-/// Space in bytes that a file system may need beside the content of a file.
+/// Allowance in bytes for the space that a file system needs in addition to the content of a file.
 const MARGIN: u64 = 64 << 10;
 
 impl Archive {
-    /// Replaces a copy, and the pieces after it up to this time, by a later copy, if that frees space.
-    /// Returns the number of removed files.
+    /// Replaces the oldest needed base backup, and its change files up to `since_ms`, with a later base
+    /// backup. Returns the number of removed files.
+    ///
+    /// Does nothing if the gain would be small, which is when those change files occupy less than half as
+    /// much as the base backup. Also does nothing if the database is deleted.
     pub fn rebase(&self, since_ms: u64) -> Result<usize> {
-        // The files of a bucket are not on this disk.
+        // A backup in a bucket occupies no space on the local disk.
         if self.place.notes().is_some() {
             return Ok(0);
         }
@@ -49,14 +68,15 @@ impl Archive {
         let stash = stash_of(self.location(), former)?;
         temporary::create_private(&stash.0).reword(in_tmpdir)?;
         let stashed = stash_copy(&stash, move |copy| self.compress(&state, copy, end), end, pieces_size);
-        // This also removes a copy that is incomplete.
+        // Call this even if stashing has failed, because it also removes a stash with an incomplete base
+        // backup.
         let stored = self.store_stash(&contents, former)?;
         stashed.reword(in_tmpdir)?;
         stored.map_or(Ok(0), |count| Ok(count + self.prune(since_ms)?))
     }
 
-    /// Stores the copy that an interrupted [`Archive::rebase`] has left. If there was one, returns the number
-    /// of removed files.
+    /// Completes an interrupted [`Archive::rebase`], by storing the base backup from its stash. Returns the
+    /// number of removed files, or `None` if there was nothing to complete.
     pub fn finish_rebase(&self) -> Result<Option<usize>> {
         if self.place.notes().is_some() {
             return Ok(None);
@@ -65,8 +85,9 @@ impl Archive {
         contents.copies.iter().find_map(|former| self.store_stash(&contents, *former).transpose()).transpose()
     }
 
-    /// Stores the successor of a copy if its stash has a complete one, and removes the stash. Returns the
-    /// number of removed pieces if it has stored a copy.
+    /// Stores the base backup that was stashed to replace `former`, if the stash has a complete one, and then
+    /// removes the stash. Returns the number of change files removed to make room, or `None` if nothing was
+    /// stored.
     fn store_stash(&self, contents: &Contents, former: Point) -> Result<Option<usize>> {
         let stash = stash_of(self.location(), former)?;
         if !temporary::is_own(&stash.0) {
@@ -89,8 +110,9 @@ impl Archive {
         Ok(count)
     }
 
-    /// Stores a copy, for which it removes as few of these pieces as it must, the newest first. Returns their
-    /// number.
+    /// Stores the file `copy` as the base backup at `end`. Whenever the disk turns out to be full, frees
+    /// `size` bytes by removing files of `pieces`, newest first, and tries again. Returns the number of
+    /// removed files.
     fn store_in_place_of(&self, copy: &Path, size: u64, end: Point, pieces: &[Piece]) -> Result<usize> {
         let write = |mut to: &File| io::copy(&mut File::open(copy)?, &mut to).map(drop);
         let mut remaining = pieces.to_vec();
@@ -98,7 +120,8 @@ impl Archive {
             match self.add_copy_by("base.partial", end, write) {
                 Ok(_) => return Ok(pieces.len() - remaining.len()),
                 Err(problem) if remaining.is_empty() || !is_full_disk(&problem) => return Err(problem),
-                // Others may take the space, so this can happen again.
+                // Make room and retry. This can happen repeatedly, because other writers may take the freed
+                // space.
                 Err(_) => {}
             }
             let mut freed = 0;
@@ -109,20 +132,22 @@ impl Archive {
         }
     }
 
-    /// Returns the bytes that the removal of a file frees.
+    /// Returns the number of bytes that removing the file `name` would free. That is 0 if the file has other
+    /// hard links.
     fn space_of(&self, name: &str) -> u64 {
         let found = fs::metadata(self.path(&self.stored_name(name))).ok();
         found.filter(|found| found.nlink() == 1).map_or(0, |found| found.blocks() * 512)
     }
 }
 
-/// Returns the stash for the successor of a copy. Another backup in the same place has another one.
+/// Returns the stash for the base backup that replaces `former`. The path depends on the name of `former`, so
+/// a different backup that later uses the same directory does not pick up this stash.
 fn stash_of(location: &str, former: Point) -> Result<Directory> {
     let place = fs::canonicalize(location).map_err(at(location))?;
     Ok(Directory(temporary::directory_of(place.join(former.copy_name()).as_os_str().as_encoded_bytes())))
 }
 
-/// Whether an interrupted [`Archive::rebase`] has left a stash.
+/// Returns whether an interrupted [`Archive::rebase`] has left a stash for the backup at `location`.
 pub(super) fn has_stash(location: &str, contents: &Contents) -> bool {
     contents
         .copies
@@ -130,7 +155,8 @@ pub(super) fn has_stash(location: &str, contents: &Contents) -> bool {
         .any(|copy| stash_of(location, *copy).is_ok_and(|stash| temporary::is_own(&stash.0)))
 }
 
-/// Makes the copy that `write` writes durable. Leaves it incomplete if it needs more than `space`.
+/// Lets `write` produce the base backup at `end` in the stash, and makes the file durable. If the file would
+/// need more than `space` bytes, it keeps its temporary name, and so is never used.
 fn stash_copy(
     stash: &Directory,
     write: impl FnOnce(&File) -> io::Result<()>,
@@ -148,7 +174,7 @@ fn stash_copy(
     stash.add(&partial, &end.copy_name())
 }
 
-/// Whether a problem is a full disk or an exhausted quota.
+/// Returns whether `problem` was caused by a full disk or an exhausted quota.
 pub fn is_full_disk(problem: &anyhow::Error) -> bool {
     let mut causes = problem.chain().filter_map(|link| link.downcast_ref::<io::Error>());
     causes.any(|cause| matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))

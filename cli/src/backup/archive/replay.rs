@@ -1,5 +1,18 @@
-//! States of a continuous backup, computed from a copy and the pieces after it. The digest is computed on
-//! the way, and must be the one that each piece has recorded.
+//! Reconstructs a past state of a database from the files of its continuous backup.
+//!
+//! A backup consists of *base backups* (full copies of the database) and *change files* (the pages that later
+//! transactions wrote). To restore a state, we decompress the newest base backup before that state into the
+//! output file. We then write the pages of each later transaction into the output file, until we reach the
+//! requested log index or time.
+//!
+//! The checksums inside a file show that the file is intact, but not that it belongs after the preceding
+//! file. A file from another cluster could yield a database that never existed. So each change file ends with
+//! the *digest* of the database at that point, a checksum of the database's whole content. The replay
+//! computes the digest as it goes, and fails if the two values differ.
+//!
+//! For example, a base backup is at index 100, and a change file has the transactions 110, 130 and 150. To
+//! restore index 130, we write the pages of 110 and 130 to the output file. We still read transaction 150 and
+//! add it to our digest, because the stored digest describes the state after 150.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,17 +29,17 @@ use super::place::at;
 use crate::backup::encryption::Plaintext;
 use crate::error::render;
 
-/// Number of older copies that are tried if a newer one is damaged.
+/// Maximum number of older base backups that a restore tries if the nearest base backup is corrupt.
 const FALLBACKS_MAX: usize = 3;
-/// Number of times that a piece is looked for which a running backup keeps replacing.
+/// Maximum number of times that a reader looks for the replacement of a change file that has disappeared.
 const REPLACEMENTS_MAX: u32 = 3;
 
-/// Reason why a state cannot be computed.
+/// The reason why a state could not be reconstructed.
 #[derive(Debug)]
 pub enum Unreadable {
-    /// A file of the backup is missing or wrong. The text names it.
+    /// A file of the backup is missing or corrupt. The message names the file.
     Damaged(anyhow::Error),
-    /// The storage does not answer, or the result cannot be written.
+    /// The backup may be intact, but the storage could not be read or the output could not be written.
     Failed(anyhow::Error),
 }
 
@@ -41,24 +54,25 @@ fn unwritable(error: io::Error) -> Unreadable {
     Unreadable::Failed(anyhow!(error).context("cannot write the state"))
 }
 
-/// State that was written into a file.
+/// Describes the state that a restore has written to its output file.
 #[derive(Debug, Clone, Copy)]
 pub struct Restored {
-    /// Index of the last transaction in it, or of the copy if there was none after it.
+    /// Log index of the last transaction in the state, or of the base backup if no transaction was applied.
     pub index: u64,
-    /// Time by which that was committed.
+    /// Time by which that index was committed, in milliseconds since 1970.
     pub time_ms: u64,
-    /// Digest of the database, as in the table `dqlite_digests` of the servers.
+    /// Digest of the database, comparable with the servers' table `dqlite_digests`.
     pub digest: u64,
-    /// Time up to which the backup knows the history. It is earlier than the wanted time if the backup ends
-    /// there.
+    /// Time up to which the backup knows the history. If this is before the requested time, the state may
+    /// lack later commits.
     pub known_ms: u64,
-    /// Whether the last transaction in it has deleted the database.
+    /// Whether the last transaction in the state deleted the database.
     pub is_deleted: bool,
 }
 
 impl Restored {
-    /// Says how to get the database if this state is that after its deletion.
+    /// If this state is the empty one after a deletion, prints the option that restores the state before the
+    /// deletion.
     pub fn tell_deletion(&self) {
         if self.is_deleted {
             let index = self.index;
@@ -68,17 +82,19 @@ impl Restored {
     }
 }
 
-/// State that is being computed.
+/// A replay in progress. It always computes the digest, and can also write the database to a file.
 pub(super) struct Replay<'a> {
     archive: &'a Archive,
-    /// Index up to which the digest has all changes.
+    /// Log index up to which all transactions have been applied to `digest`.
     pub reached: u64,
     pub digest: Digest,
-    /// File that gets the wanted state, until a change after that state is met.
+    /// The output file and the requested state. Becomes `None` at the first transaction that is not part of
+    /// that state.
     out: Option<(&'a File, Target)>,
-    /// State in the file.
+    /// The state that the output file currently has.
     written: Restored,
-    /// Digests that other copies have, with their names, by index and time.
+    /// Digests and file names of base backups, by index and time. When the replay passes one of these base
+    /// backups, the digests must be equal. Only [`Archive::verify`] fills this map.
     pub copies: BTreeMap<(u64, u64), (u64, String)>,
 }
 
@@ -92,7 +108,9 @@ impl Archive {
         self.place.plaintext(name, file).map_err(|error| Unreadable::Damaged(at(&place)(error)))
     }
 
-    /// Opens a piece, or the longer one by which a running backup has replaced it since it was listed.
+    /// Opens a change file, and returns the range of the file that was actually opened. A running backup
+    /// regularly replaces an empty change file with a longer one, so a listed file may be gone. In that case,
+    /// opens the replacement.
     pub(super) fn open_piece(&self, mut piece: Piece) -> Result<(Piece, PieceReader), Unreadable> {
         let mut opened = self.open_file(&piece.name());
         for _ in 0..REPLACEMENTS_MAX {
@@ -106,12 +124,14 @@ impl Archive {
         Ok((piece, PieceReader::new(opened?, piece)))
     }
 
+    /// Returns a function that reports an error as corruption of the file `name`.
     pub(super) fn damaged(&self, name: &str) -> impl Fn(io::Error) -> Unreadable + use<> {
         let place = self.place.shown(name);
         move |error| Unreadable::Damaged(anyhow!(error).context(format!("{place} is damaged")))
     }
 
-    /// Writes the database into a file as it was. If the nearest copy is damaged, begins with an older one.
+    /// Writes the state `target` of the database into `file`. If the nearest base backup is corrupt, starts
+    /// from an older base backup whose change files reach as far.
     pub fn restore(&self, contents: &Contents, target: Target, file: &File) -> Result<Restored> {
         let mut plan = contents.plan(target)?;
         let nearest = plan.copy;
@@ -132,7 +152,7 @@ impl Archive {
         Ok(Restored { known_ms: end.time_ms, ..replay.written })
     }
 
-    /// Returns the digest at the end of a plan.
+    /// Reads the files of `plan`, and returns the digest of the database at their end. Writes nothing.
     pub fn digest(&self, plan: &Plan) -> Result<Digest, Unreadable> {
         let mut replay = Replay::begin(self, plan.copy, None)?;
         plan.pieces.iter().try_for_each(|piece| replay.apply(*piece))?;
@@ -141,7 +161,8 @@ impl Archive {
 }
 
 impl<'a> Replay<'a> {
-    /// Reads a copy.
+    /// Starts a replay by reading the base backup `copy`. With `out`, also replaces the content of that file
+    /// with the base backup.
     pub fn begin(
         archive: &'a Archive,
         copy: Point,
@@ -169,8 +190,11 @@ impl<'a> Replay<'a> {
         Ok(Replay { archive, reached: index, digest, out, written, copies })
     }
 
-    /// Applies a piece that begins at the reached index or before it, and ends there or after it. The digest
-    /// gets all its changes, also those after the wanted state, because only the end can be checked.
+    /// Applies a change file. The file must start at or before `self.reached`, and end at or after that
+    /// index. Transactions that were already applied are skipped.
+    ///
+    /// The digest also gets the transactions after the requested state, because it can be checked only at the
+    /// end of the file.
     pub fn apply(&mut self, piece: Piece) -> Result<(), Unreadable> {
         let (piece, mut reader) = self.archive.open_piece(piece)?;
         let damaged = self.archive.damaged(&piece.name());
@@ -213,7 +237,8 @@ impl<'a> Replay<'a> {
         self.reach(piece.end.index().max(self.reached))
     }
 
-    /// Notes that nothing has changed up to this index, and compares with the copies up to there.
+    /// Records that there is no further transaction up to `index`, and compares the digest with the base
+    /// backups up to there.
     fn reach(&mut self, index: u64) -> Result<(), Unreadable> {
         self.reached = index;
         while let Some(first) = self.copies.first_entry().filter(|first| first.key().0 <= index) {

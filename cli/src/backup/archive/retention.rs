@@ -1,9 +1,18 @@
-//! Removal of the files that no kept state needs.
+//! Removes the files of a continuous backup that are older than its retention period (`--keep`).
 //!
-//! Files are pruned at a start and after each attempt at a copy. No state within `--keep` is removed, nor the
-//! last copy of a database that exists. Without a new copy, the oldest remaining one is read first; if it is
-//! damaged, the one before it stays. A deletion that the log has forgotten counts from when the backup misses
-//! the database, and only if the cluster has the recorded id.
+//! A backup consists of *base backups* (full copies of a database) and *change files* (the pages that later
+//! transactions wrote). Files cannot be removed by their age alone, because a recent state is restored from
+//! an older base backup and all change files since. So we keep the newest base backup that is older than the
+//! retention period, and everything after it. For example, take a daily base backup at midnight and a
+//! retention of 7 days. At noon on the 10th, the oldest state to keep is that of noon on the 3rd, so all
+//! files before the base backup of the 3rd are removed.
+//!
+//! The writer prunes when it starts, and after each attempt to take a base backup. Pruning never removes a
+//! state within the retention period, nor the last base backup of a database that still exists.
+//!
+//! Pruning must also not leave the backup with only a corrupt base backup. Right after a new base backup has
+//! been stored and read back, that cannot happen. At any other time, we first read the oldest base backup
+//! that would remain. If that file is corrupt, we also keep the base backup before it.
 
 use anyhow::Result;
 
@@ -12,16 +21,17 @@ use super::files::Archive;
 use super::replay::{Replay, Unreadable};
 
 impl Archive {
-    /// Removes what is not needed to restore any state since this time. Returns the number of files. Is for
-    /// the moment after a copy was stored and read back, which remains whatever older ones are worth.
+    /// Removes the files that are not needed to restore the states since `since_ms`, and returns their
+    /// number. Call this only right after a base backup was stored and read back. That base backup remains
+    /// usable even if the older ones are corrupt.
     pub fn prune(&self, since_ms: u64) -> Result<usize> {
         let contents = self.contents()?;
         let Some(oldest) = contents.oldest_needed(since_ms) else { return Ok(0) };
         self.remove_all(&contents.outdated(oldest, since_ms))
     }
 
-    /// Does the same at any moment. Reads the oldest copy that remains first, and if that is damaged, keeps
-    /// the one before it.
+    /// Works like [`Archive::prune`], but is safe at any time. First reads the oldest base backup that would
+    /// remain. If that file is corrupt, keeps the base backup before it, which is checked in the same way.
     pub fn prune_checked(&self, since_ms: u64) -> Result<usize> {
         let contents = self.contents()?;
         let Some(needed) = contents.oldest_needed(since_ms) else { return Ok(0) };
@@ -33,7 +43,8 @@ impl Archive {
         Ok(0)
     }
 
-    /// Removes all states of a deleted database. The record of the deletion stays.
+    /// Removes all states of a deleted database, and returns the number of removed files. The record of the
+    /// deletion stays.
     pub fn remove_states(&self, contents: &Contents) -> Result<usize> {
         self.remove_all(&contents.all_states())
     }

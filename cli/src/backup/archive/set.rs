@@ -1,4 +1,16 @@
-//! Continuous backup of all databases of a cluster: a list of their names, and a folder for each.
+//! Manages the layout of a continuous backup of all databases of a cluster, which is called a *backup set*.
+//!
+//! A backup set is a directory or S3 prefix with one subdirectory for each database. Each subdirectory is an
+//! ordinary backup of one database, and can be restored on its own. A database name can contain any
+//! character, such as `/`, so the name of the subdirectory is percent-encoded: the database `eu/shop` is in
+//! `eu%2Fshop`.
+//!
+//! The file `databases` lists the names. The writer ([`DatabaseSet`]) adds a name before it creates the
+//! subdirectory, and removes a name only after it has removed the subdirectory. So even after a crash, the
+//! list covers every database that has data. If the list is lost, it is rebuilt from the subdirectories.
+//!
+//! Readers start with [`archives`] or [`open_one`], which find out whether a location holds a backup set or
+//! the backup of one database.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,12 +30,13 @@ use crate::backup::encryption::{Key, Mark};
 use crate::backup::storage::PART_SIZE;
 use crate::output::print_warning;
 
-/// Characters of a database's name that are escaped in that of its folder.
+/// Characters of a database name that are percent-encoded in the name of its subdirectory.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
-/// Longest name of a file in bytes, in most file systems and in MinIO.
+/// Maximum length of a file name in bytes, in most file systems and in MinIO.
 const NAME_MAX: usize = 255;
 
-/// Returns the name of the folder of a database. No name leads out of the place, or to one of its own files.
+/// Returns the name of the subdirectory for `database`. The escapes ensure that the result neither leads out
+/// of the backup set, as `..` would, nor collides with one of the set's own files.
 fn folder(database: &str, is_encrypted: bool) -> String {
     let mut name = utf8_percent_encode(database, ESCAPED).to_string();
     if let Some(start) = name.strip_suffix(AGE).filter(|_| is_encrypted) {
@@ -37,13 +50,14 @@ fn folder(database: &str, is_encrypted: bool) -> String {
     }
 }
 
-/// Returns the beginning and a hash of the name of a folder that is too long. No other folder has a tilde.
+/// If the directory name `folder` is too long, returns a shorter name: its start, a tilde and a hash. Other
+/// directory names cannot collide with the result, because their tildes are escaped.
 fn shortened(folder: &str) -> Option<String> {
     let hash = || hex::encode(&digest(&SHA256, folder.as_bytes()).as_ref()[..16]);
     (folder.len() > NAME_MAX).then(|| format!("{}~{}", &folder[..128], hash()))
 }
 
-/// Reverses [`folder`].
+/// Returns the database name that [`folder`] has encoded.
 fn database_of(folder: &str) -> String {
     percent_decode_str(folder).decode_utf8_lossy().into_owned()
 }
@@ -54,8 +68,9 @@ fn read_list(place: &Place) -> Result<Option<BTreeSet<String>>> {
     names.with_context(|| format!("{} is damaged", place.shown(DATABASES)))
 }
 
-/// Returns the databases of a set, or `None` if the place is none. An outdated list is completed from the
-/// progress, and a lost one also from the folders.
+/// Returns the names of the databases in a backup set, or `None` if `place` is not a set. `list` is the
+/// content of the file `databases`. An outdated list is completed with the databases in `progress`. If the
+/// list is lost, the subdirectories are searched too.
 fn names(
     place: &Place,
     list: Option<BTreeSet<String>>,
@@ -86,7 +101,8 @@ fn names(
     Ok(Some(names))
 }
 
-/// Opens a place to read it. A folder of a set may also be named by its database, without escapes.
+/// Opens `location` for reading. For a subdirectory of a backup set, the last component of `location` may be
+/// the database name without escapes.
 fn open(location: &str, key: Option<&'static Key>) -> Result<Place> {
     let mut place = Place::at(location, PART_SIZE, key)?.read()?;
     let (set, name) = location.trim_end_matches('/').rsplit_once('/').unwrap_or((".", location));
@@ -100,7 +116,8 @@ fn open(location: &str, key: Option<&'static Key>) -> Result<Place> {
     Ok(place)
 }
 
-/// Returns the databases and their progress if a place that is open for reading is a set.
+/// If `place` is a backup set, returns the names of its databases and their recorded idle time. `place` must
+/// be open for reading.
 fn read_set(place: &Place) -> Result<Option<(BTreeSet<String>, SetProgress)>> {
     let list = read_list(place)?;
     if list.is_none() && (place.has_states || place.has(DATABASE)) {
@@ -110,7 +127,7 @@ fn read_set(place: &Place) -> Result<Option<(BTreeSet<String>, SetProgress)>> {
     Ok(names(place, list, &progress)?.map(|names| (names, progress)))
 }
 
-/// Opens the backup of one database to read it.
+/// Opens the backup of one database for reading. Fails with advice if `location` is a whole backup set.
 pub fn open_one(location: &str, key: Option<&'static Key>) -> Result<Archive> {
     let place = open(location, key)?;
     if !place.has(DATABASE) && (place.has(DATABASES) || read_set(&place)?.is_some()) {
@@ -123,11 +140,15 @@ pub fn open_one(location: &str, key: Option<&'static Key>) -> Result<Archive> {
     Archive::read(place, None)
 }
 
-/// Function that opens the backup of a database to read it.
+/// A function that opens the backup of one database for reading. It lets callers open the many databases of a
+/// set only when needed, and on any thread.
 pub type Opener = Box<dyn Fn() -> Result<Arc<Archive>> + Send + Sync>;
 
-/// Returns the backups at a location by the names of their databases: the only one, or that of each. With
-/// `is_strict`, also those files of a set must be intact without which it can be restored.
+/// Returns the name of each database that is backed up at `location`, with a function that opens its backup.
+/// `location` can be a backup set or the backup of one database.
+///
+/// With `is_strict`, all encrypted metadata files of a set must be intact, including those that a restore
+/// does not need.
 pub fn archives(location: &str, key: Option<&'static Key>, is_strict: bool) -> Result<Vec<(String, Opener)>> {
     let place = open(location, key)?;
     let Some((names, progress)) = read_set(&place)? else {
@@ -147,10 +168,12 @@ pub fn archives(location: &str, key: Option<&'static Key>, is_strict: bool) -> R
     Ok(names.into_iter().map(|name| (name.clone(), opener(name))).collect())
 }
 
-/// Folder of a database, which any thread can open.
+/// The subdirectory of one database in a backup set. It is not open yet, and can be sent to the thread that
+/// opens it.
 pub struct Folder {
     place: Place,
-    /// Folder with the whole name, if that is too long for most storages. 0.1.2 has used it in buckets.
+    /// If the directory name had to be shortened, the subdirectory with the full name. Release 0.1.2 used
+    /// such long names in buckets.
     long: Option<Place>,
 }
 
@@ -168,6 +191,8 @@ impl Folder {
         }
     }
 
+    /// Returns the subdirectory to use. The long name is used only if that subdirectory has files and the
+    /// shortened one has none.
     fn into_place(self) -> Place {
         let is_used = |place: &Place| place.list().is_ok_and(|entries| !entries.is_empty());
         self.long.filter(|long| is_used(long) && !is_used(&self.place)).unwrap_or(self.place)
@@ -182,19 +207,24 @@ impl Folder {
         Ok(archive)
     }
 
-    /// Opens the backup to continue it, or begins a new one.
+    /// Opens the database's backup for writing, or starts a new backup. `waiting` gets a message if opening
+    /// must wait for another writer.
     pub fn write(self, waiting: &dyn Fn(&str)) -> Result<Archive> {
         let database = self.place.database.clone();
         Archive::write_to(self.into_place(), &database, waiting)
     }
 
-    /// Returns the directory or the URL.
+    /// Returns the path or the S3 URL of the subdirectory.
     pub fn location(&self) -> &str {
         &self.place.location
     }
 
-    /// Lists the files of an idle database, and reads none. Returns them with the copy of the newest state,
-    /// if they lead up to `progress` and need no attention.
+    /// Checks the backup of an idle database from a directory listing alone, without reading a file. Returns
+    /// the listing, and the base backup from which the newest state is restored.
+    ///
+    /// Returns `None` if the backup must be opened: if its files do not lead up to `progress`, if a metadata
+    /// file is missing, if the backup has diverged from the cluster, if the database was deleted, or if an
+    /// [`Archive::rebase`] was interrupted.
     pub fn glance(&self, progress: Progress) -> Option<(Contents, Point)> {
         let entries = self.place.list().ok()?;
         let has = |name| entries.iter().any(|entry| entry.name == name);
@@ -208,7 +238,7 @@ impl Folder {
     }
 }
 
-/// Place of a backup of all databases, which is open for writing.
+/// A backup set that is open for writing. It holds the lock of the top directory.
 pub struct DatabaseSet {
     place: Place,
     names: BTreeSet<String>,
@@ -216,24 +246,26 @@ pub struct DatabaseSet {
 }
 
 impl DatabaseSet {
-    /// Opens the backup to continue it, or begins a new one.
+    /// Opens the backup set at `location` as its only writer, or starts a new set there.
     pub fn write(location: &str, access: Access) -> Result<DatabaseSet> {
         let place = Place::at(location, access.part_size, access.key)?;
         let place = place.write(DATABASES, access.waiting, |place| read_list(place).map(drop))?;
         let list = read_list(&place)?;
         let progress = SetProgress::read(&place);
-        // The folders in a new place of a bucket may be those of other backups.
+        // Do not adopt the subdirectories of a new destination. In a bucket, they may be unrelated backups.
         let is_new = list.is_none() && progress.databases().is_none() && place.version == 1;
         let names = if is_new { None } else { names(&place, list.clone(), &progress)? };
         let mut set = DatabaseSet { place, names: names.unwrap_or_default(), progress };
         if list.as_ref() != Some(&set.names) || set.place.lacks_mark() {
-            // A backup with a list can be pruned on a full disk.
+            // If an older list exists, ignore a failure to update it. The disk may be full, and the backup
+            // must start in order to prune.
             set.change_list(&[], &[]).or_else(|problem| list.map(drop).ok_or(problem))?;
         }
         Ok(set)
     }
 
-    /// Writes the small files of the set again: all if they are due, or else those that are seen to be lost.
+    /// Rewrites the long-lived metadata files of the set if `is_due` is set. Otherwise rewrites only those
+    /// that have disappeared from a directory.
     pub fn renew(&self, is_due: bool) -> Result<()> {
         if is_due {
             self.place.upgrade()?;
@@ -241,27 +273,28 @@ impl DatabaseSet {
         self.place.renew(is_due)
     }
 
-    /// Whether the list has a database.
+    /// Returns whether `database` is in the list of databases.
     pub fn has(&self, database: &str) -> bool {
         self.names.contains(database)
     }
 
-    /// Returns the list.
+    /// Returns the list of databases.
     pub fn names(&self) -> &BTreeSet<String> {
         &self.names
     }
 
-    /// Returns the progress that is stored for a database.
+    /// Returns how far `database` is recorded to be unchanged after its last file.
     pub fn progress_of(&self, database: &str) -> Option<Progress> {
         self.progress.of(database)
     }
 
-    /// Returns a point at which the list had every database with tables.
+    /// Returns a point at which the list contained every database that had tables.
     pub fn listed(&self) -> Option<Point> {
         self.progress.listed()
     }
 
-    /// Stores the progress of all databases, most of which have reached `end`, and [`DatabaseSet::listed`].
+    /// Records the idle time of all databases. `end` is the point that most of them have reached, and
+    /// `listed` is the new value for [`DatabaseSet::listed`].
     pub fn store_progress(
         &mut self,
         end: Point,
@@ -271,17 +304,18 @@ impl DatabaseSet {
         self.progress.store(&self.place, end, listed, all)
     }
 
-    /// Returns the id of the cluster, as the first backup has it that can tell.
+    /// Returns the cluster id from the first subdirectory that has a readable one.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.names.iter().find_map(|name| self.folder(name).read(&self.progress).ok()?.cluster().ok()?)
     }
 
-    /// Returns the folder of a database of the list.
+    /// Returns the subdirectory for `database`, which should be in the list.
     pub fn folder(&self, database: &str) -> Folder {
         Folder::of(&self.place, database)
     }
 
-    /// Changes the list. A database is added before its folder, and removed after it.
+    /// Updates and stores the list of databases. The caller must add a database before creating its
+    /// subdirectory, and remove a database only after removing its subdirectory.
     pub fn change_list(&mut self, added: &[String], removed: &[String]) -> Result<()> {
         let mut names = self.names.clone();
         names.extend(added.iter().cloned());
@@ -294,19 +328,19 @@ impl DatabaseSet {
         Ok(())
     }
 
-    /// Returns the mark of the first folder that has one.
+    /// Returns the backup id from the first subdirectory that has one.
     fn find_mark(&self) -> Result<Option<Mark>> {
         let folders = self.place.storage.folders().map_err(at(&self.place.location))?;
         let mut names = self.names.iter().cloned().chain(folders.iter().map(|name| database_of(name)));
         Ok(names.find_map(|name| self.folder(&name).into_place().read().ok()?.find_mark().ok()?))
     }
 
-    /// Fails if another writer has taken over.
+    /// Fails if another writer has taken over the backup set.
     pub fn check_writer(&self) -> Result<()> {
         self.place.check_writer()
     }
 
-    /// Lets the next writer begin without a wait.
+    /// Releases the lease, so that the next writer need not wait for it to expire.
     pub fn release(&self) {
         self.place.release();
     }

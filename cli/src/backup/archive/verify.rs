@@ -1,4 +1,14 @@
-//! Check of all files of a continuous backup: their checksums, and that they form one history.
+//! Checks every file of a continuous backup, for `dqlite backup verify`.
+//!
+//! A restore reads only the files that it needs, so corruption could stay unnoticed until the day on which
+//! the backup is needed. This module reads all *base backups* (full copies of the database) and all *change
+//! files* (the pages that later transactions wrote), and verifies their checksums.
+//!
+//! It also checks that the files form one history. Starting from a base backup, it applies the change files
+//! in order, and keeps a checksum of the resulting database. That checksum must equal the value stored at the
+//! end of each change file, and the checksum of each later base backup that the replay passes. After a
+//! missing or corrupt file, the replay resumes at the next intact base backup. The change files before that
+//! base backup are only checked one by one.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +20,9 @@ use super::replay::{Replay, Unreadable};
 use crate::error::render;
 
 impl Archive {
-    /// Reads every file, and returns what is wrong with them. `read` is called with the name of each.
+    /// Reads every file, and returns a message for each problem found. Calls `read` with the name of each
+    /// base backup and change file after reading it. Returns an error only if the check itself could not be
+    /// completed.
     pub fn verify(&self, contents: &Contents, mut read: impl FnMut(&str)) -> Result<Vec<String>> {
         let mut problems = Vec::from_iter(self.place.check_texts().err().as_ref().map(render));
         let mut note = |unreadable| match unreadable {
@@ -35,7 +47,8 @@ impl Archive {
         let mut replay: Option<Replay> = None;
         for piece in &contents.pieces {
             if replay.as_ref().is_none_or(|replay| replay.reached < piece.after) {
-                // At the beginning, and after a gap or damage, only a copy leads on.
+                // At the start, and after a gap or a corrupt file, the replay needs an intact base backup
+                // within the range of this change file.
                 let copy =
                     sound.iter().find(|copy| (piece.after..=piece.end.index()).contains(&copy.index()));
                 replay = copy.map(|copy| Replay::begin(self, *copy, None)).transpose()?;
