@@ -1,9 +1,25 @@
-//! Backup of all databases of a cluster, also of those that are created later.
+//! Runs a continuous backup of all databases of a cluster, including databases that are created later.
 //!
-//! One [`feed`] brings the changes of all. A database gets a thread only for a *turn*, in which it stores its
-//! changes, makes a copy or prunes. In between it has no thread, socket or descriptor, and one note records
-//! the progress of all that are idle. Half of the threads are kept for changes, so a database that is large
-//! or fails does not stop the others. The folder of a database that is idle at the start is only listed.
+//! A cluster can have thousands of databases, most of them idle. A separate backup for each would need
+//! thousands of threads, connections and open files. Instead, one thread (the [`feed`]) receives the
+//! transactions of all databases over one connection, and buffers them in memory. The scheduler in this
+//! module then starts a thread for a database only when there is something to do. One such run is called a
+//! *turn*. In a turn, the database's backup stores the buffered transactions, takes a full copy of the
+//! database, or removes old files. Between turns, a database has no thread, socket or file descriptor.
+//!
+//! The scheduler loops over three steps:
+//!
+//! 1. At least once a second, *plan*: look at all databases, and queue those that need a turn.
+//! 2. Start queued turns, up to [`TURNS_MAX`] at a time.
+//! 3. Collect the results of finished turns.
+//!
+//! A turn that only stores transactions takes milliseconds, whereas a full copy can take minutes. Such slow
+//! turns may use at most half of the threads, so that large or failing databases cannot keep the transactions
+//! of other databases from being stored.
+//!
+//! A restore must also know how far the backup of an idle database reaches. Every few seconds, the scheduler
+//! therefore stores one record for all idle databases, which says up to which Raft log index they are
+//! unchanged.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -29,29 +45,33 @@ use crate::cluster::arguments::explained_read;
 use crate::error::render;
 use crate::output::printable;
 
-/// Number of turns at a time. Each may have two further threads.
+/// Maximum number of turns that run at the same time. Each turn may start two more threads.
 const TURNS_MAX: usize = 16;
-/// Number of slow turns among them.
+/// Maximum number of slow turns among the running turns. See [`Need::is_slow`].
 const SLOW_TURNS_MAX: usize = 8;
-/// Longest time between two plans, each of which looks at all databases.
+/// Maximum time between two plans. Each plan looks at all databases.
 const PLAN_PERIOD: Duration = Duration::from_secs(1);
-/// Shortest time between two plans, and pause between two looks for a signal.
+/// Minimum time between two plans, and the interval at which the scheduler checks for a signal.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Time between two notes of the progress, unless the log moves fast.
+/// Interval at which the progress of the idle databases is stored. It is stored earlier if the log grows
+/// quickly.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(5);
-/// Time at the end in which folders get their own progress as a file. The others rely on the note.
+/// Time that the command spends at its end on writing the idle time of each open backup into that backup's
+/// own subdirectory. The remaining backups rely on the shared progress record.
 const CLOSING_TIME: Duration = Duration::from_secs(3);
-/// Longest time for which a new folder waits to learn when its database was created.
+/// Maximum time for which the backup of a new database waits for the feed to reach the transaction that
+/// created the database.
 const BACKLOG_WAIT: Duration = Duration::from_secs(5);
 
-/// Message of a thread that has ended.
+/// The message that a thread sends to the scheduler when it ends.
 enum Message {
-    /// The turn of a database has led to this state.
+    /// A turn of the named database has ended, and has left its backup in this state.
     Turn(String, State),
-    /// The feed has failed.
+    /// The feed has failed permanently with this error.
     Feed(anyhow::Error),
 }
 
+/// The scheduler of a backup of all databases.
 struct All<'a> {
     client: &'a Client,
     runtime: &'a Handle,
@@ -59,33 +79,38 @@ struct All<'a> {
     set: DatabaseSet,
     feed: Feed,
     tasks: BTreeMap<String, Task>,
-    /// Turns of the last plan that have not begun: the quick ones, and the slow ones.
+    /// The turns of the last plan that have not started yet: first the queue of quick turns, then the queue
+    /// of slow turns.
     queues: [VecDeque<(Need, String)>; 2],
     running: BTreeMap<String, Need>,
     sender: Sender<Message>,
     messages: Receiver<Message>,
     planned_at: Instant,
-    /// Whether something has happened for which the next plan should not wait.
+    /// Whether a turn has ended that may have made another turn possible, so that the next plan should be
+    /// made early.
     is_plan_outdated: bool,
-    /// Point that the idle databases have reached.
+    /// The point that the feed had reached at the last plan. The idle databases are unchanged up to there.
+    /// `None` until the cluster has responded.
     point: Option<Point>,
-    /// Time and index of the last note of the progress.
+    /// When the progress of the idle databases was last stored, and the log index that was stored.
     noted: (Instant, u64),
     notices: Notices,
-    /// Time at which the small files of the set were last written again.
+    /// When the long-lived metadata files of the backup were last rewritten.
     renewed_at: Option<Instant>,
-    /// Error that has ended the feed. What it has brought is still stored.
+    /// The error that has stopped the feed. The transactions that the feed has already received are still
+    /// stored.
     fault: Option<anyhow::Error>,
     is_waiting: bool,
     is_ending: bool,
-    /// Whether all databases are known that must be stored before the end.
+    /// Whether the command is ending and has made its last check for new databases.
     has_all_names: bool,
-    /// Point at which each database had a task.
+    /// A point at which every database of the cluster had an entry in `tasks`.
     known_at: Option<Point>,
 }
 
-/// Follows all databases until a signal ends this, or until the backups of all have failed. With `once`, ends
-/// when all are up to date, and waits that long for the cluster.
+/// Backs up all databases until a signal arrives, or until the backups of all databases have failed. If
+/// `once` is set, returns as soon as all backups are up to date, and waits at most that long for the cluster
+/// to respond.
 pub fn run(
     client: &Client,
     runtime: &Handle,
@@ -127,13 +152,15 @@ pub fn run(
     ended
 }
 
-/// Whether a name in a server's table is the real one. Bytes that are not UTF-8 are replaced there.
+/// Returns whether `name` is a database's real name. A server's status tables replace bytes that are not
+/// valid UTF-8.
 fn is_exact(name: &str) -> bool {
     !name.contains(char::REPLACEMENT_CHARACTER)
 }
 
-/// Returns the point before the first change of a database that had no tables at `absent_until`. A feed that
-/// has just begun may not have reached that change yet.
+/// Returns the last point before the first transaction of a new database, which is known to have had no
+/// tables at `absent_until`. A feed that has just started may not have reached that transaction, so this
+/// waits up to [`BACKLOG_WAIT`] for the feed to catch up.
 fn creation(feed: &Feed, name: &str, absent_until: Point) -> Point {
     let begun = Instant::now();
     loop {
@@ -179,7 +206,8 @@ impl All<'_> {
         self.feed.lock().is_ending = true;
         self.plan()?;
         loop {
-            // Only a plan that has seen the end of all turns can tell that nothing is left.
+            // A turn that ends may need another turn. So stop only if a plan that is made while no turn runs
+            // finds nothing to do.
             if self.running.is_empty() {
                 self.plan()?;
                 if self.queues.iter().all(VecDeque::is_empty) {
@@ -199,7 +227,8 @@ impl All<'_> {
         }
     }
 
-    /// Starts the feed where the last writer has ended. Databases that were far behind fetch their changes.
+    /// Starts the feed at the point where the previous run ended. Databases whose backups were far behind do
+    /// not hold the feed back. They fetch their missing transactions over their own connections.
     fn start_feed(&self) -> Result<()> {
         if let Some(cluster) = self.set.cluster() {
             self.client.keep_to(cluster).map_err(explained_read)?;
@@ -221,7 +250,8 @@ impl All<'_> {
         self.client.with_timeout(self.settings.answer_timeout)
     }
 
-    /// Waits until the feed has everything that is committed, or the cluster is silent. Returns its index.
+    /// Keeps scheduling until the feed has received everything that is committed now, or until the cluster
+    /// stops responding. Returns the index that the feed has reached.
     fn await_feed(&mut self) -> Result<u64> {
         let pauses = self.feed.lock().pauses;
         let mut goal = None;
@@ -239,7 +269,8 @@ impl All<'_> {
         }
     }
 
-    /// Closes as many folders as time allows. Returns a database whose backup has not reached `goal`.
+    /// Closes as many open backups as [`CLOSING_TIME`] allows, and prints the event `stopped`. Returns the
+    /// name of a database whose backup has not reached the index `goal`, if there is one.
     fn close(&mut self, goal: u64) -> Result<Option<String>> {
         let end = |task: &Task| task.idle.map_or(0, |idle| idle.progress.piece.end.index());
         let present = self.tasks.iter().filter(|(_, task)| !matches!(task.state, State::Absent(_)));
@@ -270,7 +301,8 @@ impl All<'_> {
         (self.settings.store_every / 4).clamp(PAUSE, PLAN_PERIOD)
     }
 
-    /// Begins the turns that are due, and waits for a moment or for the end of one.
+    /// Runs one iteration of the scheduler: plans if a plan is due, starts queued turns, and waits briefly
+    /// for a turn to end.
     fn step(&mut self) -> Result<()> {
         let feed = self.feed.lock();
         let is_pressed = feed.is_crowded() || !feed.urgent.is_empty();
@@ -283,7 +315,8 @@ impl All<'_> {
         self.collect()
     }
 
-    /// Finds out which databases need a turn.
+    /// Finds out which databases need a turn, and stores the progress of the idle databases if that is due.
+    /// Fails if the backups of all existing databases have failed.
     fn plan(&mut self) -> Result<()> {
         self.set.check_writer()?;
         self.update_list()?;
@@ -303,7 +336,9 @@ impl All<'_> {
         if !has_turns && self.tasks.values().all(is_over) { self.first_failure() } else { Ok(()) }
     }
 
-    /// Keeps the small files of the set as young as its copies. Their age at the start is not known.
+    /// Rewrites the long-lived metadata files as often as base backups are taken, so that a bucket's
+    /// lifecycle rule does not expire them. The first call always rewrites them, because their age is
+    /// unknown.
     fn renew(&mut self) -> Result<()> {
         let is_due = self.renewed_at.is_none_or(|at| at.elapsed() >= self.settings.copy_every);
         if is_due {
@@ -323,7 +358,8 @@ impl All<'_> {
         }
     }
 
-    /// Notes new and changed databases, and moves the idle ones on. Returns `None` before the first answer.
+    /// Updates `tasks` from the feed: adds new databases, marks changed databases, and advances idle
+    /// databases to the feed's position. Returns `None` until the cluster has responded for the first time.
     fn read_feed(&mut self) -> Option<Outlook> {
         let mut feed = self.feed.lock();
         self.point = Some(feed.point.filter(|_| feed.epoch > 0)?);
@@ -331,7 +367,8 @@ impl All<'_> {
         for (name, last_change) in feed.last_changes() {
             match self.tasks.get_mut(name) {
                 Some(task) => task.last_change = last_change,
-                // New ones could keep the command from ending.
+                // Ignore databases that appear while the command ends, because a steady supply of them could
+                // keep it running forever.
                 None if self.has_all_names => knows_all = false,
                 None => {
                     let absent_until = self.known_at;
@@ -356,14 +393,15 @@ impl All<'_> {
                 (State::Absent(_), _) if !self.set.has(name) && task.last_change == task.seen => {
                     task.absent_until = self.point;
                 }
-                // The next copy has these changes.
+                // This backup is waiting for a base backup, which will contain these transactions.
                 (State::Resting(_), None) => feed.discard(name, task.last_change),
-                // A later attempt fetches these changes from the leader.
+                // Free the memory. The retry of this backup fetches the transactions from the leader.
                 (State::Failed(..), _) if feed.is_crowded() => feed.discard(name, task.last_change),
                 _ => {}
             }
         }
-        // The feed forgets a database that it has seen at the beginning of an epoch only in the next one.
+        // Drop the tasks of databases that have neither tables nor a backup. If a database existed when the
+        // feed last connected, the feed keeps its mailbox, and so the task stays, until a later connection.
         self.tasks.retain(|name, task| {
             !matches!(task.state, State::Absent(_)) || self.set.has(name) || !feed.forget(name, task.seen)
         });
@@ -376,14 +414,17 @@ impl All<'_> {
         let mut turns = Vec::new();
         for (name, task) in &self.tasks {
             let is_wanted = |need: &Need| match need {
-                // Such turns would only occupy the threads.
+                // While the cluster does not respond, only store what has been received. Other turns would
+                // just occupy threads.
                 _ if self.is_waiting => *need == Need::Store && !task.is_finished,
                 Need::LargeCopy if task.idle.is_none() => true,
                 Need::Upkeep | Need::LargeCopy if signals::is_stopping() => false,
                 Need::LargeCopy => true,
                 _ => !task.is_finished,
             };
-            // A database that always has changes must get its copy, too. The first of both turns takes place.
+            // A database that is written all the time always needs `Need::Store`, but must get its base
+            // backups too. So queue both turns. Whichever starts first takes place, and `begin_turn` skips
+            // the other.
             let need = task.need(outlook);
             let slow_need = task.slow_need(outlook).filter(|_| need == Some(Need::Store));
             let needs = need.into_iter().chain(slow_need).filter(is_wanted);
@@ -399,7 +440,7 @@ impl All<'_> {
         while self.running.len() < TURNS_MAX {
             let slow_turns = self.running.values().filter(|need| need.is_slow()).count();
             let [quick, slow] = &mut self.queues;
-            // Slow turns keep some threads however many changes there are.
+            // Slow turns get some threads even while quick turns are waiting.
             let slow_max = if quick.is_empty() { SLOW_TURNS_MAX } else { SLOW_TURNS_MAX / 2 };
             let next = if slow_turns < slow_max { slow.pop_front() } else { None };
             let Some((need, name)) = next.or_else(|| quick.pop_front()) else { break };
@@ -446,7 +487,8 @@ impl All<'_> {
         })
     }
 
-    /// Returns the work of finding out whether a database has a table, without which it has no first copy.
+    /// Returns the job of checking whether a database has a table. A database without tables cannot be
+    /// copied, so its backup does not start yet.
     fn probe(&self, name: String, prune_at_ms: Option<u64>) -> impl FnOnce() -> State + Send + use<> {
         let client = self.hasty_client();
         let runtime = self.runtime.clone();
@@ -455,13 +497,16 @@ impl All<'_> {
             if !is_exact(&name) {
                 return failed("its name is not UTF-8".into());
             }
-            // Other errors are those of its backup.
+            // After an error, assume that there are tables. The backup itself then runs into the error and
+            // reports it.
             let has_tables = runtime.block_on(has_tables(&client, &name)).unwrap_or(true);
             if has_tables { present } else { State::Absent(prune_at_ms) }
         }
     }
 
-    /// Returns the work of the first turn of an idle database, which opens the folder only if it must.
+    /// Returns the job for the first turn of a database that is idle when the command starts. The job only
+    /// lists the database's subdirectory, and opens the backup only if the listing shows that there is work.
+    /// This avoids reading the base backups of all idle databases at each start.
     fn glance(&self, name: String, turn: Turn) -> impl FnOnce() -> State + Send + use<> {
         let folder = self.set.folder(&name);
         let settings = self.settings;
@@ -475,7 +520,8 @@ impl All<'_> {
         }
     }
 
-    /// Returns the work of a turn that begins by opening the folder. See [`Task::absent_until`].
+    /// Returns the job for a turn that must first open the database's backup. For `absent_until`, see
+    /// [`Task::absent_until`].
     fn open(
         &self,
         name: String,
@@ -501,7 +547,7 @@ impl All<'_> {
         }
     }
 
-    /// Waits for a moment, or for the end of a turn.
+    /// Waits up to [`PAUSE`] for a turn or the feed to end, and records the result.
     fn collect(&mut self) -> Result<()> {
         match self.messages.recv_timeout(PAUSE) {
             Ok(Message::Feed(problem)) if self.point.is_none() => return Err(problem),
@@ -520,7 +566,8 @@ impl All<'_> {
         Ok(())
     }
 
-    /// Records the state of a database, which may be the result of a turn for this need.
+    /// Sets the state of a database. If the state is the result of a turn, `need` is the reason for that
+    /// turn.
     fn set_state(&mut self, name: &str, state: State, need: Option<Need>) {
         let Some(task) = self.tasks.get_mut(name) else { return };
         task.state = state;
@@ -528,7 +575,8 @@ impl All<'_> {
         match &task.state {
             State::Resting(backup) => {
                 task.idle = backup.follower.as_ref().and_then(|follower| follower.idle());
-                // A gap needs a copy, also at the end.
+                // If storing has run into a gap, the backup needs another turn for a base backup, even while
+                // the command ends.
                 task.is_finished &= task.idle.is_some() || need != Some(Need::Store);
             }
             State::Failed(problem, _) => {
@@ -545,7 +593,7 @@ impl All<'_> {
         }
     }
 
-    /// Writes the list of databases once for all that have come or gone.
+    /// Adds new databases to the stored list of databases and removes expired ones, with a single write.
     fn update_list(&mut self) -> Result<()> {
         let with = |is_wanted: fn(&State) -> bool| -> Vec<String> {
             self.tasks
@@ -569,7 +617,7 @@ impl All<'_> {
         Ok(())
     }
 
-    /// Stores the progress of the idle databases, and tells the leader of it.
+    /// Stores how far the idle databases are unchanged, and reports the age of all backups to the leader.
     fn note_progress(&mut self) -> Result<()> {
         let Some(point) = self.point else { return Ok(()) };
         self.noted = (Instant::now(), point.index());
@@ -590,7 +638,8 @@ impl All<'_> {
     }
 }
 
-/// Fails with any problem but a full disk, which it returns. The backups go on then: they may free space.
+/// Passes on any error except a full disk, which is returned as `Ok(Some(_))`. The backups must keep running
+/// on a full disk, because their pruning may free space.
 fn unless_disk_is_full(result: Result<()>) -> Result<Option<String>> {
     match result {
         Err(problem) if !pruning::note_if_disk_is_full(&problem) => Err(problem),

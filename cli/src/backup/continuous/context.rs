@@ -1,4 +1,11 @@
-//! Settings, events and connections that the parts of a continuous backup share.
+//! Holds the settings and handles that all parts of a continuous backup need, and prints the backup's
+//! progress messages.
+//!
+//! [`Settings`] has the command-line options. [`Context`] adds the clients for the cluster and the open
+//! backup of one database, and is cloned into each thread that works for that database.
+//!
+//! A continuous backup runs unattended, so it reports what it does as *events*, such as `copied` or `gap`.
+//! Each event is one line, either as text or as JSON for monitoring. `docs/backup.md` lists the events.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -16,51 +23,55 @@ use crate::backup::time::milliseconds;
 use crate::output::progress::counted;
 use crate::output::{Undone, announce, print_warning, printable};
 
-/// Longest time for an answer of the cluster, after which the program says that it waits.
+/// Maximum time to wait for a response of the cluster before the event `waiting` is printed.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Code of the refusal to copy a database that does not exist or has no tables.
+/// Error code with which a server refuses to dump a database that does not exist or has no tables.
 const NO_SUCH_DATABASE: i32 = 1002;
-/// Bytes of a database from the type of the schema's root page to its number of cells.
+/// Range of an SQLite file that holds the start of the b-tree header of the schema table: from the page type
+/// to the number of cells.
 const SCHEMA_PAGE_HEADER: std::ops::Range<usize> = 100..105;
 
-/// Settings of a continuous backup.
+/// The options of a continuous backup.
 #[derive(Clone, Copy)]
 pub struct Settings {
-    /// Time for which all states can be restored.
+    /// The retention period: every state within this time can be restored.
     pub keep: Duration,
-    /// Time between two copies.
+    /// Interval between two base backups.
     pub copy_every: Duration,
-    /// Longest time for which changes are not stored.
+    /// Maximum time for which a received transaction waits before it is stored.
     pub store_every: Duration,
-    /// Time limit for an answer: [`ANSWER_TIMEOUT`], unless that of the command is shorter.
+    /// Timeout for a response of the cluster: [`ANSWER_TIMEOUT`], or the command's own timeout if that is
+    /// shorter.
     pub answer_timeout: Duration,
-    /// Size in bytes above which a bucket gets a file in parts.
+    /// Files larger than this many bytes are uploaded to S3 in parts.
     pub part_size: u64,
     pub key: Option<&'static Key>,
     /// Whether events are printed as JSON.
     pub json: bool,
-    /// Whether all databases are followed, so that each event must name its own.
+    /// Whether all databases are backed up. The text of each event then starts with the name of its database.
     pub is_all: bool,
 }
 
 impl Settings {
-    /// Returns the settings for writing to a place.
+    /// Returns the options for opening the destination. `waiting` gets a message if opening must wait for
+    /// another writer.
     pub fn access<'a>(&self, waiting: &'a dyn Fn(&str)) -> Access<'a> {
         Access { part_size: self.part_size, key: self.key, waiting }
     }
 
-    /// Returns the time for which all states can be restored, in milliseconds.
+    /// Returns the retention period in milliseconds.
     pub fn keep_ms(&self) -> u64 {
         self.keep.as_millis().try_into().unwrap_or(u64::MAX)
     }
 
-    /// Returns the time of the oldest state that is kept now, in milliseconds since 1970.
+    /// Returns the time at which the retention period currently starts, in milliseconds since 1970.
     pub fn kept_since_ms(&self) -> u64 {
         milliseconds(SystemTime::now()).saturating_sub(self.keep_ms())
     }
 
-    /// Says how a place that was just opened is written, before anything is pruned.
+    /// Prints the event `started`, and warns if the retention period is suspiciously short. Must be called
+    /// before anything is pruned.
     pub fn tell_start(&self, database: Option<&str>, location: &str) {
         let text = format!("The backup in {location} is {}", describe(self.key.is_some()));
         self.tell(database, 0, "started", &text);
@@ -75,7 +86,8 @@ impl Settings {
         }
     }
 
-    /// Prints an event. The JSON form has the index up to which changes are stored.
+    /// Prints an event. `stored_index` is the log index up to which transactions are stored, and appears only
+    /// in JSON.
     pub fn tell(&self, database: Option<&str>, stored_index: u64, event: &str, text: &str) {
         #[derive(Serialize)]
         struct Details<'a> {
@@ -90,7 +102,7 @@ impl Settings {
     }
 }
 
-/// Returns a duration in the largest unit that measures it exactly.
+/// Formats a duration in the largest unit that divides it exactly, as in "36 hours".
 fn in_words(duration: Duration) -> String {
     let time_ms = duration.as_millis() as u64;
     let units = [(86_400_000, "day"), (3_600_000, "hour"), (60_000, "minute"), (1000, "second")];
@@ -99,7 +111,8 @@ fn in_words(duration: Duration) -> String {
     counted(time_ms / unit_ms, name)
 }
 
-/// Prints the last event of a backup that fails. It also has the members of any failed command's JSON.
+/// Prints the event `failed` as JSON, as the last line of a backup that exits with an error. The line also
+/// has the fields that any failed command prints with `--json`.
 pub fn tell_failure(database: Option<&str>, problem: &str) {
     #[derive(Serialize)]
     struct Details<'a> {
@@ -112,24 +125,24 @@ pub fn tell_failure(database: Option<&str>, problem: &str) {
     announce(true, "failed", problem, &Details { stored_index: 0, database, undone });
 }
 
-/// Database that is followed, and its backup.
+/// Everything that a thread needs to work on the backup of one database.
 #[derive(Clone)]
 pub struct Context {
     pub settings: Settings,
     pub archive: Arc<Archive>,
-    /// Client with the time limit for an answer.
+    /// Client with the short timeout [`Settings::answer_timeout`].
     pub client: Client,
-    /// Database with the time limit of the command.
+    /// Handle of the database, with the command's own timeout.
     pub db: Database,
     pub runtime: Handle,
-    /// Changes of all databases, if this is one of them.
+    /// The buffered transactions of all databases, if this database is part of a backup of all.
     pub feed: Option<Feed>,
-    /// Lock that is held while a copy is made.
+    /// Held by the thread that takes a base backup, so that other threads can wait for it to finish.
     pub copying: Arc<Mutex<()>>,
 }
 
 impl Context {
-    /// Returns the context of an open backup. `client` has the time limit of the command.
+    /// Creates the context for an open backup. `client` must have the command's own timeout.
     pub fn new(client: &Client, runtime: &Handle, settings: Settings, archive: Archive) -> Context {
         Context {
             settings,
@@ -142,29 +155,31 @@ impl Context {
         }
     }
 
-    /// Whether the command is about to end, and so waits for no silent cluster.
+    /// Returns whether the command is about to end, in which case it does not wait for an unresponsive
+    /// cluster.
     pub fn is_ending(&self) -> bool {
         signals::is_stopping() || self.feed.as_ref().is_some_and(|feed| feed.lock().is_ending)
     }
 
-    /// Prints an event about the database.
+    /// Prints an event about this database.
     pub fn tell(&self, stored_index: u64, event: &str, text: &str) {
         self.settings.tell(Some(self.db.name()), stored_index, event, text);
     }
 }
 
-/// Asks the leader whether a database exists and has a table, without which it cannot be copied.
+/// Asks the leader whether `database` exists and has a table. A database without tables cannot be backed up.
 pub async fn has_tables(client: &Client, database: &str) -> Result<bool, Error> {
     let mut dump = match client.database(database).dump().await {
         Err(Error::Sql(refusal)) if refusal.code == NO_SUCH_DATABASE => return Ok(false),
         begun => begun?,
     };
-    // A client with only the right `dump` cannot ask with SQL, and gets a copy of an empty database too.
+    // The client may have only the right `dump`, so it cannot ask with SQL. Such a client also gets a dump of
+    // a database without tables, so look at the schema table in the first page of the dump.
     let mut start = Vec::new();
     while dump.position().is_some() && start.len() < SCHEMA_PAGE_HEADER.end {
         let Some(DumpPiece::Database(bytes)) = dump.next().await? else { return Ok(false) };
         start.extend_from_slice(&bytes);
     }
-    // This is a leaf without rows.
+    // Page type 13 with no cells is an empty leaf page, which means that the schema is empty.
     Ok(!matches!(start.get(SCHEMA_PAGE_HEADER), Some([13, _, _, 0, 0])))
 }

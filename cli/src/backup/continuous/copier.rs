@@ -1,4 +1,16 @@
-//! Thread that adds a copy to a continuous backup. The log would not wait for the end of a large one.
+//! Takes a base backup (a full copy of a database) in a background thread, for a continuous backup.
+//!
+//! Copying a large database can take minutes, and the cluster keeps only its most recent log entries. If the
+//! backup stopped receiving transactions during the copy, the entries that it needs next could be gone
+//! afterwards. So this thread downloads the database, lets SQLite check the copy, compresses and stores it,
+//! and then removes old files. Meanwhile the calling thread goes on receiving transactions, and learns of
+//! each step through a channel of [`Report`]s.
+//!
+//! If the backup is already storing transactions, the thread waits for the caller's approval before it stores
+//! the copy. For example, the copy has log index 500, but the stored transactions end at 480. If the copy
+//! were stored first and the process then crashed, the states from 481 to 499 would be missing, because the
+//! next run continues from the newest file. So the caller first stores the transactions up to 500, and then
+//! approves.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::SystemTime;
@@ -14,48 +26,54 @@ use crate::backup::partial::{JournalMode, Partial};
 use crate::backup::time::milliseconds;
 use crate::error::Reword;
 
-/// Size in bytes above which a copy needs the [`LARGE_TURN`].
+/// A database larger than this many bytes is copied only while holding [`LARGE_TURN`].
 const LARGE_SIZE: u64 = 32 << 20;
 
-/// Turn for a large copy. With all databases, several of them would need space and bandwidth for all.
+/// Allows only one large base backup at a time. In a backup of all databases, several at once would need
+/// temporary space and bandwidth for all of them.
 static LARGE_TURN: Mutex<()> = Mutex::new(());
 
-/// Report of the thread.
+/// A progress report from the thread that takes a base backup. Every report except `Begun` and `Received` is
+/// the last.
 pub enum Report {
-    /// The copy begins, which may happen several times.
+    /// The download has started, and the base backup will have this point. Sent again, with a new point, if
+    /// the download starts over.
     Begun(Point),
-    /// The copy is on this machine. It is stored when the sender is used, and given up when that is dropped.
+    /// The base backup is downloaded and checked. Send on the channel to have it stored, or drop the sender
+    /// to discard it.
     Received(Point, Sender<()>),
-    /// The copy is stored.
+    /// The base backup is stored.
     Stored(Stored),
-    /// The copy is large, and must wait for that of another database.
+    /// The database is large, and a large base backup of another database is running. Try again later.
     Postponed,
-    /// The copy was not received.
+    /// The download or the check has failed, or the caller has discarded the base backup.
     NotReceived(anyhow::Error),
-    /// The storage has not taken the copy.
+    /// The base backup was downloaded, but could not be stored.
     NotStored(anyhow::Error),
 }
 
-/// Copy that is on this machine, and checked.
+/// A base backup that is downloaded and checked, but not stored yet.
 struct Received {
     partial: Partial,
     point: Point,
     unchecked: Option<String>,
 }
 
-/// Complete copy.
+/// Describes a base backup that has been stored.
 pub struct Stored {
     pub point: Point,
     pub digest: Digest,
-    /// Objects that SQLite cannot check, each with the reason.
+    /// The tables and indexes whose content SQLite could not check, each with the reason.
     pub unchecked: Option<String>,
-    /// Number of older files that were removed then.
+    /// The result of the pruning that followed: the number of removed files, or the error.
     pub removed: Result<usize>,
 }
 
-/// Begins a copy, after which files are removed that are not needed any more. If `is_approved` accepts its
-/// point, it is stored without [`Report::Received`]: the answer to that takes seconds, for which the copies
-/// of all other databases would wait.
+/// Starts the thread that takes a base backup and then prunes old files. Returns the channel of its reports.
+///
+/// If `is_approved` accepts the point of the base backup, the thread stores it without sending
+/// [`Report::Received`]. The caller may take seconds to reply to that report, and the thread may hold
+/// [`LARGE_TURN`] meanwhile, which would delay the base backups of other databases.
 pub fn begin(
     context: &Context,
     is_approved: impl Fn(Point) -> bool + Send + 'static,
@@ -71,17 +89,17 @@ pub fn begin(
     Ok(reports)
 }
 
-/// Waits for the end of a running copy, which frees the space of its incomplete files.
+/// Waits until a running base backup of this database has ended, and so has removed its temporary files.
 pub fn await_running(context: &Context) {
     drop(context.copying.lock());
 }
 
-/// Whether a large copy would be postponed now.
+/// Returns whether a large base backup is running, so that another one would be postponed.
 pub fn is_large_one_running() -> bool {
     LARGE_TURN.is_locked()
 }
 
-/// Makes a copy, and returns the last report.
+/// Takes a base backup, and returns the final report.
 fn make(context: &Context, reports: &Sender<Report>, is_approved: impl Fn(Point) -> bool) -> Report {
     let mut turn = None;
     let mut is_postponed = false;

@@ -1,7 +1,18 @@
-//! Thread that reads the changes of all databases over one connection, and fills their mailboxes.
+//! Receives the transactions of all databases over one connection to the leader, for `dqlite backup --all`.
 //!
-//! A leader of 0.1.0 or 0.1.1 sends only those of one. Its table of digests then tells which databases have
-//! changed, and their backups fetch the changes themselves.
+//! All databases of a cluster share one Raft log. If the backup of each database asked for its own
+//! transactions, the leader would need a connection and a scan of the log for each. Instead, the thread in
+//! this module (the *feed*) long-polls the leader for all transactions, and sorts them into an in-memory
+//! queue for each database (see the module `mailboxes`). The backup of each database later takes its
+//! transactions from its queue.
+//!
+//! After a reconnect, the feed might be talking to a different cluster at the same address. So for each new
+//! connection, the feed also fetches the leader's current checksum of every database. Each backup compares
+//! that checksum with its own state before it stores transactions from the new connection.
+//!
+//! A leader of release 0.1.0 or 0.1.1 cannot send the transactions of all databases together. The feed then
+//! polls those checksums once a second to see which databases have changed, and the backups of these
+//! databases fetch their transactions themselves.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -18,18 +29,21 @@ use crate::backup::archive::Point;
 use crate::backup::time::milliseconds;
 use crate::cluster::arguments::{explain_read, explained_read};
 
-/// Time for which the leader waits for a change, and between two looks at an older leader.
+/// Time for which the leader may hold a request while it waits for a transaction. Also the polling interval
+/// for a leader before release 0.1.2.
 const WAIT: Duration = Duration::from_secs(1);
-/// Pause before another attempt.
+/// Pause before the feed connects again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Pause after a few changes. Without it, each commit would be a response of its own.
+/// Pause after a small response, so that transactions accumulate. Otherwise the leader would send a response
+/// for each commit.
 const BATCH_PAUSE: Duration = Duration::from_millis(5);
-/// Number of pages that count as a few.
+/// A response with fewer pages than this counts as small.
 const FEW_PAGES: usize = 32;
-/// Number of terms before that of the leader which are tried for its last applied entry.
+/// Maximum number of terms that [`find_start`] tries for the leader's last applied entry.
 const TERMS_MAX: usize = 4096;
 
-/// Reads until an error that will not pass, and returns that.
+/// Receives transactions into `feed`, and reconnects as needed. Returns only with an error that a retry
+/// cannot fix.
 pub async fn run(client: Client, feed: Feed) -> anyhow::Error {
     let mut polled = None;
     loop {
@@ -51,7 +65,11 @@ pub async fn run(client: Client, feed: Feed) -> anyhow::Error {
     }
 }
 
-/// Reads while one connection lasts. `polled` has index and term of an older leader at the last look.
+/// Connects to the leader, starts a new epoch of the mailboxes, and receives transactions until the
+/// connection ends.
+///
+/// With a leader that must be polled, returns after one poll. `polled` then holds the leader's applied index
+/// and term, so that the next call can skip the work if neither has changed.
 async fn read_epoch(client: &Client, feed: &Feed, polled: &mut Option<(u64, u64)>) -> Result<(), Error> {
     let last_look = polled.take();
     let leader = Leader::ask(client).await?;
@@ -68,7 +86,8 @@ async fn read_epoch(client: &Client, feed: &Feed, polled: &mut Option<(u64, u64)
     periods.sort_by_key(|(_, period)| period.first);
     let mut current = BTreeMap::new();
     current.extend(periods);
-    // The request names a database, to which a limited certificate must have the right.
+    // The request must name a database, and a certificate with limited rights must have access to that
+    // database. So use a name that the leader has shown to this client.
     let name = current.keys().next().cloned().unwrap_or_default();
     let Some((start, mut reading)) = find_start(client, &leader, &name, reached).await? else {
         return Ok(());
@@ -97,13 +116,16 @@ async fn read_epoch(client: &Client, feed: &Feed, polled: &mut Option<(u64, u64)
     Ok(())
 }
 
-/// Returns `None` in place of the error for a position that the log does not have.
+/// Converts the error for a position that is not in the leader's log into `Ok(None)`.
 fn known<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
     answer.map(Some).or_else(|error| if error.is_position_unknown() { Ok(None) } else { Err(error) })
 }
 
-/// Returns the point from which to go on, and the changes after it if the leader can send those of all
-/// databases. Returns `None` if the status of the leader is too old.
+/// Chooses the point from which the feed continues: `reached` if the leader can send everything after that
+/// point, and otherwise the leader's last applied entry.
+///
+/// Also returns the stream of all transactions after that point, if the leader offers one. Returns `None` if
+/// the status in `leader` is out of date, so that the caller must ask again.
 async fn find_start(
     client: &Client,
     leader: &Leader,
@@ -123,7 +145,8 @@ async fn find_start(
             Some(false) | None => {}
         }
     }
-    // The status does not tell the term of an entry.
+    // The status gives the index of the last applied entry, but not its term. Try the terms from the current
+    // one downwards, until the leader accepts the position.
     for point in (1..=leader.term).rev().take(TERMS_MAX).map(newest) {
         let mut changes = db.changes(point.position);
         if let Some(offers_all) = known(changes.offers_all().await)? {
@@ -133,7 +156,7 @@ async fn find_start(
     Ok(None)
 }
 
-/// Sorts changes into the mailboxes of their databases, and moves the feed on to the position after them.
+/// Puts each transaction of a response into the mailbox of its database, and advances the feed to `position`.
 fn deliver(feed: &Feed, changes: Vec<Change>, databases: Vec<Bytes>, position: Position, has_backlog: bool) {
     let mut feed = feed.lock();
     let Some(mut point) = feed.point else { return };
@@ -143,7 +166,8 @@ fn deliver(feed: &Feed, changes: Vec<Change>, databases: Vec<Bytes>, position: P
     }
     for (change, database) in changes.into_iter().zip(databases) {
         let mut next = Point { position: change.position, time_ms: milliseconds(change.time) };
-        // A time that may be too late would claim that no other database has changed until then.
+        // The leader's time for this transaction may be later than the real commit. Using that time would
+        // wrongly claim that no other database has changed until then.
         if !feed.leader.knows_time(next, point.time_ms) {
             next.time_ms = point.time_ms;
         }

@@ -1,8 +1,25 @@
-//! Continuous backup of one database: decides from where changes are followed, and when a copy is made.
+//! Drives the continuous backup of one database: keeps transactions flowing into the backup, and decides when
+//! to take a full copy.
 //!
-//! Changes are received from the start, because the log does not wait. They are stored once the state before
-//! them is in the backup and its digest is known. For that, one thread reads an existing backup, or another
-//! one makes a copy.
+//! The name refers to following a database's changes, and has nothing to do with Raft followers.
+//!
+//! A backup consists of *base backups* (full copies) and *change files* (the pages of later transactions).
+//! Each change file records a checksum of the whole database, which is also compared with the leader's
+//! checksum. So before any change file can be stored, the state that precedes it must be in the backup, and
+//! its checksum must be known. A background thread provides that state. For a new backup, the thread takes a
+//! base backup. For an existing backup, it reads the stored files.
+//!
+//! Both can take minutes, and the cluster keeps only its most recent log entries. So [`Follower`] starts
+//! receiving transactions at once, and collects them in a temporary file until the background thread is done.
+//! For example, a base backup starts at log index 100. While it is downloaded, the transactions 101 to 900
+//! arrive. When the base backup is stored, they become the first change file.
+//!
+//! After that, a new base backup is taken in three cases:
+//!
+//! * The interval `--copy-every` has passed. Transactions continue to be stored meanwhile.
+//! * The cluster no longer has the log entries that the backup needs next. The states up to the new base
+//!   backup are then missing from the backup.
+//! * A file that the newest state needs is missing or corrupt.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
@@ -26,92 +43,103 @@ use crate::output::printable;
 use crate::output::progress::megabytes;
 use crate::sqlite_file::unchecked_note;
 
-/// Pause between two looks at a thread without which nothing can be done.
+/// Pause between two checks of a background thread, when nothing else can be done until that thread finishes.
 const PAUSE: Duration = Duration::from_millis(100);
 const FILE_IS_MISSING: &str = "A file is missing that the newest state needs";
-/// Time after which a failed copy is tried again.
+/// Time after which a failed base backup is retried.
 pub const COPY_RETRY: Duration = Duration::from_secs(60);
 
-/// State of the backup of a database that exists.
+/// The state machine that backs up one database for as long as the database exists.
 pub struct Follower {
     context: Context,
     stream: Option<Stream>,
-    /// Newest point of the backup, apart from what the stream has stored.
+    /// The newest point in the backup, not counting what the current `stream` has stored.
     newest: Option<Point>,
-    /// Digest at the end of an existing backup, while that is being read.
+    /// While a thread reads an existing backup, the channel on which it will send the digest of the newest
+    /// state.
     reading: Option<Receiver<Result<Digest, Unreadable>>>,
     copy: Option<Copy>,
     next_copy_at: SystemTime,
     phase: Phase,
-    /// Whether a cluster with another history was met. Then only a proof lets the backup go on, no gap.
+    /// Whether an earlier run found that the cluster's history contradicts the backup. The backup then
+    /// continues only if a digest proves the history to be the same, and must not start over with a base
+    /// backup.
     has_diverged: bool,
-    /// Id of the cluster that the backup has recorded.
+    /// The cluster id that is recorded in the backup.
     cluster: Option<ClusterId>,
     is_waiting: bool,
     goal: Goal,
     pub pruner: Pruner,
-    /// Whether the database is known to have existed. Otherwise its absence means a mistyped name.
+    /// Whether the database is known to have existed. If not, a missing database means that the user mistyped
+    /// its name.
     has_existed: bool,
     may_copy: bool,
-    /// Whether the last copy had to wait for a large one of another database.
+    /// Whether the last base backup was postponed, because a large base backup of another database was
+    /// running.
     pub is_postponed: bool,
 }
 
-/// Stage that a follower has reached.
+/// The stage of a [`Follower`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// A backup is continued, and no cluster has proven to have that history yet.
+    /// An existing backup is being resumed, and the cluster has not yet proved to have the same history.
     Continuing,
     Following,
-    /// The database was found deleted, and everything before that is stored.
+    /// The database has been deleted, and everything before the deletion is stored.
     Deleted,
 }
 
-/// Condition on which a follower ends.
+/// The condition under which the backup of a single database stops.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Goal {
-    /// No signal has come.
+    /// No signal has arrived, so the backup keeps running.
     Endless,
-    /// A signal has come, and this index must be stored first.
+    /// A signal has arrived, and the backup stops once this index is stored.
     Index(u64),
-    /// A signal has come, and the cluster does not tell its newest index.
+    /// A signal has arrived, but the cluster did not report its newest index.
     Unknown,
 }
 
-/// Reason why a database is not followed any longer.
+/// The reason why a [`Follower`] has returned without an error.
 pub enum End {
     Signal,
     Deletion,
-    /// The turn of one of all databases is over.
+    /// In a backup of all databases, this database has nothing more to do for now.
     Turn,
 }
 
-/// Copy that is being made.
+/// A base backup that a background thread is taking.
 struct Copy {
     reports: Receiver<Report>,
-    /// Point that it must not be before.
+    /// The newest known point when the base backup was started. A base backup before this point must come
+    /// from a different history.
     earliest: Option<Point>,
-    /// Epoch of the feed before it began, or 0.
+    /// The epoch of the feed before the base backup was started, or 0 without a feed.
     epoch: u64,
-    /// Its point once it is received, and the means to have it stored.
+    /// While the downloaded base backup awaits approval: its point, and the channel on which to approve
+    /// storing it.
     received: Option<(Point, Sender<()>)>,
 }
 
-/// Orders for a turn of one of all databases.
+/// The scheduler's instructions for one turn. In a backup of all databases, a turn is a period in which one
+/// database has a thread.
 #[derive(Clone, Copy, Default)]
 pub struct Turn {
-    /// Index up to which changes must be stored.
+    /// The log index up to which transactions must be stored before the turn ends.
     pub goal: u64,
-    /// Time without changes since the last turn.
+    /// How far the database is known to be unchanged since its last turn.
     pub idle: Option<Idle>,
-    /// Whether a copy may begin.
+    /// Whether this turn may start a base backup.
     pub may_copy: bool,
-    /// Index of the last change that the feed knows, if an earlier turn has found the database deleted.
+    /// If an earlier turn found the database deleted, the index of the database's last transaction that the
+    /// feed knows.
     pub absent_since: Option<u64>,
 }
 
 impl Follower {
-    /// Begins with what the backup has. If space is short, a copy that is merely due waits for a while.
+    /// Starts a follower that continues from the stored files. If `is_short_of_space` is set, a periodic base
+    /// backup is postponed by at least [`COPY_RETRY`]. A base backup without which the backup cannot continue
+    /// is not postponed.
     pub fn open(context: Context, is_short_of_space: bool) -> Result<Follower, Fault> {
         context.archive.upgrade()?;
         pruning::tell(&context, 0, context.archive.finish_rebase().map(Option::unwrap_or_default));
@@ -166,7 +194,8 @@ impl Follower {
         Ok(follower)
     }
 
-    /// Follows a single database until it is deleted, or until a signal or an error ends this.
+    /// Runs the backup of a single database until the database is deleted, a signal arrives or an error
+    /// occurs.
     pub fn run(&mut self) -> Result<End, Fault> {
         let mut notices = Notices::default();
         loop {
@@ -188,12 +217,14 @@ impl Follower {
         }
     }
 
-    /// Follows one of all databases until nothing is left to do.
+    /// Runs one turn of a backup of all databases. Returns when `turn.goal` is stored and no background
+    /// thread is running.
     pub fn take_turn(&mut self, turn: Turn) -> Result<End, Fault> {
         self.may_copy = turn.may_copy;
         self.skip(turn.idle)?;
         let begun = Instant::now();
-        // The set tells of all databases together, unless a turn is long.
+        // The scheduler reports the ages of all backups to the leader together. Only a long turn needs to
+        // report its own.
         let mut notices = Notices::deferred();
         loop {
             self.attend_reading()?;
@@ -217,7 +248,7 @@ impl Follower {
                 return Ok(End::Signal);
             }
             if is_silent || matches!(news, Some(News::Nothing)) {
-                // Most turns take milliseconds.
+                // Poll quickly at first, because most turns take only milliseconds.
                 std::thread::sleep((begun.elapsed() / 8).clamp(Duration::from_millis(1), PAUSE));
             }
         }
@@ -234,12 +265,13 @@ impl Follower {
         self.stream.as_mut().zip(idle).map_or(Ok(()), |(stream, idle)| stream.skip(idle))
     }
 
-    /// Returns the progress since the last file, or `None` if the backup needs a copy to go on.
+    /// Returns how far the database is unchanged after its last file. Returns `None` if the backup needs a
+    /// base backup to continue, or has transactions that are not yet stored and verified.
     pub fn idle(&self) -> Option<Idle> {
         self.stream.as_ref()?.idle()
     }
 
-    /// Whether it is time for a copy.
+    /// Returns whether a base backup is due at `now`.
     pub fn is_copy_due(&self, now: SystemTime) -> bool {
         now >= self.next_copy_at
     }
@@ -250,7 +282,8 @@ impl Follower {
         self.may_copy && is_ready && !self.has_deletion() && self.is_copy_due(SystemTime::now())
     }
 
-    /// Stores what is left, and says that the backup has stopped.
+    /// Stores the remaining transactions and idle time, and prints the event `stopped`. `is_complete` says
+    /// whether the cluster has confirmed that nothing is missing.
     pub fn close(&mut self, idle: Option<Idle>, is_complete: bool) -> Result<(), Fault> {
         self.skip(idle)?;
         self.stream.iter_mut().try_for_each(|stream| stream.store(&self.context))?;
@@ -259,7 +292,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Returns the point up to which the backup is stored.
+    /// Returns the point up to which the backup can be restored from stored files.
     fn stored(&self) -> Option<Point> {
         let stream = self.stream.as_ref().filter(|stream| stream.history.digest().is_some());
         stream.map(|stream| stream.stored).into_iter().chain(self.newest).max_by_key(Point::order)
@@ -269,7 +302,7 @@ impl Follower {
         self.stream.as_ref().map(|stream| stream.end.index())
     }
 
-    /// Returns the index that events name.
+    /// Returns the index that events report as stored.
     fn stored_index(&self) -> u64 {
         self.stream.as_ref().map(|stream| stream.stored).or(self.newest).map_or(0, Point::index)
     }
@@ -278,12 +311,12 @@ impl Follower {
         self.context.tell(self.stored_index(), event, text);
     }
 
-    /// Whether the stream waits for the digest at its beginning.
+    /// Returns whether the stream is still waiting for the digest of the state at its start.
     fn lacks_beginning(&self) -> bool {
         self.stream.as_ref().is_some_and(|stream| stream.history.digest().is_none())
     }
 
-    /// Whether a signal has come, and no further change is needed or can be had.
+    /// Returns whether a signal has arrived, and no more transactions are needed or can be obtained.
     fn is_at_goal(&self) -> bool {
         match (self.goal, &self.stream) {
             (Goal::Index(goal), Some(stream)) => stream.is_proven() && stream.end.index() >= goal,
@@ -291,17 +324,21 @@ impl Follower {
         }
     }
 
-    /// Stores the last changes after a signal. Returns false if the backup must go on for that.
+    /// After a signal, stores the last transactions and returns true. Returns false if the backup must keep
+    /// running to get or store them. `news` is the result of the last receive, and `has_moved` says whether
+    /// that receive advanced the stream.
     fn stop(&mut self, news: Option<News>, has_moved: bool) -> Result<bool, Fault> {
         let is_proven = self.stream.as_ref().is_some_and(Stream::is_proven);
-        // A leader before 0.1.2 also sends nothing while it passes over the entries of other databases.
+        // An empty response alone does not mean that the stream has caught up. A leader before release 0.1.2
+        // also sends one while it skips the entries of other databases.
         let is_drained = matches!(news, Some(News::Nothing)) && !has_moved;
         let is_complete = is_proven && self.goal != Goal::Unknown && (self.is_at_goal() || is_drained);
         let is_stuck = self.goal == Goal::Unknown
             || matches!(news, Some(News::Silence(_)))
             || self.stream.is_none() && self.copy.is_none() && SystemTime::now() < self.next_copy_at;
         if self.lacks_beginning() {
-            // Without the beginning, the received changes would be lost.
+            // Wait for the background thread. The received transactions cannot be stored without the state
+            // that precedes them.
             let is_received = self.stream.as_ref().is_some_and(|stream| stream.end != stream.stored);
             if !is_stuck || is_received || self.reading.is_none() {
                 std::thread::sleep(if news.is_none() { PAUSE } else { Duration::ZERO });
@@ -309,7 +346,8 @@ impl Follower {
             }
         }
         if is_complete {
-            // The proof may have come after the last answer, with the digest at the beginning.
+            // The history may have been verified only after the last response, when the initial digest
+            // arrived. Do the work that was waiting for that.
             self.note_answer()?;
         } else if !is_stuck {
             return Ok(false);
@@ -318,7 +356,10 @@ impl Follower {
         Ok(true)
     }
 
-    /// Gives up the stream, and continues with a copy. Nothing proves then that the cluster is the same.
+    /// Abandons the stream, and schedules an immediate base backup. Prints `event` with `reason`.
+    ///
+    /// Nothing then proves that the cluster has the backup's history. So this fails if an earlier run has
+    /// found a contradiction.
     fn begin_again(&mut self, event: &str, reason: &str) -> Result<(), Fault> {
         if self.has_diverged {
             return Err(Fault::OtherHistory(
@@ -326,7 +367,8 @@ impl Follower {
             ));
         }
         if self.has_deletion() {
-            // No state is missing: the next database of this name has a beginning of its own.
+            // No state is missing, so there is no gap to report. A later database of this name starts with
+            // its own base backup.
             self.store_deletion()?;
         } else {
             self.tell(event, &format!("{reason}. The backup continues with a copy"));
@@ -352,7 +394,8 @@ impl Follower {
         }
     }
 
-    /// Receives a change, and stores what is due. Returns `None` without a stream.
+    /// Receives the next transaction, and stores a change file if one is due. Returns `None` if there is no
+    /// stream.
     fn attend_stream(&mut self) -> Result<Option<News>, Fault> {
         let Some(stream) = &mut self.stream else { return Ok(None) };
         let news = stream.receive(&self.context)?;
@@ -367,7 +410,7 @@ impl Follower {
         }
         self.stream.iter_mut().try_for_each(|stream| stream.store_if_due(&self.context))?;
         let may_end = matches!(news, News::Nothing) && self.has_deletion() && self.copy.is_none();
-        // The stream may be behind, and the database created again.
+        // Ask the leader, because the stream may be behind and the database may have been created again.
         if may_end && exists(&self.context)? == Some(false) {
             self.store_deletion()?;
             self.phase = Phase::Deleted;
@@ -375,19 +418,23 @@ impl Follower {
         Ok(Some(news))
     }
 
-    /// Whether the last change has deleted the database.
+    /// Returns whether the last received transaction deleted the database.
     fn has_deletion(&self) -> bool {
         self.stream.as_ref().is_some_and(Stream::is_deleted)
     }
 
-    /// Stores the last changes, and records that they end with a deletion.
+    /// Stores the remaining transactions, and records that they end with the deletion of the database.
     fn store_deletion(&mut self) -> Result<()> {
         self.stream.iter_mut().try_for_each(|stream| stream.store(&self.context))?;
         self.stored().into_iter().try_for_each(|point| self.context.archive.add_deletion(point))
     }
 
-    /// Ends the backup of a database that is gone although no change has told that. The deletion is recorded
-    /// only on the word of the backup's own cluster, because all files are removed in the end.
+    /// Ends the backup of a database that is gone, although the backup has not seen the transaction that
+    /// deleted it. This happens if the cluster has already discarded that log entry.
+    ///
+    /// The deletion is recorded with the current time, so the retention period counts from now. When that
+    /// period is over, all files are removed. Therefore the deletion is recorded only if the cluster has the
+    /// id that is stored in the backup.
     fn note_absence(&mut self) -> Result<()> {
         self.phase = Phase::Deleted;
         let archive = &self.context.archive;
@@ -401,7 +448,8 @@ impl Follower {
         }
     }
 
-    /// Does what has waited for an answer of a cluster with this history.
+    /// Handles a response of the cluster. Once the cluster is proved to have the backup's history, approves a
+    /// waiting base backup, records the cluster id, and reports that the backup continues.
     fn note_answer(&mut self) -> Result<(), Fault> {
         if std::mem::take(&mut self.is_waiting) {
             self.tell("answering", "The cluster answers again");
@@ -409,7 +457,8 @@ impl Follower {
         let Some(stream) = self.stream.as_mut().filter(|stream| stream.is_proven()) else { return Ok(()) };
         let is_passed = |(point, _): &mut (Point, _)| point.index() <= stream.end.index();
         if let Some((_, approval)) = self.copy.as_mut().and_then(|copy| copy.received.take_if(is_passed)) {
-            // A copy that is newer than the last piece would leave a gap after a crash.
+            // Store the transactions first. A base backup that is newer than the last change file would leave
+            // a gap after a crash.
             stream.store(&self.context)?;
             let _ = approval.send(());
         }
@@ -424,7 +473,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Decides what follows when the log does not have the position of the stream.
+    /// Handles the case that the leader's log does not contain the stream's position. Fails if the cluster
+    /// has a different history, and otherwise starts over with a base backup.
     fn note_loss(&mut self) -> Result<(), Fault> {
         let lacks_beginning = self.lacks_beginning();
         let stream = match &mut self.stream {
@@ -443,7 +493,8 @@ impl Follower {
         self.begin_again("gap", &reason)
     }
 
-    /// Records the id of the cluster whose data the backup has taken. A recovery changes it.
+    /// Records the id of the cluster from which the backup has accepted data. The id can change, because a
+    /// disaster recovery gives the cluster a new id.
     fn record_cluster(&mut self) -> Result<()> {
         let met = self.context.client.cluster();
         if let Some(cluster) = met
@@ -455,7 +506,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Notes that the cluster has the history of the backup, whatever an earlier run has met.
+    /// Removes the record of an earlier contradiction, because the cluster has now proved to have the
+    /// backup's history.
     fn note_proof(&mut self) {
         if std::mem::take(&mut self.has_diverged)
             && let Err(problem) = self.context.archive.set_diverged(None)
@@ -464,7 +516,9 @@ impl Follower {
         }
     }
 
-    /// Begins a copy if it is time, and notices what a running one does. Without a stream, waits for that.
+    /// Looks after the background threads: starts pruning and a base backup if they are due, and handles one
+    /// report of a running base backup. If there is no stream, waits up to [`PAUSE`], because the caller has
+    /// nothing else to do.
     fn attend_copy(&mut self) -> Result<(), Fault> {
         if self.pruner.collect() && self.stream.is_some() && !self.lacks_beginning() {
             let contents = self.context.archive.contents()?;
@@ -510,7 +564,7 @@ impl Follower {
                 self.is_postponed = true;
                 self.stream.take_if(|_| needs_copy);
             }
-            // Without a copy nothing is stored.
+            // Without this base backup, no transaction can be stored either.
             Ok(Report::NotStored(problem)) if needs_copy => return Err(problem.into()),
             Ok(Report::NotStored(problem) | Report::NotReceived(problem)) => {
                 self.note_failed_copy(problem, needs_copy)?;
@@ -531,7 +585,8 @@ impl Follower {
             if self.has_existed && exists(&self.context)? == Some(false) {
                 return Ok(self.note_absence()?);
             }
-            // Only a cluster that has answered before is waited for. Space is made at once.
+            // Retry later only if the backup already has data, which shows that the cluster has worked
+            // before. A full disk is also passed to the caller, which frees space at once.
             if self.newest.is_none() || is_full_disk(&problem) {
                 return Err(problem.into());
             }
@@ -545,7 +600,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Follows the database from the position of a copy.
+    /// Starts a new stream of transactions at `point`, the point of a base backup.
     fn begin_at(&mut self, point: Point) {
         self.stream.insert(Stream::new(point)).epoch = self.copy.as_ref().map_or(0, |copy| copy.epoch);
         self.tell(
@@ -569,7 +624,8 @@ impl Follower {
             self.tell("unchecked", &unchecked_note("The copy", &unchecked));
         }
         pruning::tell(&self.context, self.stored_index(), removed);
-        // Without a stream, only another copy has a newer position.
+        // There is no stream if the base backup is older than the backup's newest file. Another base backup
+        // stays due, to get a newer point.
         let Some(stream) = &mut self.stream else { return Ok(()) };
         self.next_copy_at = SystemTime::now() + self.context.settings.copy_every;
         if stream.history.digest().is_none() {
@@ -579,7 +635,7 @@ impl Follower {
     }
 }
 
-/// Returns the text of the event `continued`.
+/// Returns the text of the event `continued`, which reports that an existing backup was resumed.
 pub fn continued(location: &str, index: u64) -> String {
     format!("{location} continues behind index {index}")
 }
@@ -590,7 +646,8 @@ pub fn stopped(index: u64, is_complete: bool) -> String {
     format!("Stopped. Everything up to index {index} is stored{rest}")
 }
 
-/// Fails if a copy cannot be a later state of the history that has led to the point `earliest`.
+/// Fails if a base backup at the point `copy` can be neither the state at `earliest` nor a later state of the
+/// same history.
 fn check_order(earliest: Option<Point>, copy: Point) -> Result<(), Fault> {
     let Some(Point { position: earliest, .. }) = earliest else { return Ok(()) };
     let index = copy.index();

@@ -1,13 +1,32 @@
-//! Proof that a cluster has the history of a backup.
+//! Verifies that a cluster has the same history as a continuous backup, before the backup stores anything
+//! from that cluster.
 //!
-//! Index and term are no proof: a new cluster, or one that was started from an old copy, reaches the same
-//! pair again. So the backup computes the digest of its state, and each new connection must be to a leader
-//! that had the same digest there. A leader that has forgotten that digest is compared at the next index for
-//! which it knows one. Nothing that the connection has brought is stored before.
+//! A backup appends the pages of new transactions to the state that it already has. If those pages came from
+//! a different history, the result would be a corrupt database. That can happen whenever the backup connects:
+//! the address may now belong to a new cluster, or to a cluster that was restored from an old copy of its
+//! data. Comparing the Raft index and term is not enough, because such a cluster can reach the same index and
+//! term with different data.
 //!
-//! A leader knows the digests of the last 16,384 entries that it has applied since its start. After a gap
-//! there may be nothing to compare. The backup then begins with a copy, unless it has met another history
-//! before, or the cluster has another id.
+//! So the backup compares *digests*, which are checksums of a database's whole content. The backup computes
+//! the digest of its own state, and updates it with each transaction. For each new connection, it asks which
+//! digest the leader had at the backup's index. The leader's reply is called a *claim*. Nothing received over
+//! that connection is stored until the claim has been found equal to the backup's own digest.
+//!
+//! A leader remembers the digest for each of the last 16,384 entries that it has applied since it started. If
+//! the backup is further behind, the claim is for the next index at which the leader does know a digest.
+//!
+//! # Example
+//!
+//! A backup ends at index 500, and reconnects. The leader has forgotten the digest at 500, but knows that the
+//! digest at 620 was `d`. The backup receives the transactions up to 620 without storing them, and applies
+//! them to its own digest. If the result is `d`, the backup stores them. Otherwise it stops with an error.
+//!
+//! # When nothing can be compared
+//!
+//! If the leader has also discarded the log entries after 500, the backup cannot compute its digest at 620.
+//! It then starts over with a full copy of the database, which does not depend on the earlier files. It
+//! refuses to do so if an earlier run found a different history, or if the cluster's random id differs from
+//! the id stored in the backup.
 
 use std::time::SystemTime;
 
@@ -17,21 +36,23 @@ use dqlite::{Change, Changes, Client, Error, Row};
 use crate::backup::archive::{Digest, DigestChange, Point};
 use crate::backup::time::milliseconds;
 
-/// Time after its start within which a server is taken to have applied its log again.
+/// Time after its start during which a server is assumed to be applying its old log entries again.
 const REPLAY_MS: u64 = 60_000;
-/// Number of entries and time for which a server at least remembers when it has applied an entry. It keeps
-/// 4096 such times, and notes at most two in a second.
+/// A server remembers when it applied an entry for at least this many entries, and for at least this time. It
+/// keeps 4096 such times, and records at most two per second.
 const TIMED_ENTRIES: u64 = 4000;
 const TIMED_MS: u64 = 2_000_000;
 
-/// Digest that a leader had after a log entry; `None` if it did not have the database.
+/// A claim: the digest that the leader had for a database after the log entry `index`. The digest is `None`
+/// if the database did not exist then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderDigest {
     pub index: u64,
     pub digest: Option<u64>,
 }
 
-/// Digest that a database had from one index to another.
+/// A range of log indexes, with both ends included, over which a database had the same digest. This is a row
+/// of the leader's table `dqlite_digests`.
 #[derive(Debug, Clone, Copy)]
 pub struct Period {
     pub first: u64,
@@ -40,45 +61,51 @@ pub struct Period {
 }
 
 impl Period {
-    /// Returns the claim for a stream at this index, which must not be after the period.
+    /// Returns the claim for a stream that is at `index`: the digest at `index`, or at the start of the
+    /// period if that is later. `index` must not be after the period.
     pub fn claim(self, index: u64) -> LeaderDigest {
         LeaderDigest { index: self.first.max(index), digest: Some(self.digest) }
     }
 }
 
-/// Finding that the cluster had another digest after the entry with this index.
+/// The error that the leader and the backup have different digests after the entry with this index.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Mismatch(pub u64);
 
-/// Digest of what a backup has received, and the claims that it has not reached.
+/// Tracks the digest of the transactions that a backup has received, and checks the leader's claims as the
+/// backup reaches their indexes.
 #[derive(Default)]
 pub struct History {
-    /// Digest after the last change; `None` while the copy is received or the backup is read.
+    /// The digest after the last added transaction. `None` until [`History::begin_with`] supplies the initial
+    /// digest, which is known only when a base backup has been taken or the existing backup has been read.
     digest: Option<Digest>,
-    /// Changes that were received meanwhile, joined between two claims, each with the index of its first one.
+    /// The transactions that were added while `digest` was `None`. To save memory, consecutive transactions
+    /// are merged unless a claim lies between them. Each element has the index of its first transaction.
     pending: Vec<(u64, DigestChange)>,
     claims: Vec<LeaderDigest>,
-    /// Index up to which all changes were added.
+    /// The index up to which all transactions have been added.
     reached: u64,
 }
 
 impl History {
-    /// Returns the digest if the cluster is known to have this history.
+    /// Returns the digest if it is known and all claims have been checked.
     pub fn proven(&self) -> Option<&Digest> {
         if self.claims.is_empty() { self.digest() } else { None }
     }
 
-    /// Returns the digest, once that of the beginning is known.
+    /// Returns the digest if it is known, even if claims are still unchecked.
     pub fn digest(&self) -> Option<&Digest> {
         self.digest.as_ref()
     }
 
-    /// Adds a claim, which must not be about an index before the reached one.
+    /// Adds a claim, to be checked when its index is reached. That index must not be before the index already
+    /// reached.
     pub fn expect(&mut self, claim: LeaderDigest) {
         self.claims.push(claim);
     }
 
-    /// Sets the digest of the state before the first change.
+    /// Sets the digest of the state before the first added transaction. Then applies the pending
+    /// transactions, and checks the claims that they pass.
     pub fn begin_with(&mut self, digest: Digest) -> Result<(), Mismatch> {
         let reached = self.reached;
         self.digest = Some(digest);
@@ -89,7 +116,7 @@ impl History {
         self.reach(reached)
     }
 
-    /// Adds the next change.
+    /// Adds the next transaction, after checking the claims before it.
     pub fn add(&mut self, step: DigestChange) -> Result<(), Mismatch> {
         self.reach(step.index - 1)?;
         let is_between = |last: &DigestChange| {
@@ -103,7 +130,8 @@ impl History {
         Ok(())
     }
 
-    /// Notes that all changes up to this index were added, and checks the claims up to there.
+    /// Records that all transactions up to `index` have been added. If the digest is known, checks the claims
+    /// up to that index.
     pub fn reach(&mut self, index: u64) -> Result<(), Mismatch> {
         self.reached = index;
         let Some(digest) = self.digest.as_ref().map(Digest::reported) else { return Ok(()) };
@@ -112,22 +140,24 @@ impl History {
     }
 }
 
-/// Status of the leader. It may be older than the state of its databases.
+/// A snapshot of the leader's table `dqlite_status`. The leader's databases may already be ahead of this
+/// status.
 #[derive(Clone, Default)]
 pub struct Leader {
     pub address: String,
     pub term: u64,
-    /// Times of its start and of this status, in milliseconds since 1970.
+    /// When the leader started, and when this status was received, in milliseconds since 1970 by the local
+    /// clock.
     started_ms: u64,
     pub asked_ms: u64,
     pub applied_index: u64,
     pub last_index: u64,
-    /// Index after which its log is complete.
+    /// Index of the leader's snapshot. The leader's log has all entries after this index.
     pub snapshot_index: u64,
 }
 
 impl Leader {
-    /// Asks the leader.
+    /// Finds the leader, and fetches its status.
     pub async fn ask(client: &Client) -> Result<Leader, Error> {
         let address = client.leader().await?.address;
         let rows = client.status_of(&address, "dqlite_status").await?;
@@ -141,22 +171,26 @@ impl Leader {
         Ok(Leader { address, term, started_ms, asked_ms, applied_index, last_index, snapshot_index })
     }
 
-    /// Returns an index that includes every acknowledged commit. The status of a leader before 0.1.2 lacks
-    /// those of the last half second, but its digests have them.
+    /// Returns a log index that includes every commit acknowledged so far. Before release 0.1.2, a leader's
+    /// status can lack the commits of the last half second, so its digests are consulted too.
     pub async fn newest_index(client: &Client) -> Result<u64, Error> {
         let leader = Leader::ask(client).await?;
         let periods = leader.periods(client).await?;
         Ok(periods.iter().map(|(_, period)| period.last).fold(leader.last_index, u64::max))
     }
 
-    /// Whether the time that the leader tells for a transaction is that of the commit, which is known to be
-    /// after `earliest_ms`. The log has no times: a server tells when it has applied an entry.
+    /// Returns whether the time in `transaction`, as reported by this leader, can be trusted as the commit
+    /// time. The commit is known to have happened after `earliest_ms`.
+    ///
+    /// The Raft log contains no times. A server reports when it applied the entry, which can be much later
+    /// than the commit.
     pub fn knows_time(&self, transaction: Point, earliest_ms: u64) -> bool {
         let index = transaction.index();
         let time_ms = transaction.time_ms;
-        // It may have applied the entry of another leader while it caught up.
+        // The entry is from an earlier leader, so this server may have applied it late, while catching up.
         let is_inherited = transaction.position.term < self.term;
-        // A server that was always alone keeps its term when it restarts.
+        // The server may have applied the entry again after a restart. The term does not reveal this if the
+        // server was always alone, because such a server keeps its term when it restarts.
         let is_replayed = earliest_ms < self.started_ms
             && time_ms < self.started_ms + REPLAY_MS
             && index <= self.last_index;
@@ -164,9 +198,15 @@ impl Leader {
         !(is_inherited || is_replayed || is_forgotten)
     }
 
-    /// Returns the claim that a stream from the position of `changes` must meet, or `None` if the leader has
-    /// not applied that yet. The status cannot tell since when a database is deleted, so the log is asked,
-    /// unless the stream has passed the deletion: that claim would lie ahead of it again with each leader.
+    /// Returns the claim that a stream at the position of `changes` must satisfy, or `None` if the leader has
+    /// not applied that position yet.
+    ///
+    /// This differs from [`Leader::claim`] only if the database does not exist on the leader. The status
+    /// tables cannot say since when, so this method reads `changes` to find the index of the deletion.
+    ///
+    /// `is_deleted` says that the stream has already passed the deletion. The claim is then for the stream's
+    /// own position. A claim at the end of the log would lie ahead of the stream again after each change of
+    /// leader, and with frequent elections the backup would never end.
     pub async fn exact_claim(
         &self,
         client: &Client,
@@ -186,7 +226,7 @@ impl Leader {
                 Some(change) if is_deletion(&change) => {
                     return Ok(Some(LeaderDigest { index: change.position.index, digest: None }));
                 }
-                // The database may have been created meanwhile.
+                // The status is out of date, and the database may have been created since. Ask again.
                 Some(_) if reached > self.applied_index => {
                     claim = self.claim(client, database, index).await?
                 }
@@ -199,9 +239,11 @@ impl Leader {
         Ok(claim)
     }
 
-    /// Returns the leader's digest of a database at this index, or else at the first later one that it knows.
-    /// Returns `None` if it has not applied this index yet. The index of a claim without a digest may be too
-    /// early.
+    /// Returns the leader's digest of `database` at `index`, or else at the first later index for which the
+    /// leader knows a digest. Returns `None` if the leader has not applied `index` yet.
+    ///
+    /// If the database does not exist, the claim has no digest, and its index may be earlier than the real
+    /// deletion. See [`Leader::exact_claim`].
     pub async fn claim(
         &self,
         client: &Client,
@@ -211,7 +253,8 @@ impl Leader {
         if self.applied_index < index {
             return Ok(None);
         }
-        // This spares the table, which has all databases.
+        // Try the request for a single digest first. It is cheaper than reading the table, which has rows for
+        // all databases.
         if let Some(digest) = client.past_digest(&self.address, database, index).await? {
             return Ok(Some(LeaderDigest { index, digest: Some(digest) }));
         }
@@ -219,13 +262,14 @@ impl Leader {
         let periods = periods.filter(|(name, period)| name == database && period.last >= index);
         let claims = periods.map(|(_, period)| period.claim(index));
         let Some(first) = claims.min_by_key(|claim| claim.index) else {
-            // The database is deleted, or was never there.
+            // The database was deleted, or has never existed.
             return Ok(Some(LeaderDigest { index: self.applied_index, digest: None }));
         };
         Ok(Some(first))
     }
 
-    /// Returns the digests that the leader tells of all databases.
+    /// Reads the leader's table `dqlite_digests`, which has the current digest and some earlier digests of
+    /// each database. Leaves out the internal databases that hold the locks of `dqlite run`.
     pub async fn periods(&self, client: &Client) -> Result<Vec<(String, Period)>, Error> {
         let period = |row: &Row| {
             let first = row.get("first_index").ok()?;
@@ -238,7 +282,8 @@ impl Leader {
     }
 }
 
-/// Whether a transaction deletes its database, which then declares the size 0.
+/// Returns whether a transaction deletes its database. Such a transaction sets the page count in the database
+/// header to 0.
 fn is_deletion(change: &Change) -> bool {
     let first_page = change.pages.iter().rfind(|(number, _)| *number == 1);
     first_page.is_some_and(|(_, page)| page.get(28..32) == Some(&[0; 4]))

@@ -1,5 +1,20 @@
-//! Backup of one database from the opening of its place to the release: it is followed while it exists, and
-//! pruned while it is deleted. After a full disk it begins again from what is stored.
+//! Runs the continuous backup of one database across deletions of the database and across full disks.
+//!
+//! While the database exists and the disk has space, a [`Follower`] does the work: it receives transactions
+//! and stores them. [`Backup`] is the loop around the `Follower`, and handles the two events that end a
+//! `Follower` but not the backup:
+//!
+//! * **The database is deleted.** Its old states must stay restorable for the retention period, and a
+//!   database of the same name may be created later. So the loop removes files as they expire, polls the
+//!   cluster for the name, and starts a new `Follower` when the database exists again.
+//! * **The disk is full.** The loop removes the files that the retention period allows it to remove, and
+//!   starts a new `Follower`. The new `Follower` continues from the stored files, and so fetches again
+//!   whatever could not be written. If the disk is full again within a minute and nothing can be removed, the
+//!   backup fails.
+//!
+//! A backup of a single database stays in this loop until a signal arrives. A backup of all databases shares
+//! a few threads among them, so there [`Backup::run`] returns whenever its database has nothing to do, and is
+//! called again later.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -16,30 +31,32 @@ use crate::backup::signals;
 use crate::backup::time::{milliseconds, utc};
 use crate::error::{render, reworded};
 
-/// Time between two looks for a deleted database.
+/// Interval at which the cluster is asked whether a deleted database exists again.
 const LOOK_PERIOD: Duration = Duration::from_secs(2);
-/// Pause between two looks for a signal.
+/// Interval at which a waiting backup checks for a signal.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Time after which files are removed again if the storage has refused that.
+/// Time after which pruning is retried if the storage has refused to remove files.
 const PRUNE_RETRY_MS: u64 = 3_600_000;
 
-/// Reason why a backup has ended without an error. A backup of a single database ends only by a signal.
+/// The reason why [`Backup::run`] has returned without an error. A backup of a single database returns only
+/// `Stopped`.
 pub enum Ended {
     Stopped,
-    /// The turn is over.
+    /// The database has nothing more to do for now. The backup is still open, and can be run again.
     Resting(Box<Backup>),
-    /// The database is deleted. Further files can be removed at this time, in milliseconds since 1970.
+    /// The database is deleted. The value is the time at which more of its files expire, if any will, in
+    /// milliseconds since 1970.
     Deleted(Option<u64>),
-    /// The database is deleted, and its folder is removed, because no state is kept any more.
+    /// The database is deleted and all its states have expired, so its subdirectory has been removed.
     Removed,
 }
 
-/// Open backup of one database.
+/// The open backup of one database.
 pub struct Backup {
     context: Context,
-    /// State between two turns.
+    /// In a backup of all databases, the follower that is kept from one turn to the next.
     pub follower: Option<Follower>,
-    /// Time at which the disk was last found full.
+    /// When the disk was last found to be full.
     full_at: Option<Instant>,
 }
 
@@ -48,7 +65,8 @@ impl Backup {
         Box::new(Backup { context, follower: None, full_at: None })
     }
 
-    /// Backs the database up: for a turn if it is one of all, and otherwise until a signal.
+    /// Backs up the database. With `turn`, does the work of that one turn of a backup of all databases.
+    /// Otherwise runs until a signal arrives.
     pub fn run(mut self: Box<Self>, turn: Option<Turn>) -> Result<Ended> {
         let archive = Arc::clone(&self.context.archive);
         if self.follower.is_some() {
@@ -58,7 +76,7 @@ impl Backup {
             archive.rest();
             return Ok(Ended::Resting(self));
         };
-        // The next turn must not meet the copy of this one.
+        // Wait for a base backup that is still running, so that it cannot collide with the next turn.
         if turn.is_some() && !self.context.is_ending() {
             copier::await_running(&self.context);
         }
@@ -71,7 +89,8 @@ impl Backup {
         ended
     }
 
-    /// Ends a backup that rests, and leaves its folder as a backup of one database would.
+    /// Closes a backup between two turns. Stores its idle time as a file, so that the subdirectory looks as
+    /// if a backup of this database alone had stopped there.
     pub fn close(mut self: Box<Self>, idle: Option<Idle>, is_complete: bool) -> Result<()> {
         self.context.archive.resume()?;
         let closed = self.follower.iter_mut().try_for_each(|follower| follower.close(idle, is_complete));
@@ -81,7 +100,8 @@ impl Backup {
         closed
     }
 
-    /// Returns the text of a fault, and records another history.
+    /// Converts a fault into the error for the user. If the cluster has a different history, also records
+    /// that in the backup.
     fn explain(&self, fault: Fault) -> anyhow::Error {
         let sign = match fault {
             Fault::Failed(problem) => return problem,
@@ -94,20 +114,24 @@ impl Backup {
              need it",
             archive.location()
         );
-        // Later its log may not reach back here any more, which would look like a mere gap.
+        // Record the contradiction. By the next run, the cluster may have discarded the log entries that
+        // reveal it, and that would look like an ordinary gap.
         match archive.set_diverged(Some(&text)) {
             Ok(()) => anyhow!(text),
             Err(error) => reworded(error, |problem| format!("{text} ({problem})")),
         }
     }
 
-    /// Returns `None` at the end of a turn.
+    /// Runs the loop that the module header describes. Returns `None` if a turn has ended and the backup
+    /// stays open.
     fn back_up(&mut self, turn: Option<Turn>) -> Result<Option<Ended>, Fault> {
         let mut is_deleted = false;
         if self.follower.is_none() {
             let contents = self.context.archive.contents()?;
-            // If the changes lead up to a deletion, the log may tell of a database that has come and gone.
-            // The feed has seen that log, which the leader would read again for each deleted database.
+            // Decide whether to start by waiting for the database to be created. If the change files lead
+            // right up to the deletion, follow the log from there instead, because a database of this name
+            // may have been created and deleted again since. That is unnecessary if the feed knows of no
+            // later transaction, and would make the leader read its log again for each deleted database.
             let absent_since = turn.and_then(|turn| turn.absent_since);
             let is_last = |deletion: Point| absent_since.is_some_and(|index| index <= deletion.index());
             let deletion = contents.deletion();
@@ -138,7 +162,7 @@ impl Backup {
     fn follow(&mut self, turn: Option<Turn>) -> Result<End, Fault> {
         let mut follower = match self.follower.take() {
             Some(follower) => follower,
-            // A copy may have filled the disk, so the changes get the space first.
+            // A base backup may be what filled the disk, so let the change files have the space first.
             None => Follower::open(self.context.clone(), self.is_short_of_space())?,
         };
         let Some(turn) = turn else { return follower.run() };
@@ -148,7 +172,8 @@ impl Backup {
     }
 }
 
-/// Prunes after a full disk. Fails if that frees nothing and the last attempt has not helped either.
+/// Prunes the backup after the error `problem` has reported a full disk. Fails if nothing could be removed
+/// and `is_repeated` is set, which means that the disk was also full a short time ago.
 fn make_room(context: &Context, problem: anyhow::Error, is_repeated: bool) -> Result<()> {
     copier::await_running(context);
     let index = context.archive.contents()?.newest().map_or(0, Point::index);
@@ -159,13 +184,16 @@ fn make_room(context: &Context, problem: anyhow::Error, is_repeated: bool) -> Re
     }
     let problem = render(&problem);
     context.tell(index, "disk_full", &format!("The backup continues with what is stored, after {problem}"));
-    // The backups of other databases prune meanwhile.
+    // Give the backups of other databases time to prune too.
     std::thread::sleep(LOOK_PERIOD);
     Ok(())
 }
 
-/// Prunes the backup of a deleted database as its states become too old. Returns `None` when the database
-/// exists again. A backup of all databases does not wait here: it looks for all of them at once.
+/// Waits until a deleted database exists again, and then returns `None`. Meanwhile removes its files as they
+/// expire. Returns `Some` if the command is ending.
+///
+/// In a backup of all databases, prunes once and returns `Some` without waiting, because the scheduler
+/// watches for all databases at once.
 fn await_creation(context: &Context) -> Result<Option<Ended>, Fault> {
     let contents = context.archive.contents()?;
     let index = contents.newest().map_or(0, Point::index);
@@ -224,7 +252,8 @@ fn describe(context: &Context, contents: &Contents) -> String {
     format!("The database is deleted, and its backup ends. It is kept until {end} UTC")
 }
 
-/// Removes what is too old, in the end everything. Returns the time at which more can be removed.
+/// Removes the expired files of a deleted database. Once the deletion itself has expired, removes all states.
+/// Returns the time at which to prune again, in milliseconds since 1970.
 fn prune_deleted(context: &Context, stored_index: u64) -> Result<Option<u64>> {
     let archive = &context.archive;
     let since_ms = context.settings.kept_since_ms();

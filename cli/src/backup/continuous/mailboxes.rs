@@ -1,11 +1,29 @@
-//! Changes of all databases, from their arrival until the backup of each has its turn.
+//! Buffers received transactions for each database, in a continuous backup of all databases.
 //!
-//! The mailbox of a database knows every change after its low watermark, up to the position of the feed.
-//! Where it lacks the pages, it says from where to fetch them: for a large transaction, after memory was
-//! short, and with a leader that cannot send all changes at once.
+//! One thread, the *feed*, receives the transactions of all databases from the leader, in the order of the
+//! Raft log. The backup of each database runs only from time to time. So the feed puts each transaction into
+//! a queue for its database, a *mailbox*, from which the backup later takes it by calling
+//! [`Mailboxes::next`].
 //!
-//! Each connection of the feed may lead to another history, and so has a new *epoch*. A database moves on to
-//! it only if it has the digest that this leader has told.
+//! A backup must never skip a transaction. So each mailbox has a *low watermark*, a log index, and accounts
+//! for every transaction of its database from there up to the feed's position. An empty mailbox therefore
+//! proves that the database has not changed in that range. A backup that is still before the low watermark is
+//! told to fetch its transactions from the leader itself.
+//!
+//! A mailbox may also hold a placeholder without pages, which tells the backup to fetch that range from the
+//! leader. The feed leaves placeholders for very large transactions, for transactions that it drops when the
+//! mailboxes use too much memory, and when an older leader cannot send the transactions of all databases.
+//!
+//! For example, the mailbox of `shop` has the low watermark 100, the transaction 120, and a placeholder
+//! for 150. The feed is at 200. A backup at index 100 gets transaction 120 from memory, fetches 150 from the
+//! leader, and then learns that `shop` is unchanged up to 200.
+//!
+//! # Reconnects
+//!
+//! After a reconnect, the feed might be talking to a cluster with a different history, whose pages would
+//! corrupt the backup. So the feed numbers its connections, and each number is called an *epoch*. At the
+//! start of an epoch, each mailbox gets the new leader's checksum of its database. A backup stores
+//! transactions of the new epoch only after its own state has matched that checksum.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -19,22 +37,25 @@ use super::history::{Leader, Period};
 use crate::backup::archive::{Point, Progress};
 use crate::backup::time::milliseconds;
 
-/// Number of pages that all mailboxes keep, which is 128 MiB. From half of it, all are stored at once.
+/// Maximum number of pages in all mailboxes together, which is 128 MiB. Above half of this number, all
+/// backups store their transactions without the usual delay.
 const PAGES_MAX: usize = if cfg!(test) { 8 } else { 32_768 };
 
-/// Mailboxes, as the threads share them.
+/// The handle through which the feed, the scheduler and the backups share the mailboxes.
 pub type Feed = Arc<Mutex<Mailboxes>>;
 
-/// Progress of a database without changes, and the epoch in which it is proven; 0 is none.
+/// How far a database is known to be unchanged after its last file, and the epoch in which its digest was
+/// verified. Epoch 0 means that the digest has not been verified in this run.
 #[derive(Clone, Copy)]
 pub struct Idle {
     pub progress: Progress,
     pub epoch: u64,
 }
 
-/// One transaction, or without a change all those up to an index.
+/// An element of a mailbox: the transaction at `index`. If `change` is `None`, this is a placeholder for all
+/// of the database's transactions after the point `after` and up to `index`.
 struct Mail {
-    /// Point up to which nothing has followed the mail before it.
+    /// The database did not change between the previous element and this point.
     after: Point,
     index: u64,
     change: Option<Change>,
@@ -43,41 +64,45 @@ struct Mail {
 
 #[derive(Default)]
 struct Mailbox {
-    /// Index up to which changes may be missing here.
+    /// The mailbox accounts for all transactions after this index. Earlier transactions may be missing.
     low_watermark: u64,
     mails: VecDeque<Mail>,
-    /// Digest at the beginning of the epoch, if the database existed.
+    /// The leader's digest of the database at the start of the epoch. `None` if the database did not exist
+    /// then.
     period: Option<Period>,
 }
 
-/// Next step of the stream of one database. Nothing has changed it from its end up to the point.
+/// The next step for the backup of one database. Where a variant has a [`Point`], the database is unchanged
+/// from the backup's position up to that point.
 pub enum Next {
     Change(Point, Change),
     Nothing(Point),
-    /// The stream must ask the leader itself.
+    /// The mailbox lacks the next transaction, so the backup must fetch it from the leader.
     Fetch(Point),
-    /// The stream must meet this digest, to move on to the current epoch.
+    /// The backup must match this digest before it can use the current epoch.
     Prove(Period),
 }
 
-/// Knowledge of the feed.
+/// The mailboxes of all databases, and the status of the feed that fills them.
 #[derive(Default)]
 pub struct Mailboxes {
     all: BTreeMap<String, Mailbox>,
-    /// Number of pages in them.
+    /// Total number of pages in the mailboxes.
     pages: usize,
-    /// Index after which the feed has missed nothing.
+    /// The feed has seen every transaction after this index. This is the low watermark of a database that has
+    /// no mailbox yet.
     low_watermark: u64,
-    /// Point up to which it has read.
+    /// The point up to which the feed has read the log.
     pub point: Option<Point>,
-    /// Number of the epoch, or 0 before the first.
+    /// Number of the current epoch, or 0 before the first connection.
     pub epoch: u64,
     pub leader: Leader,
-    /// Number of times that the leader had nothing more.
+    /// Number of times that the feed has caught up, so that the leader had nothing more to send.
     pub pauses: u64,
-    /// Reason why the cluster does not answer.
+    /// While the cluster does not respond, the reason.
     pub silence: Option<String>,
-    /// Databases with a large transaction, which the log does not keep for long.
+    /// Databases with a new transaction that was too large for the feed. Their backups must fetch it soon,
+    /// because the leader does not keep such a transaction in its log for long.
     pub urgent: Vec<String>,
     /// Whether the command is about to end.
     pub is_ending: bool,
@@ -94,7 +119,8 @@ impl Mailbox {
         self.mails.back().map_or(self.low_watermark, |mail| mail.index)
     }
 
-    /// Adds a mail unless it is known. Returns the number of added pages.
+    /// Appends `mail`, unless the mailbox already covers its index. Consecutive placeholders are merged.
+    /// Returns the number of pages added.
     fn push(&mut self, mail: Mail) -> usize {
         if mail.index <= self.last_change() {
             return 0;
@@ -119,22 +145,28 @@ impl Mailbox {
 }
 
 impl Mailboxes {
-    /// Returns the index up to which the feed has read.
+    /// Returns the log index up to which the feed has read.
     pub fn index(&self) -> u64 {
         self.point.map_or(0, Point::index)
     }
 
-    /// Returns the databases in the order of their names, each with an index after which it has not changed.
+    /// Returns each database that has a mailbox, sorted by name, with an index after which the database has
+    /// not changed.
     pub fn last_changes(&self) -> impl Iterator<Item = (&str, u64)> {
         self.all.iter().map(|(name, mailbox)| (name.as_str(), mailbox.last_change()))
     }
 
-    /// Whether changes should be stored before their time.
+    /// Returns whether the mailboxes are more than half full, so that the backups should store their
+    /// transactions early.
     pub fn is_crowded(&self) -> bool {
         self.pages > PAGES_MAX / 2
     }
 
-    /// Begins an epoch that reads on from `start`. `periods` are the current digests, asked after that point.
+    /// Starts a new epoch, in which the feed reads the log after `start`. `periods` has the leader's current
+    /// digests, which must have been fetched after the leader reached `start`.
+    ///
+    /// If `start` is beyond the feed's old position, the databases that may have changed in between get a
+    /// placeholder. If `start` is before the old position, all mailboxes are discarded.
     pub fn begin_epoch(&mut self, leader: Leader, start: Point, periods: BTreeMap<String, Period>) {
         let before = self.point.filter(|point| self.epoch > 0 && point.index() <= start.index());
         let skipped_from = before.filter(|before| before.position != start.position);
@@ -166,9 +198,10 @@ impl Mailboxes {
         }
     }
 
-    /// Adds the next change after the position of the feed. One without pages must be fetched.
+    /// Adds the next transaction of the log to the mailbox of `database`. `after` is the feed's point before
+    /// that transaction. A transaction that came without its pages becomes a placeholder.
     pub fn deliver(&mut self, database: String, after: Point, mut change: Change) {
-        // A page would keep the memory of its whole response.
+        // Copy the pages. Each is a slice of the response buffer, and would keep that whole buffer alive.
         change.pages.iter_mut().for_each(|(_, page)| *page = Bytes::copy_from_slice(page));
         let index = change.position.index;
         let change = Some(change).filter(|change| !change.pages.is_empty());
@@ -185,7 +218,8 @@ impl Mailboxes {
         }
     }
 
-    /// Drops the pages of the fullest mailboxes, so that a database that lags harms no other.
+    /// Replaces the content of the fullest mailboxes with placeholders, until a quarter of the memory is
+    /// free. So a database whose backup lags does not take memory from the other databases.
     fn make_room(&mut self) {
         let mut all: Vec<&mut Mailbox> = self.all.values_mut().collect();
         all.sort_by_cached_key(|mailbox| Reverse(mailbox.mails.iter().map(Mail::pages).sum::<usize>()));
@@ -200,7 +234,7 @@ impl Mailboxes {
         }
     }
 
-    /// Drops the changes of a database up to an index.
+    /// Drops the transactions of `database` up to and including `index`.
     pub fn discard(&mut self, database: &str, index: u64) {
         let Some(mailbox) = self.all.get_mut(database) else { return };
         while mailbox.mails.front().is_some_and(|mail| mail.index <= index) {
@@ -208,7 +242,8 @@ impl Mailboxes {
         }
     }
 
-    /// Forgets a database without a backup, unless it has changed after this index. Returns whether it has.
+    /// Removes the mailbox of a database that needs no backup, and returns true. Keeps the mailbox and
+    /// returns false if the database has changed after `index`, or existed at the start of the epoch.
     pub fn forget(&mut self, database: &str, index: u64) -> bool {
         self.discard(database, index);
         let is_known = |mailbox: &Mailbox| mailbox.last_change() > index || mailbox.period.is_some();
@@ -219,7 +254,8 @@ impl Mailboxes {
         !is_kept
     }
 
-    /// Returns the next step of a stream that has reached `end`, and is proven in `epoch`.
+    /// Returns the next step for the backup of `database`, which has reached `end` and was last verified in
+    /// `epoch`. A returned transaction is removed from the mailbox.
     pub fn next(&mut self, database: &str, end: Point, epoch: u64) -> Next {
         self.discard(database, end.index());
         let mut absent = Mailbox { low_watermark: self.low_watermark, ..Mailbox::default() };
@@ -242,14 +278,16 @@ impl Mailboxes {
         }
     }
 
-    /// Whether a database was absent when this epoch began, and nothing has changed it after this index.
+    /// Returns whether `database` did not exist at the start of this epoch, and has had no transaction after
+    /// `index`.
     pub fn is_absent_since(&self, database: &str, index: u64) -> bool {
         self.all
             .get(database)
             .is_some_and(|mailbox| mailbox.period.is_none() && mailbox.last_change() <= index)
     }
 
-    /// Returns the last point up to which a database is known to be as it was at `since`.
+    /// Returns the point just before the first transaction of `database` after `since`. Returns `since`
+    /// itself if the mailbox does not have that information.
     pub fn unchanged_until(&self, database: &str, since: Point) -> Point {
         let mailbox = self.all.get(database).filter(|mailbox| mailbox.low_watermark <= since.index());
         let next = mailbox.and_then(|mailbox| mailbox.mails.iter().find(|mail| mail.index > since.index()));
@@ -262,7 +300,8 @@ impl Mailboxes {
         later(since, Point { time_ms, ..*after })
     }
 
-    /// Moves a database on to the position of the feed if it is still idle. Returns whether it is.
+    /// Extends the idle time in `idle` to the feed's position, and returns true. Returns false if the
+    /// database has changed, or if its digest differs from the digest of the current epoch.
     pub fn advance(&mut self, database: &str, idle: &mut Idle) -> bool {
         let Progress { piece, digest } = &mut idle.progress;
         let Some((mailbox, point)) = self.all.get(database).zip(self.point) else { return false };
@@ -280,8 +319,8 @@ impl Mailboxes {
     }
 }
 
-/// Returns `next` unless it is before `point`. The clocks of two leaders may differ, but the times of a
-/// backup must have an order.
+/// Returns `next`, unless its index is before that of `point`. The returned time is never before the time of
+/// `point`: the clocks of two leaders may differ, but the times in a backup must not go backwards.
 pub fn later(point: Point, next: Point) -> Point {
     if next.index() < point.index() {
         point

@@ -1,5 +1,33 @@
-//! `dqlite backup --continuous`: follows a database, or all of them, and stores what is committed. It may be
-//! killed at any time, and continues where it has ended.
+//! Implements `dqlite backup --continuous`, which stores every committed transaction of one database or of
+//! all databases, for point-in-time recovery.
+//!
+//! The command is a client of the cluster. It downloads a *base backup*, a full copy of a database at a known
+//! index of the Raft log. It then keeps asking the leader for the pages of the transactions after that index,
+//! and stores them in *change files*. From time to time it takes a new base backup, and removes files that
+//! are older than the retention period.
+//!
+//! The command may be killed at any time. The names of its files say up to which index they reach, so the
+//! next run continues from there. If the cluster has already discarded those log entries, the run starts with
+//! a new base backup, and the states in between cannot be restored.
+//!
+//! | module | job |
+//! |---|---|
+//! | `lifecycle` | the outer loop for one database: handles its deletion and a full disk |
+//! | `follower` | the inner loop for one database: decides when a base backup is needed |
+//! | `stream` | receives transactions, and writes change files |
+//! | `history` | checks that the cluster has the same history as the backup |
+//! | `copier` | takes a base backup in a background thread |
+//! | `pruning` | removes old files in a background thread |
+//! | `context` | settings, clients and progress messages that these modules share |
+//!
+//! With `--all`, four more modules run the loops above for many databases:
+//!
+//! | module | job |
+//! |---|---|
+//! | `all` | assigns a limited number of threads to the databases that have work |
+//! | `task` | decides whether a database has work |
+//! | `feed` | receives the transactions of all databases over one connection |
+//! | `mailboxes` | buffers those transactions until their database gets a thread |
 
 mod all;
 mod context;
@@ -25,8 +53,10 @@ use crate::backup::signals;
 use context::Context;
 use lifecycle::Backup;
 
-/// Follows a database, or without a name all of them, until a signal or an error ends the program. With
-/// `once`, returns when all are up to date, and waits that long for the cluster.
+/// Backs up `database`, or all databases if it is `None`, until a signal or an error ends the process.
+///
+/// `once` applies to a backup of all databases. If it is set, returns as soon as all backups are up to date,
+/// and waits at most that long for the cluster to respond.
 pub fn run(
     client: &Client,
     database: Option<&str>,

@@ -1,4 +1,18 @@
-//! Removal of old files without a new copy, for which a full disk has no space.
+//! Removes the expired files of a continuous backup in a background thread, also when the disk is full.
+//!
+//! Normally, old files are removed right after a new base backup (a full copy of the database) has been
+//! stored. But a full disk has no space for a new base backup, and so would never be freed. [`Pruner`]
+//! therefore also prunes when a backup is resumed, when a base backup has failed, and when the disk is full.
+//! On a full disk, it additionally merges expired changes into the oldest base backup (see
+//! `Archive::rebase`).
+//!
+//! Pruning first reads the oldest base backup that would remain, to make sure that the file is intact. That
+//! can take long, and the cluster keeps only its most recent log entries. So pruning has its own thread, and
+//! the backup goes on receiving transactions.
+//!
+//! In a backup of all databases, one database may run into the full disk while another has the expired files.
+//! So the process counts "disk full" errors in one global counter, and the `Pruner` of every database runs
+//! when that counter changes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -13,33 +27,35 @@ use crate::backup::signals;
 use crate::error::render;
 use crate::output::progress::counted;
 
-/// Shortest time between two turns that an idle database gets for a full disk.
+/// Minimum time between two turns that an idle database gets in order to free space on a full disk.
 const ROOM_PERIOD: Duration = Duration::from_secs(60);
 
-/// Number of times that this process has met a full disk. The backups of all databases share that disk.
+/// Number of "disk full" errors in this process so far. The backups of all databases share one disk.
 static FULL_DISKS: AtomicU64 = AtomicU64::new(0);
 
-/// Turn to replace the oldest copy. One at a time needs space in `TMPDIR`.
+/// Held during an `Archive::rebase`, so that only one rebase at a time needs space in `TMPDIR`.
 static REBASING: Mutex<()> = Mutex::new(());
 
-/// Waits until no oldest copy is being replaced. The backup may have a gap until then.
+/// Waits until no rebase is running, and prevents a new rebase while the guard lives. The process takes this
+/// guard before it exits, because an interrupted rebase can leave a gap in the backup until the next start.
 pub fn hold() -> MutexGuard<'static, ()> {
     REBASING.lock()
 }
 
-/// Returns whether a problem is a full disk. If it is, the backups of all databases prune their files.
+/// Returns whether `problem` reports a full disk. If so, also makes the backups of all databases prune their
+/// files.
 pub fn note_if_disk_is_full(problem: &anyhow::Error) -> bool {
     let is_full = is_full_disk(problem);
     FULL_DISKS.fetch_add(is_full.into(), Ordering::Relaxed);
     is_full
 }
 
-/// Whether this process has ever met a full disk.
+/// Returns whether this process has ever run into a full disk.
 pub fn has_met_full_disk() -> bool {
     FULL_DISKS.load(Ordering::Relaxed) > 0
 }
 
-/// Prints how many files were removed, or why none were. Returns the number.
+/// Prints the result of pruning as the event `pruned` or `prune_failed`. Returns the number of removed files.
 pub fn tell(context: &Context, stored_index: u64, removed: Result<usize>) -> usize {
     let tell = |event, text: String| context.tell(stored_index, event, &text);
     match &removed {
@@ -55,7 +71,8 @@ pub fn tell(context: &Context, stored_index: u64, removed: Result<usize>) -> usi
     removed.unwrap_or(0)
 }
 
-/// Removes the files that no kept state needs. Returns their number.
+/// Removes the files that no state within the retention period needs. If `is_disk_full` is set, also tries a
+/// rebase. Returns the number of removed files.
 pub fn prune(context: &Context, stored_index: u64, is_disk_full: bool) -> usize {
     let since_ms = context.settings.kept_since_ms();
     let count = tell(context, stored_index, context.archive.prune_checked(since_ms));
@@ -66,14 +83,14 @@ pub fn prune(context: &Context, stored_index: u64, is_disk_full: bool) -> usize 
     count + tell(context, stored_index, context.archive.rebase(since_ms))
 }
 
-/// Thread that prunes. It reads a copy, for which the log would not wait.
+/// Starts and tracks the thread that prunes the backup of one database.
 pub struct Pruner {
     thread: Option<JoinHandle<usize>>,
-    /// Whether a run was asked for and has not begun.
+    /// Whether pruning has been requested and has not started yet.
     pub is_wanted: bool,
-    /// Value of [`FULL_DISKS`] at the last run.
+    /// The value of [`FULL_DISKS`] when pruning last started.
     full_disks: u64,
-    /// Time of the last run for a full disk.
+    /// When pruning last started because of a full disk.
     made_room_at: Option<Instant>,
 }
 
@@ -87,24 +104,27 @@ impl Pruner {
         }
     }
 
-    /// Whether a disk was full since the last run. One that stays full counts once in a while.
+    /// Returns whether the disk has been full since pruning last started. If the disk stays full, returns
+    /// true only once per [`ROOM_PERIOD`].
     pub fn has_missed_full_disk(&self) -> bool {
         FULL_DISKS.load(Ordering::Relaxed) != self.full_disks
             && self.made_room_at.is_none_or(|at| at.elapsed() >= ROOM_PERIOD)
     }
 
-    /// Whether no run is wanted or under way.
+    /// Returns whether pruning is neither requested nor running.
     pub fn is_idle(&self) -> bool {
         !self.is_wanted && self.thread.is_none()
     }
 
-    /// Drops the thread of a run that has ended, with its stack. Returns whether that run may have tried to
-    /// replace the oldest copy, which leaves a gap if it fails.
+    /// If the thread has finished, drops its handle, which frees its stack. Returns true if that thread may
+    /// have attempted a rebase. The caller must then check the backup, because a failed rebase can leave a
+    /// gap.
     pub fn collect(&mut self) -> bool {
         self.thread.take_if(|thread| thread.is_finished()).is_some() && self.made_room_at.is_some()
     }
 
-    /// Begins a run if one is wanted or a disk was full, unless the last one still runs.
+    /// Starts the thread if pruning was requested or the disk has been full, unless the previous thread has
+    /// not been collected yet.
     pub fn attend(&mut self, context: &Context, stored_index: u64) -> Result<()> {
         let full_disks = FULL_DISKS.load(Ordering::Relaxed);
         let is_disk_full = full_disks != self.full_disks;
@@ -122,7 +142,8 @@ impl Pruner {
 }
 
 impl Drop for Pruner {
-    /// Waits for the thread, which holds the lock of the place, unless the program ends anyway.
+    /// Waits for the thread, because the thread keeps the backup open and locked. Does not wait if the
+    /// process is about to exit.
     fn drop(&mut self) {
         if let Some(thread) = self.thread.take()
             && !signals::is_stopping()

@@ -1,4 +1,22 @@
-//! Changes of a database from one position on, which are collected in pieces and stored.
+//! Receives the transactions of one database from the leader, and stores them in the change files of a
+//! continuous backup.
+//!
+//! A *change file* has the pages that a series of transactions wrote. A file for each transaction would be
+//! too expensive, especially in S3. So [`Stream`] appends received transactions to a temporary file, and
+//! stores that file when it is old enough (`--store-every`) or large enough. A crash loses only the temporary
+//! file. The next run fetches those transactions again, as long as the leader's Raft log still has them.
+//!
+//! Any new connection might lead to a cluster with a different history, whose pages would corrupt the backup.
+//! So the stream asks each new leader for a checksum of the database, and stores nothing from that connection
+//! until its own checksum has matched (see the module `history`).
+//!
+//! If nothing is committed, the stream still records how far it has got, with an empty change file or a note
+//! in the writer's S3 lease. Otherwise a restore could not tell an idle database from a backup that has
+//! stopped.
+//!
+//! The backup of a single database has its own connection to the leader. In a backup of all databases, one
+//! shared connection buffers the transactions in memory. A stream then opens its own connection only for
+//! transactions that are missing from that buffer.
 
 use std::io::ErrorKind;
 use std::time::{Duration, Instant, SystemTime};
@@ -14,21 +32,22 @@ use crate::backup::time::milliseconds;
 use crate::cluster::arguments::explain_read;
 use crate::error::render;
 
-/// Size of a piece above which it ends earlier.
+/// A change file is stored early when it reaches this many bytes, before compression.
 const PIECE_SIZE: usize = 64 << 20;
-/// Number of log entries above which a piece ends earlier: a quarter of those that servers keep. After a
-/// crash, the backup needs these entries again.
+/// A change file is stored early when it spans this many log entries. After a crash, the backup must fetch
+/// these entries again, so the limit is a quarter of what the servers keep.
 pub const PIECE_ENTRIES: u64 = 2048;
-/// Shortest time between two files that only say that nothing was committed.
+/// Minimum time between two empty change files, which only record that nothing was committed.
 const QUIET_TIME: Duration = Duration::from_secs(10);
-/// Pause before the next attempt to get a digest.
+/// Pause before the next attempt to get the digest from a new leader.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Longest span without known times that is not recorded. Known times are not more exact.
+/// A span with unknown commit times is recorded only if it is longer than this. Known commit times are no
+/// more accurate either.
 const UNTIMED_TOLERANCE_MS: u64 = 2000;
 
-/// Reason why a backup cannot go on.
+/// The reason why a backup cannot continue.
 pub enum Fault {
-    /// The cluster has another history. The text says how that shows.
+    /// The cluster's history contradicts the backup. The text describes the evidence.
     OtherHistory(String),
     Failed(anyhow::Error),
 }
@@ -45,43 +64,46 @@ impl From<Mismatch> for Fault {
     }
 }
 
-/// Result of one question to the cluster.
+/// The result of one attempt to receive a transaction.
 pub enum News {
-    /// The stream has moved on, and more may follow at once.
+    /// The stream has advanced, and more may be available at once.
     Change,
-    /// Nothing was committed for a while.
+    /// No transaction of this database is waiting.
     Nothing,
-    /// The cluster does not answer, for this reason.
+    /// The cluster does not respond, for this reason.
     Silence(String),
-    /// The log does not have the position.
+    /// The leader's log does not contain the stream's position.
     Lost,
 }
 
-/// Stream of changes, with those that are not stored yet.
+/// The transactions of one database from a given point on, including those that are received but not yet
+/// stored.
 pub struct Stream {
-    /// Own connection. One of all databases needs it only for what its mailbox lacks.
+    /// The stream's own connection to the leader. In a backup of all databases, it is open only while the
+    /// stream fetches what its mailbox lacks.
     changes: Option<Box<Changes>>,
-    /// Epoch of the feed for which the history has a claim, or 0.
+    /// The epoch of the feed whose leader's digest was last given to `history`, or 0 for none.
     pub epoch: u64,
-    /// Number of the connection for which the history has a claim.
+    /// The number of the own connection whose leader's digest was given to `history`, or 0 for none.
     connection: u64,
-    /// Leader of that connection.
+    /// Status of the leader that the transactions currently come from.
     leader: Option<Leader>,
-    /// Span up to the last change, if the time of that is not known.
+    /// The span with unknown commit times that ends with the last transaction, if that transaction's time is
+    /// unknown.
     untimed: Option<Untimed>,
-    /// Spans of the current piece, which are stored before it.
+    /// The spans with unknown commit times in the current change file. They are stored before that file.
     untimed_in_piece: Vec<Untimed>,
     pub history: History,
-    /// Point up to which changes were received.
+    /// The point up to which transactions have been received.
     pub end: Point,
-    /// Point up to which they are in complete pieces.
+    /// The point up to which transactions have been stored.
     pub stored: Point,
-    /// Piece that is being written, and when it was begun.
+    /// The change file that is being written, and when it was started.
     piece: Option<(PieceWriter, Instant)>,
-    /// Newest piece, if it is complete and has no changes.
+    /// The newest stored change file, if it is empty. The next empty change file replaces it.
     quiet: Option<Piece>,
     stored_at: Instant,
-    /// Whether the storage has refused to remove a file, which is said once.
+    /// Whether the storage has refused to remove a replaced file. That error is reported only once.
     keeps_files: bool,
 }
 
@@ -91,7 +113,8 @@ fn changes_after(context: &Context, point: Point) -> Changes {
     changes.spooling(move || tempfile::tempfile_in(&directory))
 }
 
-/// Returns the digest of the leader at this index if it tells that, and otherwise the one of the period.
+/// Returns the claim that a stream at `index` can check soonest. If `period` starts after `index`, asks the
+/// leader for its digest at `index` itself, and falls back on the digest of `period`.
 fn earliest_claim(context: &Context, leader: &Leader, period: Period, index: u64) -> LeaderDigest {
     let asking = context.client.past_digest(&leader.address, context.db.name(), index);
     match (period.first > index).then(|| context.runtime.block_on(asking)) {
@@ -101,7 +124,8 @@ fn earliest_claim(context: &Context, leader: &Leader, period: Period, index: u64
 }
 
 impl Stream {
-    /// Follows the database from a point. Nothing is stored until the history gets the digest at that point.
+    /// Creates a stream of the transactions after `point`. The stream stores nothing until
+    /// [`History::begin_with`] has supplied the digest at `point`.
     pub fn new(point: Point) -> Stream {
         Stream {
             changes: None,
@@ -120,25 +144,29 @@ impl Stream {
         }
     }
 
-    /// Whether a leader has answered, and is known to have the history of the backup.
+    /// Returns whether a leader has responded and has proved to have the backup's history.
     pub fn is_proven(&self) -> bool {
         (self.connection > 0 || self.epoch > 0) && self.history.proven().is_some()
     }
 
-    /// Returns the time until which everything that was committed is known to be stored.
+    /// Returns a time such that every transaction committed before it is stored. Returns `None` while the
+    /// history is not verified.
     pub fn complete_until_ms(&self) -> Option<u64> {
         let point = if self.piece.is_some() { self.stored } else { self.end };
         (self.is_proven() && self.history.digest().is_some()).then_some(point.time_ms)
     }
 
-    /// Returns the progress since the last file, if everything is stored and proven.
+    /// Returns how far the database is unchanged after its last file. Returns `None` if received transactions
+    /// are not yet stored, if the history is not verified, or if the database is deleted.
     pub fn idle(&self) -> Option<Idle> {
         let digest = self.history.proven().filter(|_| self.piece.is_none())?.reported()?;
         let piece = Piece { after: self.stored.index(), end: self.end };
         Some(Idle { progress: Progress { piece, digest }, epoch: self.epoch })
     }
 
-    /// Moves on to the end of a time without changes, if the stream is inside it.
+    /// Advances the stream to the end of a range in which the database is known to be unchanged, provided
+    /// that the stream's position is inside that range. The digest recorded for the range must match the
+    /// stream's digest.
     pub fn skip(&mut self, Idle { progress, epoch }: Idle) -> Result<(), Fault> {
         let Piece { after, end } = progress.piece;
         if (after..=end.index()).contains(&self.end.index()) {
@@ -151,7 +179,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Stores the changes that were received, and closes the connection.
+    /// Closes the stream's own connection, and stores the transactions received so far.
     pub fn rest(&mut self, context: &Context) -> Result<()> {
         self.disconnect();
         if self.piece.is_some() { self.store(context) } else { Ok(()) }
@@ -162,12 +190,14 @@ impl Stream {
         self.connection = 0;
     }
 
-    /// Takes the next change. Waits for it, at most for some seconds, if it must ask the leader.
+    /// Receives the next transaction: from the database's mailbox in a backup of all databases, and otherwise
+    /// from the leader. A request to the leader can block for a few seconds.
     pub fn receive(&mut self, context: &Context) -> Result<News, Fault> {
         let Some(feed) = &context.feed else { return self.fetch(context) };
         let mut feed = feed.lock();
         let name = context.db.name();
-        // A deleted database has no digest by which it could move on to a later epoch, and needs none.
+        // A deleted database has no digest to verify in a new epoch. It needs none, as long as it stays
+        // deleted.
         let is_gone = self.is_deleted() && feed.is_absent_since(name, self.end.index());
         let next = if is_gone { Next::Nothing(self.end) } else { feed.next(name, self.end, self.epoch) };
         let epoch = feed.epoch;
@@ -190,7 +220,7 @@ impl Stream {
                 Ok(news)
             }
             Next::Prove(period) => {
-                // What the earlier epoch has brought must not depend on this one.
+                // Store what the previous epoch has delivered, because the new epoch may fail its check.
                 self.rest(context)?;
                 self.history.expect(earliest_claim(context, &leader, period, self.end.index()));
                 self.epoch = epoch;
@@ -210,7 +240,7 @@ impl Stream {
         }
     }
 
-    /// Asks the leader for the next change.
+    /// Requests the next transaction from the leader, over the stream's own connection.
     fn fetch(&mut self, context: &Context) -> Result<News, Fault> {
         let changes = self.changes.get_or_insert_with(|| Box::new(changes_after(context, self.end)));
         let change = match context.runtime.block_on(changes.next()) {
@@ -230,7 +260,8 @@ impl Stream {
         }
         self.connection = connection;
         if has_backlog {
-            // The present time would be passed on to the older changes that may follow.
+            // The leader is still skipping old entries. Advance the position but not the time, because older
+            // transactions may follow, and they would inherit the current time.
             self.end.position = position;
             self.history.reach(position.index)?;
             return Ok(News::Change);
@@ -239,7 +270,8 @@ impl Stream {
         self.add(context, change.as_ref(), position, time)
     }
 
-    /// Moves on to a position, with the change that leads there.
+    /// Advances the stream to `position` and `time`. If there is a `change`, appends it to the current change
+    /// file.
     fn add(
         &mut self,
         context: &Context,
@@ -264,7 +296,8 @@ impl Stream {
         Ok(if change.is_some() { News::Change } else { News::Nothing })
     }
 
-    /// Extends or ends the span of changes whose times are not known.
+    /// Extends the current span with unknown commit times by `change`, or ends the span if the time of
+    /// `change` is known.
     fn note_timing(&mut self, change: Option<&Change>, time_ms: u64) {
         let after = self.untimed.map_or(self.end, |span| span.after);
         let is_untimed = |last: &Point| {
@@ -279,9 +312,11 @@ impl Stream {
         }
     }
 
-    /// Gets the claim for a new connection. Returns the reason if there is none yet.
+    /// Fetches the status and the digest of the leader behind a new connection, and gives the digest to
+    /// `history` to check. Returns `None` on success, and otherwise the reason why no digest is available
+    /// yet.
     fn meet_leader(&mut self, context: &Context) -> Result<Option<News>, Fault> {
-        // What the earlier connection has brought must not depend on this one.
+        // Store what the previous connection has delivered, because the new connection may fail its check.
         if self.piece.is_some() {
             self.store(context)?;
         }
@@ -306,17 +341,19 @@ impl Stream {
         Ok(None)
     }
 
-    /// Whether the last change has deleted the database, in a history that is proven.
+    /// Returns whether the history is verified and its last transaction deleted the database.
     pub fn is_deleted(&self) -> bool {
         self.history.proven().is_some_and(|digest| digest.reported().is_none())
     }
 
-    /// Notes in the lease that nothing was committed. Returns false if that needs a file.
+    /// If the stream is idle, records its progress in the S3 lease, and returns true. Returns false if this
+    /// is not possible, so that a file is needed.
     fn note_progress(&self, context: &Context) -> bool {
         context.feed.is_none() && self.idle().is_some_and(|idle| context.archive.note_progress(idle.progress))
     }
 
-    /// Stores what was received if it is old or large enough.
+    /// Stores the current change file if it is old or large enough. If there is none, records the idle time
+    /// when that is due.
     pub fn store_if_due(&mut self, context: &Context) -> Result<()> {
         if self.note_progress(context) {
             return context.archive.check_writer();
@@ -330,8 +367,8 @@ impl Stream {
         if is_due || is_long { self.store(context) } else { Ok(()) }
     }
 
-    /// Stores the current piece. Without one, notes that nothing was committed. Does nothing while the
-    /// history is not proven.
+    /// Stores the current change file. If there is none, stores an empty change file to record that nothing
+    /// was committed. Does nothing while the history is not verified.
     pub fn store(&mut self, context: &Context) -> Result<()> {
         let Some(digest) = self.history.proven().map(|digest| digest.sum()) else { return Ok(()) };
         let archive = &context.archive;
@@ -343,12 +380,13 @@ impl Stream {
                 self.quiet = None;
             }
             None if self.end == self.stored => {}
-            // The backup ends with the deletion, from which the time to keep it counts.
+            // Record no idle time after a deletion. The backup must end with the deletion, from which its
+            // retention period counts.
             None if self.is_deleted() => return Ok(()),
             None => {
                 let after = replaced.map_or(self.stored.index(), |quiet| quiet.after);
                 self.quiet = Some(archive.add_piece(archive.begin_piece(after)?, self.end, digest)?);
-                // A bucket may forbid it. The backup is right without.
+                // A bucket may forbid removing objects. The backup is valid even if the replaced file stays.
                 if let Some(Err(problem)) = replaced.map(|quiet| archive.remove_piece(quiet))
                     && !std::mem::replace(&mut self.keeps_files, true)
                 {
@@ -363,15 +401,19 @@ impl Stream {
         Ok(())
     }
 
-    /// Finds out why the log does not have the position. Returns `None` if the stream should ask again, and
-    /// otherwise whether the leader has proven that it had the same state there.
+    /// Finds out why the leader's log does not contain the stream's position. Either the log has been
+    /// compacted, or the cluster has a different history.
+    ///
+    /// Fails if the history is demonstrably different. Returns `Some(true)` if the leader's digest proves
+    /// that it had the same state at that position, and `Some(false)` if there is no proof either way.
+    /// Returns `None` if the stream should simply try again.
     pub fn explain_loss(&mut self, context: &Context) -> Result<Option<bool>, Fault> {
         let client = &context.client;
         let index = self.end.index();
         let asking = async {
             let leader = Leader::ask(client).await?;
             let claim = leader.claim(client, context.db.name(), index).await?;
-            // The first answer may have come from an earlier leader, with a shorter log.
+            // Repeat the request. The first refusal may have come from an earlier leader with a shorter log.
             let again = changes_after(context, self.end).next().await;
             Ok((leader, claim, again.is_err_and(|error| error.is_position_unknown())))
         };
@@ -383,13 +425,16 @@ impl Stream {
         if leader.last_index < index {
             return Err(Fault::OtherHistory(format!("its log ends before index {index}")));
         }
-        // A digest that is still known shows that the log lacks only the beginning of a large transaction.
+        // If the snapshot is before `index`, the log has an entry there, so the refusal suggests a different
+        // term. But if the digests are equal, the cause is harmless: the next transaction is so large that it
+        // spans several entries, and the log has lost the first of them.
         let own = self.history.digest().and_then(|digest| digest.reported());
         let is_same = own.is_some() && claim == Some(LeaderDigest { index, digest: own });
         if leader.snapshot_index < index && !is_same {
             return Err(Fault::OtherHistory(format!("its log has another entry at index {index}")));
         }
-        // A database that was deleted later says nothing about this index.
+        // Only a digest for exactly this index can be compared. If the database is missing now, it may have
+        // been deleted later.
         let claim = claim.filter(|claim| claim.index == index && claim.digest.is_some());
         let Some((claim, digest)) = claim.zip(self.history.digest()) else { return Ok(Some(false)) };
         if claim.digest != digest.reported() {
@@ -399,7 +444,7 @@ impl Stream {
     }
 }
 
-/// Returns whether the database exists and has a table, or `None` if the cluster does not answer.
+/// Returns whether the database exists and has a table, or `None` if the cluster does not respond.
 pub fn exists(context: &Context) -> Result<Option<bool>, Fault> {
     match context.runtime.block_on(has_tables(&context.client, context.db.name())) {
         Ok(exists) => Ok(Some(exists)),
@@ -407,7 +452,8 @@ pub fn exists(context: &Context) -> Result<Option<bool>, Fault> {
     }
 }
 
-/// Returns what an error of the cluster means.
+/// Classifies an error of the client. An unresponsive cluster becomes [`News::Silence`], so that the backup
+/// retries. Every other error ends the backup.
 pub fn silence(error: &Error) -> Result<News, Fault> {
     match error {
         Error::NotCommitted(Cause::OtherCluster(sign)) => Err(Fault::OtherHistory(sign.clone())),

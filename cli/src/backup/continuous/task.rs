@@ -1,4 +1,13 @@
-//! One database in a backup of all: its state between two turns, and when it needs the next one.
+//! Decides when a database needs attention, in a continuous backup of all databases.
+//!
+//! Such a backup cannot afford a thread for each of thousands of databases. So a scheduler (the module `all`)
+//! gives a database a thread only while there is work, which is called a *turn*. The scheduler keeps a
+//! [`Task`] for each database, with the [`State`] in which the last turn left the database's backup.
+//!
+//! About once a second, the scheduler calls [`Task::need`] for every database. The result is the reason for a
+//! turn ([`Need`]), if there is one. For example, a database needs a turn when its received transactions have
+//! waited long enough to be stored, when its next full copy is due, or when its backup failed a minute ago
+//! and should be retried.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -10,77 +19,86 @@ use super::stream::PIECE_ENTRIES;
 use crate::backup::archive::{Folder, Point, Progress};
 use crate::backup::time::milliseconds;
 
-/// Time after which the backup of a database that has failed is begun again.
+/// Time after which the failed backup of a database is retried.
 const RETRY: Duration = Duration::from_secs(60);
 
-/// State of the backup of one database.
+/// The state of one database's backup, as the scheduler sees it.
 pub enum State {
-    /// The database has no tables, as far as is known. Its backup is pruned at this time, in milliseconds.
+    /// The database is deleted or has no tables, as far as is known. The value is the time at which its old
+    /// files must next be pruned, in milliseconds since 1970.
     Absent(Option<u64>),
-    /// The database has tables, and must be added to the list.
+    /// The database has tables, but must be added to the stored list of databases before its backup can
+    /// start.
     Unlisted,
-    /// Its folder is gone, and it must be removed from the list.
+    /// The database's subdirectory has been removed, and its name must be removed from the stored list.
     Removed,
-    /// Its folder is not open.
+    /// The database is in the list, but its backup is not open.
     Closed,
-    /// The database is idle, and its folder need not be opened before this time, in milliseconds.
+    /// The database is idle, and its backup is not open. Unless the database changes, the backup need not be
+    /// opened before this time, in milliseconds since 1970.
     Dormant(u64),
+    /// A turn is in progress, and its thread owns the backup.
     Running,
+    /// The backup is open, and is waiting for its next turn.
     Resting(Box<Backup>),
-    /// Failure with this text, at this time.
+    /// The backup failed with this error, at this time.
     Failed(String, Instant),
 }
 
-/// Reason for a turn, the most urgent first.
+/// The reason for a turn. The variants are ordered by priority, with the most urgent first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Need {
-    /// Changes must be stored.
+    /// Received transactions must be stored.
     Store,
-    /// The database may have got a table.
+    /// A database without tables has changed, and may now have a table.
     Probe,
-    /// Its backup cannot go on without a copy, or is not open.
+    /// The backup must be opened, or cannot continue without a base backup.
     Begin,
-    /// A large copy has waited for another one.
+    /// A large base backup was postponed because another was running, and should be tried again.
     LargeCopy,
-    /// A copy, pruning or the check at the start is due.
+    /// Routine work is due: a periodic base backup, pruning, a retry after a failure, or the first check
+    /// after the command started.
     Upkeep,
-    /// The command ends.
+    /// The command is ending, and the backup must be closed.
     Close,
 }
 
-/// Circumstances under which turns are planned.
+/// The inputs that all databases share when the scheduler plans their turns.
 pub struct Outlook {
     pub now: SystemTime,
-    /// Index up to which the feed has read.
+    /// The log index up to which the feed has read.
     pub index: u64,
-    /// Time for which changes wait.
+    /// How long received transactions may wait before a turn stores them.
     pub delay: Duration,
 }
 
-/// Backup of one database.
+/// The scheduler's record of one database.
 pub struct Task {
     pub state: State,
-    /// Time without changes after its last file.
+    /// How far the database is known to be unchanged after its last file. `None` if the backup has no state
+    /// to continue from.
     pub idle: Option<Idle>,
-    /// Index after which the feed knows no change.
+    /// An index after which the feed has seen no transaction of the database.
     pub last_change: u64,
-    /// Value of `last_change` when the last turn began.
+    /// The value of `last_change` when the last turn started.
     pub seen: u64,
-    /// Time since which it is known not to be idle.
+    /// When the scheduler first noticed that the database is not idle. `None` while it is idle.
     pub changed_at: Option<Instant>,
-    /// Time at which it got its state.
+    /// When `state` was last set, other than to [`State::Running`].
     pub rested_at: Instant,
-    /// Whether its changes must not wait.
+    /// Whether the database's transactions must be stored without the usual delay.
     pub is_urgent: bool,
-    /// Whether it has had its last turn before the end of the command.
+    /// Whether the command is ending and the database has had its last turn.
     pub is_finished: bool,
-    /// Point up to which it had no tables, until its first folder has recorded that.
+    /// For a new database, a point up to which it had no tables. The turn that creates its subdirectory takes
+    /// this value, and records it there.
     pub absent_until: Option<Point>,
 }
 
 impl State {
-    /// Returns [`State::Dormant`] if the names in the folder of an idle database show that nothing is due.
-    /// The leader has the digest of `progress`, so no file need be read.
+    /// Returns [`State::Dormant`] if the file names in the subdirectory of an idle database show that neither
+    /// a base backup nor pruning is due. The caller has checked that the digest in `progress` equals the
+    /// leader's digest, so no file needs to be read.
     pub fn dormant(folder: &Folder, progress: Progress, settings: Settings) -> Option<State> {
         let (contents, copy) = folder.glance(progress)?;
         let now_ms = milliseconds(SystemTime::now());
@@ -93,7 +111,8 @@ impl State {
 }
 
 impl Need {
-    /// Whether such a turn may take long, and can wait.
+    /// Returns whether a turn for this reason may take long. Such turns are less urgent, and get only some of
+    /// the threads.
     pub fn is_slow(self) -> bool {
         matches!(self, Need::Begin | Need::LargeCopy | Need::Upkeep)
     }
@@ -114,7 +133,7 @@ impl Task {
         }
     }
 
-    /// Returns the reason for a turn now.
+    /// Returns the reason why the database needs a turn now, if it does.
     pub fn need(&self, outlook: &Outlook) -> Option<Need> {
         match &self.state {
             State::Unlisted | State::Removed | State::Running => None,
@@ -134,7 +153,8 @@ impl Task {
         }
     }
 
-    /// Returns the reason for a slow turn of a backup that rests.
+    /// Returns the reason why an open backup needs a slow turn, regardless of whether it also has
+    /// transactions to store.
     pub fn slow_need(&self, outlook: &Outlook) -> Option<Need> {
         let State::Resting(backup) = &self.state else { return None };
         let follower = backup.follower.as_ref()?;
