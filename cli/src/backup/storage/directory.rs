@@ -1,4 +1,11 @@
-//! Files of a continuous backup in a directory, which may be on a network file system.
+//! Stores the files of a continuous backup in a directory, which may be on a network file system.
+//!
+//! Readers must never see an incomplete file, even after a crash. So the writer creates each file under a
+//! temporary name in the same directory, and [`Directory`] renames the finished file and syncs the directory.
+//!
+//! Only one process may write to a backup. The writer holds an `flock` on the file `writer`, which the kernel
+//! releases if the process dies. We lock a file because NFS forwards the lock of a file to its server, but
+//! not the lock of a directory. So the lock also excludes writers on other machines.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,16 +18,17 @@ use rustix::io::Errno;
 use super::interface::{Entry, LOCK, Lock, Notes, SET_NOTE, SET_NOTE_FILE, Storage};
 use crate::files::create;
 
-/// Directory of a backup. It is also the work directory, so that a complete file only needs its name.
+/// The directory of a backup. It also serves as the work directory, so that storing a finished file is just a
+/// rename.
 pub struct Directory(pub PathBuf);
 
-/// Locked file. NFS passes the lock of a file on to its server, but not that of a directory.
+/// The locked file [`LOCK`]. Such a lock cannot be lost while the file is open.
 impl Lock for File {
     fn confirm(&self) -> io::Result<()> {
         Ok(())
     }
 
-    /// Does nothing: the lock ends when the file is closed.
+    /// Does nothing, because closing the file releases the lock.
     fn release(&self) {}
 }
 
@@ -58,7 +66,7 @@ impl Storage for Directory {
             let name = entry.file_name().to_string_lossy().into_owned();
             match entry.metadata() {
                 Ok(found) => entries.push(Entry { name, size: found.len() }),
-                // A running backup has replaced it.
+                // A running backup has renamed or removed the file since the directory was read.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }

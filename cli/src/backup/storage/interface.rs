@@ -1,4 +1,13 @@
-//! Operations that a continuous backup needs of its storage.
+//! Defines the operations that a continuous backup needs from its storage, so that the same code can write to
+//! a directory and to an S3 bucket.
+//!
+//! [`Storage`] is a collection of named files that can be listed, read, added and removed. A file is never
+//! modified in place. The writer prepares each file in a local work directory, and then adds it in one atomic
+//! step, so readers see the whole file or nothing.
+//!
+//! [`Lock`] makes sure that only one process writes to a backup. In a directory it is a file lock. S3 has no
+//! locks, so there it is a lease: an object that the writer rewrites regularly, and that another process may
+//! take over when the rewrites stop.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -8,21 +17,22 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Name of the file by which writers exclude each other.
+/// Name of the lock file, or of the lease object in S3.
 pub const LOCK: &str = "writer";
 
-/// Key of the note about all databases of a set. No database has this name.
+/// The key in [`Notes`] of the note that covers all databases of a backup. No database has the empty name.
 pub const SET_NOTE: &str = "";
-/// File with that note in a directory, which has no lease.
+/// The file that holds the note [`SET_NOTE`] in a directory, where there is no lease to hold it.
 pub const SET_NOTE_FILE: &str = ".progress";
 
-/// Kind of the error for an object that a bucket has moved to an archive, from which it cannot be read.
+/// The error kind for an object that S3 has moved to an archival storage class, where it cannot be read.
 pub const ARCHIVED: io::ErrorKind = io::ErrorKind::ResourceBusy;
 
-/// Short texts by the names of databases, which each renewal of a lease stores at no further cost.
+/// Short texts, by database name, that are stored with each renewal of a lease. The writer uses these notes
+/// to record that databases are idle, without paying for an extra request.
 pub type Notes = Arc<Mutex<BTreeMap<String, String>>>;
 
-/// File in a storage.
+/// A file in the listing of a storage.
 #[derive(Debug, Clone)]
 pub struct Entry {
     pub name: String,
@@ -30,14 +40,17 @@ pub struct Entry {
     pub size: u64,
 }
 
-/// Place for complete files. Readers see a file whole or not at all.
+/// A directory or S3 prefix that holds the files of a backup. Readers see each file completely or not at all.
 pub trait Storage: Send + Sync {
-    /// Creates a directory on this machine for files that are not complete yet, and returns its path.
+    /// Returns the local directory in which the writer prepares files, and creates that directory if
+    /// necessary.
     fn work_directory(&self) -> io::Result<PathBuf>;
 
-    /// Excludes the writers of all machines. `work` is the work directory, which the caller has locked. If it
-    /// takes time to find out whether another writer is alive, `waiting` gets a sentence about that. A
-    /// folder of a backup of all databases gets the notes of the lease around it.
+    /// Takes the lock that excludes other writers, including writers on other machines.
+    ///
+    /// `work` is the open work directory, which the caller has already locked. `waiting` gets a message for
+    /// the user if it takes time to find out whether another writer is alive. `set_notes` is given for a
+    /// subdirectory of a backup of all databases, and holds the notes of that backup's lease.
     fn lock(
         &self,
         work: &File,
@@ -45,44 +58,46 @@ pub trait Storage: Send + Sync {
         set_notes: Option<&Notes>,
     ) -> io::Result<Box<dyn Lock>>;
 
-    /// Returns the storage of a folder, which shares connections and credentials with this one.
+    /// Returns the storage for the subdirectory `name`. In S3, both share connections and credentials.
     fn folder(&self, name: &str) -> Box<dyn Storage>;
 
-    /// Reads the notes of the last writer, which may be that of the set around the place. A backup is right
-    /// without, so errors count as no notes.
+    /// Reads the notes that the last writer stored. For a subdirectory of a backup of all databases, these
+    /// may be the notes of that backup. An error counts as no notes, because a backup is valid without them.
     fn notes(&self) -> BTreeMap<String, String>;
 
-    /// Lists all files.
+    /// Lists the files. The listing of a directory also includes its subdirectories.
     fn list(&self) -> io::Result<Vec<Entry>>;
 
-    /// Lists the names of all folders.
+    /// Lists the names of the subdirectories.
     fn folders(&self) -> io::Result<Vec<String>>;
 
-    /// Opens a file to read it. If there is none, the error has the kind `NotFound`.
+    /// Opens a file for reading. If the file does not exist, the error has the kind `NotFound`.
     fn open(&self, name: &str) -> io::Result<File>;
 
-    /// Stores a file of the work directory under this name. The file is complete and synced, and is moved.
+    /// Moves `file` from the work directory into the storage, under `name`. The file must be complete and
+    /// synced.
     fn add(&self, file: &Path, name: &str) -> io::Result<()>;
 
     /// Removes a file if it exists.
     fn remove(&self, name: &str) -> io::Result<()>;
 }
 
-/// Right to write to a storage.
+/// The exclusive right to write to a storage.
 pub trait Lock: Send + Sync {
-    /// Fails if the right has passed to another writer.
+    /// Fails if another writer has taken over. The writer calls this before each change to the storage.
     fn confirm(&self) -> io::Result<()>;
 
-    /// Does the same for a writer that has nothing to write. Costs no request while all is well.
+    /// Works like [`Lock::confirm`] for a writer that has nothing to write. Sends no request as long as the
+    /// lease is being renewed.
     fn check(&self) -> io::Result<()> {
         Ok(())
     }
 
-    /// Returns the notes, which begin as those of the last writer, if the right is a lease.
+    /// Returns the notes if this lock is a lease. Initially they are the notes of the previous writer.
     fn notes(&self) -> Option<&Notes> {
         None
     }
 
-    /// Lets the next writer begin without a wait.
+    /// Gives up the lock, so that the next writer need not wait for a lease to expire.
     fn release(&self);
 }

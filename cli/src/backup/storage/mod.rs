@@ -1,4 +1,12 @@
-//! Places that can hold the files of a continuous backup: a directory, or a bucket of S3.
+//! Stores the files of a continuous backup in a directory or in an S3 bucket.
+//!
+//! The rest of the backup code uses only the trait [`Storage`], and so works with both. [`at`] selects the
+//! implementation from the location that the user gave.
+//!
+//! * `interface` defines the traits.
+//! * `directory` implements them for a local or network file system.
+//! * `s3` implements them for Amazon S3 and compatible servers.
+//! * `temporary` creates private working directories in `TMPDIR`.
 
 mod directory;
 mod interface;
@@ -11,8 +19,8 @@ pub use directory::Directory;
 pub use interface::{ARCHIVED, Entry, LOCK, Lock, Notes, SET_NOTE, SET_NOTE_FILE, Storage};
 pub use s3::{PART_SIZE, PART_SIZE_MAX, PART_SIZE_MIN};
 
-/// Returns the storage at a location, which is the path of a directory or begins with `s3://`. A bucket gets
-/// files above `part_size` in parts.
+/// Returns the storage for `location`, which is the path of a directory or an `s3://` URL. Files larger than
+/// `part_size` bytes are uploaded to a bucket in parts.
 pub fn at(location: &str, part_size: u64) -> io::Result<Box<dyn Storage>> {
     match location.split_once("://") {
         Some(("s3", path)) => Ok(Box::new(s3::Bucket::from_environment(path, part_size)?)),

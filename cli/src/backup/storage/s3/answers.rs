@@ -1,4 +1,12 @@
-//! Answers of an S3 server in XML, and what its refusals mean.
+//! Parses the XML responses of an S3 server, and turns its error responses into messages for the user.
+//!
+//! A continuous backup runs unattended, so it must know which errors are worth a retry. [`Refusal::failure`]
+//! classifies each error response as transient, such as `SlowDown`, or as permanent, such as `AccessDenied`.
+//! For common errors it also adds advice on how to fix the cause.
+//!
+//! A proxy or gateway in front of the server may reply with a page of its own, even with the status 200. So
+//! [`document`] accepts a response only if it has the expected root element. Otherwise such a page could pass
+//! for the listing of an empty bucket.
 
 use std::io::{self, ErrorKind};
 
@@ -8,17 +16,17 @@ use serde::de::DeserializeOwned;
 
 use crate::backup::storage::interface::{ARCHIVED, Entry};
 
-/// Number of characters that are shown of a server's text.
+/// Maximum number of characters of a server's text that a message quotes.
 const SHOWN_MAX: usize = 300;
 
-/// Reason why a request had no success.
+/// The reason why a request to S3 failed.
 #[derive(Debug)]
 pub enum Failure {
-    /// Problem that may pass.
+    /// A problem that may go away, so the request should be retried.
     Transient(String),
-    /// Problem that stays. The kind is `NotFound` for a missing object, `AlreadyExists` for a condition that
-    /// does not hold, `PermissionDenied` for a missing right, and `Unsupported` for a request that the server
-    /// does not implement.
+    /// A problem that a retry will not fix. The error kind is `NotFound` for a missing object,
+    /// `AlreadyExists` for a failed precondition, `PermissionDenied` for a missing permission, [`ARCHIVED`]
+    /// for an archived object, and `Unsupported` for a request that the server does not implement.
     Permanent(io::Error),
 }
 
@@ -28,19 +36,21 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// Parses a document with this root. Gateways answer with pages of their own, also with the status 200.
+/// Parses an XML response that must have the root element `root`. Any other response, such as the page of a
+/// gateway, is a transient failure.
 pub fn document<T: DeserializeOwned>(root: &str, text: &str) -> Result<T, Failure> {
     let parsed = text.contains(&format!("<{root}")).then(|| quick_xml::de::from_str(text).ok()).flatten();
     parsed.ok_or_else(|| Failure::Transient(format!("the answer is no {root} of S3: {}", shown(text))))
 }
 
-/// Returns the beginning of a server's text in one line, without characters that a terminal would execute.
+/// Prepares a server's text for a message: shortens it, joins it into one line, and removes control
+/// characters, which a terminal would interpret.
 pub fn shown(text: &str) -> String {
     let words = text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
     words.flat_map(|word| std::iter::once(' ').chain(word.chars())).skip(1).take(SHOWN_MAX).collect()
 }
 
-/// Page of the answer to ListObjectsV2.
+/// One page of the response to ListObjectsV2.
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Listing {
@@ -61,7 +71,8 @@ struct Object {
 }
 
 impl Listing {
-    /// Parses a page.
+    /// Parses one page. Fails if the page is truncated but has no continuation token, because the rest of the
+    /// files could then not be listed.
     pub fn parse(text: &str) -> Result<Listing, Failure> {
         let page: Listing = document("ListBucketResult", text)?;
         if page.is_truncated == Some(true) && page.next_continuation_token.is_empty() {
@@ -70,13 +81,14 @@ impl Listing {
         Ok(page)
     }
 
-    /// Returns the objects by their names without the prefix. The marker of the folder itself is left out.
+    /// Returns the objects on this page, named without the prefix. Leaves out the placeholder object that
+    /// some tools create for the prefix itself.
     pub fn entries(&self) -> Vec<Entry> {
         let entry = |Object { key, size }: &Object| Some(Entry { name: self.name(key)?, size: *size });
         self.contents.iter().filter_map(entry).collect()
     }
 
-    /// Returns the names of the folders.
+    /// Returns the names of the subdirectories on this page, which S3 calls common prefixes.
     pub fn folders(&self) -> Vec<String> {
         self.common_prefixes.iter().filter_map(|folder| self.name(folder.key.strip_suffix('/')?)).collect()
     }
@@ -87,35 +99,36 @@ impl Listing {
         key.rsplit('/').next().filter(|name| !name.is_empty()).map(str::to_owned)
     }
 
-    /// Returns the token for the next page, if there is one.
+    /// Returns the continuation token for the next page, or `None` if this is the last page.
     pub fn next_token(self) -> Option<String> {
         Some(self.next_continuation_token)
             .filter(|token| !token.is_empty() && self.is_truncated != Some(false))
     }
 }
 
-/// Answer that is no success.
+/// The body of an error response.
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Refusal {
     pub code: String,
     message: String,
-    /// Region of the bucket, if the request was signed for another one.
+    /// The region of the bucket, if the request was signed for a different region.
     pub region: Option<String>,
 }
 
 impl Refusal {
-    /// Parses an answer. One that is not from S3 becomes the message as it is.
+    /// Parses an error response. If `text` is not an S3 error document, the whole text becomes the message.
     pub fn parse(text: &str) -> Refusal {
         document("Error", text).unwrap_or_else(|_| Refusal { message: text.into(), ..Refusal::default() })
     }
 
-    /// Whether newer credentials may be accepted.
+    /// Returns whether the server has rejected the credentials in a way that fresh credentials may fix.
     pub fn is_about_credentials(&self) -> bool {
         matches!(&*self.code, "ExpiredToken" | "InvalidToken" | "TokenRefreshRequired" | "InvalidAccessKeyId")
     }
 
-    /// Returns the meaning, with the server's own text. `source` says where the credentials come from.
+    /// Classifies this error response with the HTTP `status`, and builds a message from the server's text and
+    /// our advice. `source` names where the credentials come from.
     pub fn failure(&self, status: u16, source: &str) -> Failure {
         let advice = match (status, &*self.code) {
             (_, "ExpiredToken" | "TokenRefreshRequired") => {
@@ -152,7 +165,8 @@ impl Refusal {
             (412, _) => ErrorKind::AlreadyExists,
             (501, _) | (_, "NotImplemented") => ErrorKind::Unsupported,
             (301 | 308, _) => ErrorKind::Other,
-            // The content has changed on its way, or has met another request.
+            // These may succeed on a retry. For example, the body was corrupted in transit, or the request
+            // conflicted with another request.
             (_, "BadDigest" | "XAmzContentSHA256Mismatch" | "IncompleteBody" | "RequestTimeout")
             | (_, "ConditionalRequestConflict" | "OperationAborted" | "InternalError" | "SlowDown")
             | (300..400 | 408 | 429 | 500.., _) => return Failure::Transient(text),

@@ -1,5 +1,12 @@
-//! Requests to S3. Each is signed in its headers with Signature Version 4, which covers a SHA-256 of the
-//! content, so that the server refuses what has changed on its way.
+//! Signs and sends the requests that a continuous backup makes to an S3 bucket.
+//!
+//! Each request is signed in its headers with AWS Signature Version 4. The signature covers a SHA-256 hash of
+//! the body, so the server rejects an upload that was corrupted in transit.
+//!
+//! A backup runs for months, and must survive short outages and expiring credentials. [`Client::send`]
+//! repeats a request at once if the server says that the bucket is in a different region, or that the
+//! credentials have expired. For other transient failures, callers wrap their requests in [`persist`], which
+//! retries with exponential backoff for about half a minute.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom};
@@ -22,28 +29,30 @@ use super::http::Http;
 use super::profile::AwsConfig;
 use super::settings::{Settings, is_region};
 
-/// Number of times that a request is sent. The pauses between them begin with a second and double, which is
-/// half a minute in all.
+/// Maximum number of attempts for a request. The pause between attempts starts at one second and doubles, so
+/// the pauses add up to 31 seconds.
 const ATTEMPTS_MAX: u32 = 6;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
-/// Time for which a server may neither take nor send anything.
+/// Timeout for a server that neither accepts nor sends any data.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Size in bytes above which the server may refuse a request before it gets the content.
+/// A body larger than this many bytes is sent with `Expect: 100-continue`, so that the server can refuse the
+/// request before the body is transferred.
 const EXPECT_SIZE: u64 = 1 << 20;
-/// Limit for the pages of a list, which have 1000 names each.
+/// Maximum number of pages in a listing. Each page has up to 1000 names.
 const LIST_PAGES_MAX: u32 = 10_000;
 
-/// Client for the objects of one place.
+/// An S3 client for the objects under one key prefix.
 #[derive(Clone)]
 pub struct Client {
     pub settings: Settings,
     http: Http,
     credentials: Arc<Credentials>,
-    /// Region of the bucket, as far as it is known.
+    /// The region of the bucket. Starts as the configured region, and is corrected if the server names a
+    /// different one.
     region: Arc<Mutex<String>>,
 }
 
-/// Request about an object, or about the bucket if the name is empty.
+/// A request for the object `name`, or for the bucket itself if `name` is empty.
 pub struct Request<'a> {
     method: Method,
     name: &'a str,
@@ -53,16 +62,16 @@ pub struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// Returns a request without parameters and content.
+    /// Creates a request without query parameters, extra headers or a body.
     pub fn new(method: Method, name: &'a str) -> Request<'a> {
         Request { method, name, query: Vec::new(), headers: Vec::new(), content: None }
     }
 }
 
-/// Bytes that a request sends.
+/// The place from which the body of a request is read.
 pub enum Source<'a> {
     Memory(&'a [u8]),
-    /// Part of a file.
+    /// A range of a file.
     File {
         file: &'a File,
         offset: u64,
@@ -82,17 +91,18 @@ impl Source<'_> {
     }
 }
 
-/// Content of a request, with its checksums.
+/// The body of a request, with its size and checksums.
 pub struct Content<'a> {
     source: Source<'a>,
     size: u64,
     sha256: String,
-    /// Checksum that a bucket with Object Lock demands. Of those that it accepts, all servers know this one.
+    /// The value for `Content-MD5`. A bucket with Object Lock requires a checksum, and MD5 is the only
+    /// accepted checksum that all S3 servers know.
     md5: String,
 }
 
 impl<'a> Content<'a> {
-    /// Computes the checksums.
+    /// Reads `source` once to compute its size and checksums.
     pub fn new(source: Source<'a>) -> io::Result<Content<'a>> {
         let mut sha256 = digest::Context::new(&digest::SHA256);
         let mut md5 = md5::Context::new();
@@ -116,7 +126,7 @@ impl<'a> Content<'a> {
 }
 
 impl Client {
-    /// Returns a client for `BUCKET/PREFIX`.
+    /// Creates a client for `path`, which has the form `BUCKET/PREFIX`. Sends no request yet.
     pub fn new(path: &str, env: &StaticEnv) -> Result<Client> {
         let config = AwsConfig::read(env)?;
         let settings = Settings::new(path, &config)?;
@@ -125,15 +135,16 @@ impl Client {
         Ok(Client { region: Mutex::new(settings.region.clone()).into(), settings, http, credentials })
     }
 
-    /// Returns a client for a folder of the place.
+    /// Returns a client whose prefix is extended by the subdirectory `name`.
     pub fn folder(&self, name: &str) -> Client {
         let mut client = self.clone();
         client.settings.prefix += &format!("{name}/");
         client
     }
 
-    /// Sends a request, and returns the answer if it is a success. Sends it again at once if the server names
-    /// another region, or if there may be newer credentials.
+    /// Sends a request, and returns the response if its status is a success. Repeats the request once if the
+    /// server names a different region, and once if fresh credentials may help. Other retries are left to
+    /// [`persist`].
     pub fn send(&self, request: &Request) -> Result<Response<Body>, Failure> {
         let mut may_move = true;
         let mut may_renew = true;
@@ -160,7 +171,8 @@ impl Client {
         }
     }
 
-    /// Lists the place, and returns what `pick` finds on the pages.
+    /// Lists everything directly under the prefix, and returns what `pick` extracts from each page. Retries
+    /// transient failures.
     pub fn list<T>(&self, pick: fn(&Listing) -> Vec<T>) -> io::Result<Vec<T>> {
         let mut entries = Vec::new();
         let mut token = None;
@@ -179,28 +191,32 @@ impl Client {
         Err(io::Error::other("it has too many files"))
     }
 
-    /// Sends a GET for an object. If a policy allows the list only for one prefix, a server may deny access
-    /// to an object that is merely missing. Then the list tells which it is.
+    /// Sends a GET request for an object.
+    ///
+    /// If a policy allows listing only one prefix, a server may reply "access denied" for an object that
+    /// merely does not exist. This method then lists the prefix to tell the two cases apart, and fails with
+    /// `NotFound` if the object is missing.
     pub fn get(&self, request: &Request) -> Result<Response<Body>, Failure> {
         match self.send(request) {
             Err(Failure::Permanent(error)) if error.kind() == ErrorKind::PermissionDenied => {
                 if self.list(Listing::entries)?.iter().all(|entry| entry.name != request.name) {
                     return Err(io::Error::new(ErrorKind::NotFound, error).into());
                 }
-                // It may have been created since.
+                // The object exists, but may have been created after the first request. Try once more.
                 self.send(request)
             }
             answer => answer,
         }
     }
 
-    /// Returns what a refusal means.
+    /// Classifies an error response. See [`Refusal::failure`].
     pub fn failure(&self, refusal: &Refusal, status: u16) -> Failure {
         refusal.failure(status, &self.credentials.name)
     }
 
-    /// Sends a PUT, and returns the ETag of what was stored. Only S3 has one: the page of a gateway may have
-    /// the status 200, too.
+    /// Sends a PUT request, and returns the ETag of the stored object. A response without an ETag is a
+    /// transient failure, because a gateway can also reply with the status 200 without having stored
+    /// anything.
     pub fn put(&self, request: &Request) -> Result<String, Failure> {
         let answer = self.send(request)?;
         let tag = header(&answer, "etag");
@@ -232,7 +248,7 @@ impl Client {
         let (mut head, ()) = message.body(()).map_err(io::Error::other)?.into_parts();
         self.credentials.sign(&mut head, region)?;
         let Some(content) = content else { return self.http.send(http::Request::from_parts(head, ())) };
-        // These are not signed, because a proxy may change them.
+        // Add these headers after signing, because a proxy may change them.
         head.headers.insert("content-length", content.size.into());
         if content.size > EXPECT_SIZE {
             head.headers.insert("expect", HeaderValue::from_static("100-continue"));
@@ -241,12 +257,12 @@ impl Client {
     }
 }
 
-/// Returns a header of an answer.
+/// Returns the value of the response header `name`, if it is present and valid text.
 pub fn header(answer: &Response<Body>, name: &str) -> Option<String> {
     Some(answer.headers().get(name)?.to_str().ok()?.to_owned())
 }
 
-/// Returns the content of an answer, which may have 10 MB.
+/// Reads the body of a response as text. Fails if the body is larger than 10 MB.
 pub fn text(answer: Response<Body>) -> Result<String, Failure> {
     let content = answer.into_body().read_to_vec();
     let content =
@@ -254,7 +270,8 @@ pub fn text(answer: Response<Body>) -> Result<String, Failure> {
     Ok(String::from_utf8_lossy(&content).into_owned())
 }
 
-/// Retries an action that fails for a reason that may pass.
+/// Runs `action`, and retries it with exponential backoff after a transient failure, for up to
+/// [`ATTEMPTS_MAX`] attempts in total.
 pub fn persist<T>(mut action: impl FnMut() -> Result<T, Failure>) -> io::Result<T> {
     let mut pause = FIRST_PAUSE;
     for _ in 1..ATTEMPTS_MAX {

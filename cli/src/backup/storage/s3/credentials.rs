@@ -1,5 +1,14 @@
-//! Credentials for S3. The crate `reqsign` fetches them from the selected source and signs with them; this
-//! file gives that crate files, HTTP and hashes.
+//! Fetches and caches the credentials for S3, and signs requests with them.
+//!
+//! The module `identity` chooses one source of credentials, such as fixed keys or an IAM role. Many sources
+//! issue temporary credentials, whereas a continuous backup runs for months. So [`Credentials`] fetches new
+//! credentials shortly before the cached ones expire, and also when the server rejects them. If such a
+//! refresh fails, the cached credentials stay in use until they actually expire, unless the server has
+//! rejected them.
+//!
+//! The crate `reqsign` implements the signatures and the protocols of the sources, but does no I/O and no
+//! hashing itself. The rest of this file implements the traits through which `reqsign` reads files, runs
+//! commands, sends HTTP requests and computes hashes.
 
 use std::error::Error as _;
 use std::io;
@@ -32,25 +41,27 @@ use super::profile::AwsConfig;
 use super::settings::DEFAULT_REGION;
 use crate::error::render;
 
-/// Time limit for the services of the machine itself, which answer at once if they exist.
+/// Timeout for the metadata service of an instance or a container. Such a service is local, and responds at
+/// once if it exists.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Credentials, which are fetched again before they expire.
+/// The credentials from the selected source, which are fetched on demand and refreshed before they expire.
 pub struct Credentials {
-    /// Name of the source for error messages.
+    /// A description of the source, for error messages.
     pub name: String,
     is_of_environment: bool,
     is_of_instance: bool,
     env: StaticEnv,
     is_aws: bool,
     http: Http,
-    /// Provider for single sign-on, which keeps its session between two calls.
+    /// The provider for single sign-on. It is kept here because it caches its session between fetches.
     single_sign_on: SSOCredentialProvider,
-    /// Newest credentials, and whether the server has refused them.
+    /// The cached credentials, and whether the server has rejected them.
     current: Mutex<Option<(Credential, bool)>>,
 }
 
-/// Returns the surroundings for `reqsign`, whose environment has the settings of the profile that it needs.
+/// Builds the context in which `reqsign` runs. Settings that `reqsign` needs from the profile are passed as
+/// environment variables of that context.
 fn context(config: &AwsConfig, http: Http) -> Context {
     let mut env = config.env.clone();
     for name in ["ec2_metadata_service_endpoint", "ec2_metadata_service_endpoint_mode"] {
@@ -87,7 +98,8 @@ fn invalid_config(error: anyhow::Error) -> Error {
 }
 
 impl Credentials {
-    /// Selects the source. Fetches nothing yet.
+    /// Selects the source of the credentials, without fetching them yet. `is_aws` says whether the bucket is
+    /// on AWS.
     pub fn new(config: &AwsConfig, is_aws: bool, http: &Http) -> Result<Credentials> {
         let (source, name) = select(config, is_aws)?;
         Ok(Credentials {
@@ -102,13 +114,15 @@ impl Credentials {
         })
     }
 
-    /// Notes that the server has refused the credentials. Returns whether the source may have newer ones.
+    /// Records that the server has rejected the cached credentials. Returns whether a new fetch could yield
+    /// different credentials, which is not the case for keys from the environment.
     pub fn note_refusal(&self) -> bool {
         self.current.lock().iter_mut().for_each(|(_, is_refused)| *is_refused = true);
         !self.is_of_environment
     }
 
-    /// Fetches credentials. Reads the files again, because other programs renew the keys in them.
+    /// Fetches credentials from the source. Reads the configuration files again, because other programs may
+    /// rotate the keys in those files.
     fn fetch(&self) -> Fetched {
         let config = AwsConfig::read(&self.env).map_err(invalid_config)?;
         let (source, name) = select(&config, self.is_aws).map_err(invalid_config)?;
@@ -120,7 +134,7 @@ impl Credentials {
 
     fn fetch_from(&self, source: Source, config: &AwsConfig) -> Fetched {
         let http = match source {
-            // A proxy would ask the service of its own machine.
+            // Bypass any proxy, which would reach the metadata service of its own machine.
             Source::Container | Source::Instance => {
                 Http::new(&StaticEnv::default(), None, METADATA_TIMEOUT).map_err(invalid_config)?
             }
@@ -146,7 +160,7 @@ impl Credentials {
         }
     }
 
-    /// Adds the signature to the headers of a request.
+    /// Signs a request for `region` by adding headers. Fetches credentials first if necessary.
     pub fn sign(&self, request: &mut Parts, region: &str) -> Result<(), Failure> {
         let signer = RequestSigner::new("s3", region);
         let credential = self.get()?;
@@ -169,7 +183,8 @@ impl Credentials {
         let text = format!("no credentials from {}: {}", self.name, explain(&error));
         match &*current {
             Some((credential, false)) if credential.is_valid_at(Timestamp::now()) => Ok(credential.clone()),
-            // Most likely this is no instance, and the credentials were forgotten.
+            // The instance role is the last resort. Most likely this machine is not an EC2 instance, and the
+            // user forgot to configure credentials.
             None if self.is_of_instance => Err(io::Error::other(format!("{NONE} ({text})")).into()),
             _ if error.is_retryable() => Err(Failure::Transient(text)),
             _ => Err(io::Error::other(text).into()),
@@ -198,8 +213,8 @@ impl HttpSend for Http {
     }
 }
 
-/// Client that sends a request for a role as a form, and signs that. `reqsign` would send a short one as a
-/// GET, which AWS takes and MinIO does not.
+/// An HTTP client for `reqsign` that converts an AssumeRole request into a POST with a form, and signs the
+/// request again. `reqsign` sends a short request as a GET, which AWS accepts but MinIO does not.
 #[derive(Debug)]
 struct FormPoster {
     http: Http,
@@ -223,7 +238,7 @@ impl HttpSend for FormPoster {
     }
 }
 
-/// Files and hashes of this machine.
+/// Gives `reqsign` access to local files and to the hash functions of `ring`.
 #[derive(Debug)]
 struct System;
 
@@ -233,7 +248,8 @@ impl FileRead for System {
     }
 }
 
-/// Command that prints credentials, with its arguments. `reqsign` would split it by other rules.
+/// Runs the `credential_process` command of a profile, which is already split into program and arguments.
+/// `reqsign` would split the command line by different rules than the AWS CLI.
 #[derive(Debug)]
 struct Process(Vec<String>);
 

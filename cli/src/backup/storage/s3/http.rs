@@ -1,5 +1,12 @@
-//! HTTP and HTTPS by `ureq`, with the certificates of the system and the proxies of the environment.
-//! Redirects are never followed: a PUT would become a GET, whose success says nothing.
+//! Provides the HTTP and HTTPS client with which a backup talks to S3 and to the services that issue
+//! credentials.
+//!
+//! [`Http`] wraps the crate `ureq`. It trusts the system's CA certificates, or a CA bundle that the user
+//! names. It uses the proxies from `http_proxy`, `https_proxy` and `all_proxy`, except for the hosts in
+//! `no_proxy`.
+//!
+//! Redirects are never followed. A redirect can turn a PUT into a GET, and the success of that GET would make
+//! the backup believe that a file was stored.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -22,27 +29,30 @@ use ureq::{Agent, AsSendBody, Body, Error, Proxy, ProxyProtocol};
 use super::answers::Failure;
 use crate::foreign_messages;
 
-/// Number of connections that stay open. A backup of all databases writes as many folders at a time.
+/// Number of idle connections that are kept open. A backup of all databases writes up to that many databases
+/// at a time.
 const IDLE_CONNECTIONS_MAX: usize = 16;
 
-/// Name of an environment variable whose proxy cannot be used. This fails only requests that need the proxy.
+/// The error that the environment variable with this name has an unusable proxy URL. Only the requests that
+/// need this proxy fail.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0} names no HTTP proxy, as in http://HOST:PORT")]
 struct InvalidProxy(String);
 
-/// Client for any URL.
+/// An HTTP client for any URL, which selects the proxy for each request.
 #[derive(Debug, Clone)]
 pub struct Http {
     direct: Agent,
-    /// Clients with the proxies for `http` and for `https`, or what is wrong with their settings.
+    /// The agents that use the proxy for `http` and for `https` URLs. An element is `None` if no proxy is
+    /// configured, and an error if the setting is invalid.
     proxied: [Option<Result<Agent, InvalidProxy>>; 2],
-    /// Hosts that are reached without a proxy, with commas between them.
+    /// The value of `no_proxy`: a comma-separated list of hosts that are reached directly.
     no_proxy: String,
 }
 
 impl Http {
-    /// Returns a client that trusts the certificates in this file, or else those of the system. It gives up
-    /// when a server is silent for this time.
+    /// Creates a client that trusts the CA certificates in the file `certificates`, or else those of the
+    /// system. A request fails if the server neither accepts nor sends data for `silence_max`.
     pub fn new(env: &StaticEnv, certificates: Option<PathBuf>, silence_max: Duration) -> Result<Http> {
         let tls = tls(certificates)?;
         let proxied = ["http_proxy", "https_proxy"].map(|name| {
@@ -50,7 +60,7 @@ impl Http {
             let is_http =
                 |proxy: &Proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
             let proxy = Proxy::new(&url).ok().filter(is_http);
-            // The URL may have a password, and so is not shown.
+            // Do not show the URL in the error, because it may contain a password.
             let proxy = proxy.ok_or(InvalidProxy(name));
             Some(proxy.map(|proxy| agent(&tls, Some(proxy), silence_max)))
         });
@@ -58,7 +68,8 @@ impl Http {
         Ok(Http { direct: agent(&tls, None, silence_max), proxied, no_proxy })
     }
 
-    /// Sends a request, and returns the answer whatever its status.
+    /// Sends a request, and returns the response whatever its status is. An untrusted certificate and an
+    /// invalid proxy setting are permanent failures, and other errors are transient.
     pub fn send(&self, request: Request<impl AsSendBody>) -> Result<Response<Body>, Failure> {
         let uri = request.uri();
         let mut server = uri.authority().map(ToString::to_string).unwrap_or_default();
@@ -79,12 +90,14 @@ impl Http {
     }
 }
 
-/// Returns name and value of a variable that may be spelt in lower or upper case.
+/// Looks up the environment variable `name` in lower case and then in upper case. Returns the name that was
+/// found, and its value.
 fn in_any_case(env: &StaticEnv, name: &str) -> Option<(String, String)> {
     [name.to_owned(), name.to_uppercase()].into_iter().find_map(|name| Some((name.clone(), env.var(&name)?)))
 }
 
-/// Whether a URL is in a list of domains, addresses and networks, as curl reads `no_proxy`.
+/// Returns whether the host of `uri` matches `no_proxy`, a list of domains, addresses and networks that is
+/// interpreted as curl does.
 fn is_exempt(no_proxy: &str, uri: &Uri) -> bool {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_lowercase();
     let with_port = uri.port().map(|port| format!("{host}:{port}"));
@@ -117,7 +130,8 @@ fn tls(certificates: Option<PathBuf>) -> Result<TlsConfig> {
             }
         }
     }
-    // The library has this provider anyway. See its `net::tls` for the reason.
+    // Use the provider `ring`, which the `dqlite` library links anyway. Its module `net::tls` explains that
+    // choice.
     #[allow(deprecated)]
     let provider = Arc::new(ring::default_provider());
     let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider);
@@ -142,12 +156,14 @@ fn agent(tls: &TlsConfig, proxy: Option<Proxy>, silence_max: Duration) -> Agent 
     Agent::with_parts(config.build(), connector, DefaultResolver::default())
 }
 
-/// Makes connections that read an answer although the server has closed them in the middle of the request.
-/// S3 refuses a large upload in this way, and `ureq` would report only the broken pipe.
+/// A connector whose connections still read the response after the server has closed the connection in the
+/// middle of the request. S3 refuses a large upload in this way, and `ureq` would report only a broken pipe
+/// instead of the server's reason.
 #[derive(Debug)]
 struct EarlyAnswers;
 
-/// Connection that drops the rest of a request once the server takes no more.
+/// A connection that silently discards the rest of a request once the server has stopped reading, so that
+/// `ureq` goes on to read the response.
 #[derive(Debug)]
 struct Listening<T> {
     inner: T,

@@ -1,16 +1,23 @@
-//! Choice of the source of credentials, in the order of the tools of AWS. Nothing is fetched here.
+//! Chooses where the credentials for S3 come from, by the same rules as the AWS CLI.
 //!
-//! The first source that is configured is the only one. If it fails, its error is shown, and no other
-//! identity takes its place.
+//! Users expect a backup to act as the same AWS identity as their other tools. [`select`] therefore takes the
+//! first of these sources that is configured:
 //!
-//! 1. Keys in the environment.
-//! 2. A web identity, unless the profile has a role or `AWS_PROFILE` names it.
-//! 3. The profile: a role, single sign-on, keys or `credential_process`.
-//! 4. The role of a container.
-//! 5. The role of an instance: only for a bucket of AWS or with a configured metadata endpoint, and not with
-//!    `AWS_EC2_METADATA_DISABLED=true`.
+//! 1. Access keys in environment variables.
+//! 2. A web identity token in `AWS_WEB_IDENTITY_TOKEN_FILE`, as Kubernetes provides it.
+//! 3. The selected profile of the AWS configuration files. A profile can specify a role to assume, single
+//!    sign-on, access keys, or a command that prints credentials.
+//! 4. The role of the container, as in ECS.
+//! 5. The role of the EC2 instance.
 //!
-//! Temporary credentials are fetched again before they expire, and when the server refuses them.
+//! The profile comes before the web identity if the profile assumes a role, or if the user has selected it
+//! with `AWS_PROFILE`.
+//!
+//! If the chosen source fails, the user sees its error, and no later source is tried. Otherwise a mistake in
+//! the configuration could make the backup silently run as a different identity.
+//!
+//! This module only reads the configuration. The module `credentials` fetches the credentials, and refreshes
+//! them before they expire.
 
 use anyhow::{Context, Result, anyhow, bail};
 use reqsign_aws_v4::Credential;
@@ -20,44 +27,48 @@ use super::ini::Section;
 use super::profile::{AwsConfig, Profile, check_credentials_file, is_true};
 use crate::error::render;
 
+/// The error message for the case that no source of credentials is configured.
 pub const NONE: &str = "there are no credentials. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, name a \
     file with them in AWS_SHARED_CREDENTIALS_FILE, or name a profile in AWS_PROFILE";
-/// Largest number of roles that are assumed one after the other.
+/// Maximum length of a chain of roles in which each role is assumed with the credentials of the next. A
+/// longer chain is reported as a cycle.
 const ROLES_MAX: usize = 16;
 
-/// Source of credentials.
+/// A source of AWS credentials.
 #[derive(Debug)]
 pub enum Source {
-    /// Keys in the environment.
+    /// Access keys from environment variables.
     Environment(Credential),
-    /// Keys in a file.
+    /// Access keys from a configuration file.
     Keys(Credential),
-    /// Command that prints them, with its arguments.
+    /// A command that prints credentials: the program and its arguments.
     Process(Vec<String>),
-    /// Single sign-on of the profile with this name.
+    /// Single sign-on, as configured in the profile with this name.
     SingleSignOn(String),
-    /// Role that is assumed with the token in this file.
+    /// A role that is assumed with the web identity token in this file.
     WebIdentity(Role, String),
-    /// Role that is assumed with other credentials.
+    /// A role that is assumed with the credentials from another source.
     Role(Role, Box<Source>),
     Container,
     Instance,
 }
 
-/// Settings for assuming a role.
+/// The parameters for assuming an IAM role.
 #[derive(Debug)]
 pub struct Role {
     pub arn: String,
     pub session_name: Option<String>,
     pub external_id: Option<String>,
     pub duration_s: Option<u32>,
-    /// URL of the service that grants it.
+    /// URL of the Security Token Service (STS) that issues the role's credentials.
     pub sts_url: String,
 }
 
-/// Returns the source that the settings select, and its name for error messages. The metadata service of an
-/// instance is asked only for a bucket of AWS, or if its address is given: elsewhere nobody knows who answers
-/// at the usual address.
+/// Returns the source that the configuration selects, and a description of that source for error messages.
+///
+/// The role of the instance is used only if the bucket is on AWS (`is_aws`) or a metadata endpoint is
+/// configured. Outside AWS, nobody knows who responds at the usual address of the metadata service.
+/// `AWS_EC2_METADATA_DISABLED=true` turns that source off.
 pub fn select(config: &AwsConfig, is_aws: bool) -> Result<(Source, String)> {
     let env = &config.env;
     if let Some(keys) = of_environment(config)? {
@@ -105,7 +116,10 @@ fn of_environment(config: &AwsConfig) -> Result<Option<Source>> {
     }
 }
 
-/// Returns the source of a profile, which `depth` roles have led to.
+/// Returns the source that `profile` configures, if any. `depth` is the number of `source_profile` references
+/// that led to this profile.
+///
+/// Fails for a profile that needs `mfa_serial` or `login_session`, which are not supported.
 fn of_profile(config: &AwsConfig, profile: Profile, depth: usize) -> Result<Option<Source>> {
     let wrong = |what: &str| anyhow!("the profile {:?} {what}", profile.name);
     let has = |name| profile.get(name).is_some();
@@ -114,7 +128,8 @@ fn of_profile(config: &AwsConfig, profile: Profile, depth: usize) -> Result<Opti
         let arn = arn.ok_or_else(|| wrong("has web_identity_token_file without role_arn"))?;
         return Ok(Some(Source::WebIdentity(role(config, profile, &arn)?, token_file.into())));
     }
-    // The keys of a source profile come before its role, so that a profile can be its own source.
+    // In a source profile, keys take precedence over a role. This allows a profile to name itself as its
+    // `source_profile`.
     if let Some(arn) = profile.get("role_arn")
         && (depth == 0 || !has("aws_access_key_id"))
     {
@@ -156,7 +171,8 @@ fn source_of_role(config: &AwsConfig, profile: Profile, depth: usize) -> Result<
     }
 }
 
-/// Returns the keys in a section. They are never put together from two files.
+/// Returns the access keys in one section of one file. The parts of a key pair are never combined from both
+/// files.
 fn keys(section: Option<&Section>) -> Result<Option<Source>> {
     let get = |name| section?.get(name).filter(|value| !value.is_empty()).cloned();
     let Some(access_key_id) = get("aws_access_key_id") else { return Ok(None) };
@@ -180,7 +196,7 @@ fn role(config: &AwsConfig, profile: Profile, arn: &str) -> Result<Role> {
 fn sts_of_aws(config: &AwsConfig) -> String {
     let Some(region) = config.region() else { return "https://sts.amazonaws.com".into() };
     let is_dual_stack = config.is_on("use_dualstack_endpoint");
-    // In the regions of the government, the usual name is that for FIPS.
+    // In the AWS GovCloud regions, the ordinary host name is already the FIPS endpoint.
     let is_fips = config.is_on("use_fips_endpoint") && (is_dual_stack || !region.starts_with("us-gov-"));
     let service = if is_fips { "sts-fips" } else { "sts" };
     let domain = match (region.starts_with("cn-"), is_dual_stack) {

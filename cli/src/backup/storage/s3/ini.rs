@@ -1,24 +1,33 @@
-//! Syntax of the files `config` and `credentials` of AWS, as botocore reads them for the AWS command line.
+//! Parses the INI syntax of the AWS files `~/.aws/config` and `~/.aws/credentials`.
+//!
+//! INI has no standard, and a parser that read these files differently from the AWS CLI could send a backup
+//! to the wrong server. So this parser follows botocore, the library on which the AWS CLI is built. The
+//! module `profile` interprets the result.
 //!
 //! ```text
 //! [section]
-//! # A comment has a line of its own.
+//! # A comment must be on a line of its own.
 //! name = value
 //! block =
-//!   name = value       a line that is indented more than the setting before it continues that setting
+//!   name = value
 //! ```
+//!
+//! A line that is indented further than the preceding setting continues that setting. This is how a *block*
+//! of nested settings is written.
 
 use std::collections::BTreeMap;
 
 use anyhow::{Result, anyhow};
 
-/// Settings by their names in lower case. The value of a block begins with a line break.
+/// The settings of one section, by their names in lower case. The value of a block consists of its nested
+/// lines, and starts with a line break.
 pub type Section = BTreeMap<String, String>;
 
-/// Section whose settings all others inherit.
+/// Name of the section whose settings all other sections inherit.
 const INHERITED: &str = "DEFAULT";
 
-/// Returns the sections in their order. Errors name a line and never show it: it may have a secret.
+/// Parses a file, and returns its sections in order. An error gives the line number but never quotes the
+/// line, which may contain a secret.
 pub fn parse(text: &str) -> Result<Vec<(String, Section)>> {
     let mut sections: Vec<(String, Section)> = Vec::new();
     let mut current = None;
@@ -50,7 +59,7 @@ pub fn parse(text: &str) -> Result<Vec<(String, Section)>> {
     Ok(sections)
 }
 
-/// Returns a setting of a block.
+/// Returns the nested setting `wanted` from the value of a block.
 pub fn nested<'a>(block: &'a str, wanted: &str) -> Option<&'a str> {
     let mut settings = block.strip_prefix('\n')?.lines().filter_map(|line| line.split_once('='));
     settings.rfind(|(name, _)| name.trim() == wanted).map(|(_, value)| value.trim())
@@ -61,7 +70,8 @@ fn header(line: &str) -> Option<&str> {
     (!name.is_empty()).then_some(name)
 }
 
-/// Returns headers and settings with the numbers of their first lines, without comments and indentation.
+/// Splits a file into section headers and settings, each with the number of its first line. Joins
+/// continuation lines to their setting, and removes comments and indentation.
 fn statements(text: &str) -> Vec<(usize, String)> {
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
     let mut statements: Vec<(usize, String)> = Vec::new();

@@ -1,16 +1,38 @@
-//! Lease by which the writers of a place in S3 exclude each other, on whatever machines they run.
+//! Makes sure that only one process at a time writes to a continuous backup in S3.
 //!
-//! The object [`LOCK`] names the writer, which rewrites it every ten seconds. Each write has the condition
-//! that the object has not changed since it was last seen. A newcomer watches the object: if it changes, the
-//! writer is alive, and otherwise the newcomer takes over. No clocks are compared.
+//! Two writers would interleave their files and prune each other's data. They may run on different machines,
+//! and S3 has no locks. So the writer holds a lease: the object `writer` ([`LOCK`]) names the current writer,
+//! which rewrites that object every 10 seconds, each time with different content.
 //!
-//! That write is the only request of an idle place. It carries the [`Notes`] of all databases. The folders of
-//! a backup of all databases renew their own leases only before they write, and a newcomer to one of them
-//! watches the lease of the whole place, too.
+//! A process that wants to write and finds the object in use watches it for 12 seconds. If the object
+//! changes, the writer is alive, and the new process fails. If the object does not change, the new process
+//! takes over by writing its own name. Each process only measures durations on its own clock, so the clocks
+//! need not agree.
 //!
-//! A newcomer takes over after 12 s, or at once after an orderly stop or with the same machine and `TMPDIR`.
-//! A server without conditional writes gets two requests for each renewal. There, two writers that begin
-//! together notice each other only after ten seconds.
+//! Every write of the object is conditional: the server accepts it only if the object is still the version
+//! that the sender last saw. So of two processes that try to take over together, only one succeeds. And a
+//! writer that has been replaced finds out at its next renewal.
+//!
+//! Before a writer adds or removes a file, it renews the lease unless its last renewal started less than 8
+//! seconds ago. So the operation starts at least 4 seconds before another process can take over.
+//!
+//! # Example
+//!
+//! Process P1 renews the lease at time 0 s, and then hangs. P2 starts at 3 s, sees no change until 15 s, and
+//! takes over. P1 wakes up at 20 s and wants to store a file. Its last renewal is too old, so it renews
+//! first. The server refuses that conditional write, P1 reads the name of P2 in the object, and P1 exits
+//! without storing the file.
+//!
+//! # Notes
+//!
+//! S3 charges for each request. So each renewal also stores the writer's [`Notes`], short texts that record
+//! that databases are still unchanged. The renewal is then the only request that an idle backup sends.
+//!
+//! # Servers without conditional writes
+//!
+//! Some S3 servers reject or ignore conditions. There, the writer reads the object before each renewal, and
+//! fails if the object names another writer. The guarantee is weaker: two processes that start at the same
+//! moment can both take the lease, and notice each other only at their first renewal.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -29,42 +51,45 @@ use super::client::{Client, Content, Request, Source, header, persist, text};
 use crate::backup::signals;
 use crate::backup::storage::interface::{LOCK, Lock, Notes, SET_NOTE};
 
-/// Time between the beginnings of two renewals, with a margin so that they arrive ten seconds apart.
+/// Interval between the starts of two renewals. The margin makes sure that the requests arrive at least ten
+/// seconds apart.
 const RENEWAL: Duration = Duration::from_millis(10_200);
-/// Time after the beginning of a renewal for which the writer trusts it.
+/// Time after the start of a successful renewal during which the writer changes files without renewing again.
 const TRUSTED: Duration = Duration::from_secs(8);
-/// Time without a renewal after which another writer takes over. Writers of 0.1.0 wait as long.
+/// Time without a renewal after which another process takes over. Writers of release 0.1.0 wait equally long.
 const EXPIRY: Duration = Duration::from_secs(12);
-/// Pause between two looks at the lease of another writer.
+/// Interval at which a new process reads the lease of another writer.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Pause after a renewal that has failed, which leaves time for another one before the lease expires.
+/// Pause after a failed renewal. It is short enough for another attempt before the lease expires.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Time for which a release waits for the end of a renewal.
+/// Maximum time for which a release waits for a renewal that is in progress.
 const RELEASE_WAIT: Duration = Duration::from_secs(4);
-/// ETag that no object has.
+/// An ETag that no object has, used to test whether the server checks conditions.
 const WRONG_TAG: &str = "\"00000000000000000000000000000000\"";
 
-/// Content of the object, as JSON.
+/// The content of the lease object, as JSON.
 #[derive(Serialize, Deserialize, Default, Clone)]
 #[serde(default)]
 struct Record {
-    /// Random name of the writer.
+    /// A random name that identifies the writer.
     writer: String,
     host: String,
     pid: u32,
-    /// Boot of the kernel, device and inode of the writer's work directory. Whoever has locked the same one
-    /// knows that the writer has ended.
+    /// Identifies the writer's local work directory, by the kernel's boot id, the device and the inode. A
+    /// writer keeps that directory locked. So a process that has locked the same directory knows that the
+    /// previous writer has exited, and takes over without waiting.
     work: String,
-    /// Number of renewals, which makes each content differ.
+    /// Number of writes so far, which makes the content differ each time.
     renewals: u64,
     released: bool,
-    /// Whether the place is a folder of a backup of all databases, whose lease has the signs of life and the
-    /// notes.
+    /// Whether this is the lease of one database's subdirectory in a backup of all databases. Such a lease is
+    /// renewed only before a write. The lease of the top directory shows whether the writer is alive, and
+    /// holds the notes.
     in_set: bool,
     notes: BTreeMap<String, String>,
 }
 
-/// Object as it was read.
+/// The content and the ETag of the lease object, as last read or written.
 #[derive(PartialEq, Eq)]
 struct Found {
     content: String,
@@ -72,35 +97,43 @@ struct Found {
 }
 
 impl Found {
-    /// Returns the record. One that is damaged belongs to an unknown writer.
+    /// Parses the content. Content that cannot be parsed counts as the lease of an unknown writer.
     fn record(&self) -> Record {
         serde_json::from_str(&self.content).unwrap_or_default()
     }
 }
 
-/// Lease that this process holds.
+/// A lease that this process holds.
 pub struct WriterLease {
     holder: Arc<Mutex<Holder>>,
     notes: Notes,
     is_in_set: bool,
 }
 
+/// The state of the lease that the writer shares with the renewing thread.
 struct Holder {
     client: Arc<Client>,
     record: Record,
-    /// Beginning of the last renewal that succeeded.
+    /// When the last successful renewal started.
     renewed_at: Instant,
-    /// Whether the server honours conditions, as far as it is known.
+    /// Whether writes are sent with a condition. Becomes false if the server turns out to reject conditional
+    /// writes. Two writers that start at the same moment then notice each other only at a renewal, after ten
+    /// seconds.
     has_conditions: bool,
-    /// Whether it has refused a write with a wrong condition. Some servers ignore conditions, and then only a
-    /// read before each write shows that another writer has taken over.
+    /// Whether the server has refused a write with a deliberately wrong condition. Some servers silently
+    /// ignore conditions. With such a server, each renewal needs two requests, because only a read before the
+    /// write reveals that another writer has taken over.
     has_refused: bool,
-    /// Object as the last request has written it, if that request has succeeded.
+    /// The object as this process last wrote it, if that write succeeded.
     written: Option<Found>,
     notes: Notes,
 }
 
-/// Takes the lease. Unless the place is in a set, a thread renews the lease until it is dropped.
+/// Takes the lease, and starts a thread that renews it until the result is dropped. Fails if another writer
+/// is alive.
+///
+/// `set_notes` is given for a subdirectory of a backup of all databases. Such a lease gets no thread, and is
+/// renewed only before a write, because regular renewals for thousands of databases would be expensive.
 pub fn acquire(
     client: Arc<Client>,
     work: &File,
@@ -114,7 +147,8 @@ pub fn acquire(
     let boot = read("random/boot_id").unwrap_or_else(|_| writer.clone());
     let work = work.metadata()?;
     let in_set = set_notes.is_some();
-    // The work directory of a folder is locked only now and then, so that lock proves nothing.
+    // The work directory of a subdirectory is locked only during a turn of its database. Getting that lock
+    // does not prove that the writer has exited, so use a value that no other process can match.
     let work = if in_set { writer.clone() } else { format!("{boot}-{}-{}", work.dev(), work.ino()) };
     let host = read("hostname").unwrap_or_default();
     let notes = set_notes.cloned().unwrap_or_default();
@@ -143,7 +177,8 @@ fn keep_renewing(holder: &Weak<Mutex<Holder>>) {
         std::thread::sleep(pause);
         let Some(holder) = holder.upgrade() else { return };
         let mut holder = holder.lock();
-        // The next write or check retries a renewal that has failed, and reports the error.
+        // After a failure, retry soon. If the failure persists, the writer's next `confirm` or `check`
+        // reports it.
         let has_failed = holder.renewed_at.elapsed() >= RENEWAL && holder.renew().is_err();
         pause = if has_failed { RETRY_PAUSE } else { RENEWAL.saturating_sub(holder.renewed_at.elapsed()) };
     }
@@ -157,12 +192,14 @@ fn read(client: &Client, name: &str) -> Result<Option<Found>, Failure> {
     }
 }
 
-/// Reads the lease of the set around a place. With rights for the place alone there is none.
+/// Reads the lease of the enclosing backup of all databases. Finds none if the credentials give access only
+/// to this subdirectory.
 fn read_of_set(client: &Client) -> io::Result<Option<Found>> {
     persist(|| read(client, &format!("../{LOCK}")))
 }
 
-/// Reads the notes of the place, or of the set around it.
+/// Reads the notes from the lease. For a subdirectory of a backup of all databases, reads the notes of that
+/// backup's lease.
 pub fn read_notes(client: &Client) -> Option<BTreeMap<String, String>> {
     let own = persist(|| read(client, LOCK)).ok()??.record();
     Some(if own.in_set { read_of_set(client).ok()??.record().notes } else { own.notes })
@@ -173,6 +210,11 @@ fn describe(record: &Record) -> String {
 }
 
 impl Holder {
+    /// Takes over the lease, together with the previous writer's notes.
+    ///
+    /// Does so at once if there is no lease, if the previous writer has released it, or if that writer had
+    /// the same work directory (see [`Record::work`]). Otherwise watches the lease for [`EXPIRY`], and fails
+    /// if it changes.
     fn take(&mut self, waiting: &dyn Fn(&str)) -> io::Result<()> {
         let mut watched: Option<([Option<Found>; 2], Instant)> = None;
         let deadline = Instant::now() + 10 * EXPIRY;
@@ -182,7 +224,8 @@ impl Holder {
             let found = &seen[0];
             let other = found.as_ref().map(Found::record);
             let other = other.filter(|other| !other.released && other.work != self.record.work);
-            // Whoever has the lease of a set has waited for its last writer already.
+            // This process holds the lease of the top directory, and so has already waited for the previous
+            // writer of all subdirectories.
             let other = other.filter(|other| !(other.in_set && self.record.in_set));
             let is_free = match (&other, &watched) {
                 (None, _) => true,
@@ -215,7 +258,8 @@ impl Holder {
         Err(io::Error::other("another backup may be writing to it"))
     }
 
-    /// Reads the lease, and that of the set if another process may show its signs of life there.
+    /// Reads the lease object. If it belongs to a subdirectory of another process's backup of all databases,
+    /// also reads the lease of that backup, because only the latter shows whether that process is alive.
     fn look(&self) -> io::Result<[Option<Found>; 2]> {
         let found = persist(|| read(&self.client, LOCK))?;
         let is_of_other_set =
@@ -223,7 +267,8 @@ impl Holder {
         Ok([found, if is_of_other_set { read_of_set(&self.client)? } else { None }])
     }
 
-    /// Finds out whether the server refuses a wrong condition. If it does not, the object stays as it is.
+    /// Tests whether the server checks conditions, by writing with a condition that must fail. The write has
+    /// the current content, so the object stays the same even if the server accepts it.
     fn try_wrong_condition(&mut self) {
         if !self.has_conditions {
             return;
@@ -240,7 +285,8 @@ impl Holder {
         self.rewrite()
     }
 
-    /// Writes the record again, unless another writer has taken over.
+    /// Writes the record again, and fails if another writer has taken over. If the server checks conditions,
+    /// this normally takes one request. Otherwise, or after a failed write, reads the object first.
     fn rewrite(&mut self) -> Result<(), Failure> {
         if let Some(written) = self.written.take()
             && self.has_conditions
@@ -276,7 +322,9 @@ impl Holder {
         self.client.put(&request)
     }
 
-    /// Writes the record if the object still is what was found. Returns whether it was.
+    /// Writes the record on the condition that the object is still `found`, where `None` means that there is
+    /// no object. Returns false if the object has changed. If the server rejects the write although the
+    /// object is unchanged, continues without conditions.
     fn write(&mut self, found: Option<&Found>) -> Result<bool, Failure> {
         let begun = Instant::now();
         self.record.renewals += 1;
@@ -329,7 +377,7 @@ impl Lock for WriterLease {
     }
 
     fn release(&self) {
-        // If the server does not answer, the lease expires.
+        // If the release fails, the lease simply expires.
         if let Some(mut holder) = self.holder.try_lock_for(RELEASE_WAIT) {
             holder.record.released = true;
             let _ = holder.rewrite();

@@ -1,5 +1,20 @@
-//! Files of a continuous backup in a bucket of S3, or of a server with its protocol, such as MinIO or Ceph.
-//! The server shows an object when all of it has arrived.
+//! Stores the files of a continuous backup in Amazon S3, or on a compatible server such as MinIO or Ceph.
+//!
+//! [`Bucket`] maps each file of a backup to an object under a key prefix. A new file is prepared in `TMPDIR`
+//! and then uploaded. S3 makes an object visible only when the upload is complete, so readers never see a
+//! partial file. To read a file, `Bucket` downloads the whole object into a temporary file, and resumes the
+//! download if it is interrupted.
+//!
+//! | module | job |
+//! |---|---|
+//! | `client` | signs and sends requests, and retries them |
+//! | `answers` | parses the server's XML responses, and classifies its errors |
+//! | `upload` | uploads a file, in several parts if it is large |
+//! | `lease` | makes sure that only one process writes to a backup |
+//! | `http` | HTTP, TLS and proxies |
+//! | `settings` | builds the URL of a bucket |
+//! | `identity`, `credentials` | choose the source of the credentials; fetch and refresh them |
+//! | `profile`, `ini` | read the AWS configuration files; parse their syntax |
 
 mod answers;
 mod client;
@@ -28,21 +43,23 @@ use answers::{Failure, Listing};
 use client::{Client, Request, header, persist};
 pub use upload::{PART_SIZE, PART_SIZE_MAX, PART_SIZE_MIN};
 
-/// Objects of a bucket whose keys begin with a prefix.
+/// The objects of a bucket under one key prefix.
 pub struct Bucket {
     client: Arc<Client>,
-    /// Size in bytes above which a file is sent in parts.
+    /// Files larger than this many bytes are uploaded in parts.
     part_size: u64,
 }
 
 impl Bucket {
-    /// Returns the objects of `BUCKET/PREFIX`, with the settings that other programs for S3 use, too.
+    /// Returns the storage for `path`, which has the form `BUCKET/PREFIX`. Takes the endpoint and the
+    /// credentials from the environment and the AWS configuration files, as the AWS CLI does.
     pub fn from_environment(path: &str, part_size: u64) -> io::Result<Bucket> {
         let client = Client::new(path, &profile::environment()).map_err(into_io)?;
         Ok(Bucket { client: Arc::new(client), part_size })
     }
 
-    /// Receives the part of an object that the file lacks.
+    /// Downloads the object `name` into `file`. If an earlier attempt has already written part of the object,
+    /// requests only the rest.
     fn receive_rest(&self, name: &str, file: &mut File) -> Result<(), Failure> {
         let begin = file.stream_position()?;
         let mut request = Request::new(Method::GET, name);
@@ -51,7 +68,7 @@ impl Bucket {
         let is_rest = header(&answer, "content-range")
             .is_some_and(|range| range.starts_with(&format!("bytes {begin}-")));
         if !is_rest {
-            // A server may ignore the range, and send everything.
+            // Start over, because a server may ignore the range and send the whole object.
             file.set_len(0)?;
             file.rewind()?;
             if answer.status() == StatusCode::PARTIAL_CONTENT {

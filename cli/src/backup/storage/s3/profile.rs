@@ -1,11 +1,14 @@
-//! Profiles in the files of AWS, and the settings that they and the environment give.
+//! Reads the AWS configuration: the profiles in `~/.aws/config` and `~/.aws/credentials`, and the `AWS_*`
+//! environment variables that override them.
 //!
-//! Botocore is the reference. The reader of `reqsign` differs from it in what selects the server and the
-//! identity, so that crate gets only finished values.
+//! This configuration selects the S3 server and the identity of a backup. If we interpreted it differently
+//! from the AWS CLI, a backup could go to the wrong server. So this module follows botocore, the library on
+//! which the AWS CLI is built. The crate `reqsign`, which we use to sign requests, can read these files too,
+//! but its rules differ. So we read the files here, and pass only the resulting values to `reqsign`.
 //!
-//! These are refused with their reason: a malformed file, a setting with two values, a missing profile or
-//! section `services`, `endpoint_url` below `s3` in the profile itself, two different profiles in the
-//! environment, `mfa_serial` and `login_session`.
+//! For the same reason, a doubtful configuration is an error with an explanation, and is not silently
+//! ignored. Examples are a malformed file, a setting with two different values, a selected profile that does
+//! not exist, and an `endpoint_url` in a place where it has no effect.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -18,24 +21,25 @@ use crate::error::Reword;
 
 const DEFAULT: &str = "default";
 
-/// Content of both files, and the environment.
+/// The content of the files `config` and `credentials`, together with the environment.
 pub struct AwsConfig {
     pub env: StaticEnv,
     /// Name of the selected profile.
     pub selected: String,
-    /// Whether the environment has named it.
+    /// Whether an environment variable has selected the profile, as opposed to the default.
     pub is_named: bool,
-    /// Path of the file `config`.
+    /// Path of the file `config`, unless it depends on a home directory that is unknown.
     pub config_path: Option<String>,
-    /// Profiles of the file `config`.
+    /// The profiles in the file `config`, by name.
     config: BTreeMap<String, Section>,
-    /// Profiles of the file `credentials`.
+    /// The profiles in the file `credentials`, by name.
     credentials: BTreeMap<String, Section>,
-    /// Sections `services` of the file `config`.
+    /// The `[services NAME]` sections of the file `config`, by name. They set endpoints for individual
+    /// services.
     services: BTreeMap<String, Section>,
 }
 
-/// Sections of one profile.
+/// One profile, which can have a section in each of the two files.
 #[derive(Clone, Copy)]
 pub struct Profile<'a> {
     pub name: &'a str,
@@ -44,40 +48,42 @@ pub struct Profile<'a> {
 }
 
 impl<'a> Profile<'a> {
-    /// Whether one of the files has it.
+    /// Returns whether at least one of the files has a section for this profile.
     pub fn exists(self) -> bool {
         self.in_config.or(self.in_credentials).is_some()
     }
 
-    /// Returns a setting unless it is empty. The file `credentials` takes precedence.
+    /// Returns the setting `name`, unless it is missing or empty. The file `credentials` takes precedence
+    /// over `config`.
     pub fn get(self, name: &str) -> Option<&'a str> {
         let value = self.in_credentials.into_iter().chain(self.in_config).find_map(|found| found.get(name));
         value.map(String::as_str).filter(|value| !value.is_empty())
     }
 
-    /// Returns a setting of the block `s3`.
+    /// Returns the setting `name` that is nested in the profile's `s3` block.
     pub fn of_s3(self, name: &str) -> Option<&'a str> {
         ini::nested(self.get("s3")?, name)
     }
 }
 
-/// Returns the environment. Variables that are empty count as not set.
+/// Returns the environment of the process. Variables that are empty or not valid UTF-8 are left out.
 pub fn environment() -> StaticEnv {
     let texts = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     StaticEnv { home_dir: std::env::home_dir(), envs: texts.filter(|(_, value)| !value.is_empty()).collect() }
 }
 
-/// Whether a switch is on.
+/// Returns whether the value of a boolean setting is `true`, in any case.
 pub fn is_true(value: &str) -> bool {
     value.eq_ignore_ascii_case("true")
 }
 
 impl AwsConfig {
-    /// Reads the files.
+    /// Reads both files, and selects the profile. Fails if a file is malformed, if two variables select
+    /// different profiles, or if the selected profile is needed but does not exist.
     pub fn read(env: &StaticEnv) -> Result<AwsConfig> {
         let named = match [env.var("AWS_PROFILE"), env.var("AWS_DEFAULT_PROFILE")] {
-            // The tools of AWS do not agree on which one counts.
+            // The AWS tools disagree on which of the two variables takes precedence.
             [Some(one), Some(other)] if one != other => {
                 bail!("AWS_PROFILE and AWS_DEFAULT_PROFILE name different profiles: unset one");
             }
@@ -102,7 +108,8 @@ impl AwsConfig {
             credentials: sections(env, "AWS_SHARED_CREDENTIALS_FILE", "credentials")?.into_iter().collect(),
             services,
         };
-        // A mistyped profile could have named the server or the identity.
+        // Refuse a profile that does not exist. Its name may be mistyped, and the intended profile may select
+        // the server or the identity. The profile is not needed if the environment gives both.
         let has_server = env.var("AWS_ENDPOINT_URL_S3").or_else(|| env.var("AWS_ENDPOINT_URL")).is_some();
         let is_needed = found.selected != DEFAULT && !(has_server && env.var("AWS_ACCESS_KEY_ID").is_some());
         if is_needed && !found.profile().exists() {
@@ -116,18 +123,19 @@ impl AwsConfig {
         self.profile_named(&self.selected)
     }
 
-    /// Returns any profile, which need not exist.
+    /// Returns the profile `name`. If that profile does not exist, the result has no settings.
     pub fn profile_named<'a>(&'a self, name: &'a str) -> Profile<'a> {
         Profile { name, in_config: self.config.get(name), in_credentials: self.credentials.get(name) }
     }
 
-    /// Returns a setting from its variable, which is `AWS_` and the name in upper case, or from the profile.
+    /// Returns the setting `name` from its environment variable, or else from the selected profile. The
+    /// variable is `AWS_` followed by the name in upper case.
     pub fn get(&self, name: &str) -> Option<String> {
         let variable = self.env.var(&format!("AWS_{}", name.to_uppercase()));
         variable.or_else(|| self.profile().get(name).map(str::to_owned))
     }
 
-    /// Whether a switch is on.
+    /// Returns whether the boolean setting `name` is `true`. See [`AwsConfig::get`].
     pub fn is_on(&self, name: &str) -> bool {
         self.get(name).as_deref().is_some_and(is_true)
     }
@@ -138,7 +146,15 @@ impl AwsConfig {
         variable.or_else(|| self.get("region"))
     }
 
-    /// Returns the URL of the service `s3` or `sts`, unless it is that of AWS.
+    /// Returns the configured endpoint URL for `service`, which is `s3` or `sts`. `None` means the standard
+    /// endpoint of AWS.
+    ///
+    /// The URL is the first of `AWS_ENDPOINT_URL_<SERVICE>`, `AWS_ENDPOINT_URL`, the service's entry in the
+    /// profile's `services` section, and the profile's `endpoint_url`. So roles are assumed at a general
+    /// endpoint too, unless `sts` has its own. `AWS_IGNORE_CONFIGURED_ENDPOINT_URLS` disables all of these.
+    ///
+    /// Fails if the profile refers to a `services` section that is missing. Also fails if the only
+    /// `endpoint_url` is nested below the service's name in the profile itself, where it has no effect.
     pub fn endpoint(&self, service: &str) -> Result<Option<String>> {
         if self.is_on("ignore_configured_endpoint_urls") {
             return Ok(None);
@@ -174,7 +190,9 @@ impl AwsConfig {
     }
 }
 
-/// Returns the path of a file, with `~` and variables replaced: a service manager does not do that.
+/// Returns the path of a configuration file: the value of `variable`, or else `~/.aws/<usual_name>`. Expands
+/// `~` and environment variables, because a service manager such as systemd does not expand them. Returns
+/// `None` if the home directory is needed but unknown.
 fn path(env: &StaticEnv, variable: &str, usual_name: &str) -> Result<Option<String>> {
     let path = env.var(variable).map_or(format!("~/.aws/{usual_name}"), |path| with_variables(env, &path));
     match path.strip_prefix("~/") {
@@ -184,7 +202,7 @@ fn path(env: &StaticEnv, variable: &str, usual_name: &str) -> Result<Option<Stri
     }
 }
 
-/// Replaces `$NAME` and `${NAME}` if the variable is set.
+/// Expands `$NAME` and `${NAME}` in `text`. A variable that is not set stays as written.
 fn with_variables(env: &StaticEnv, text: &str) -> String {
     let mut parts = text.split('$');
     let mut replaced = parts.next().unwrap_or_default().to_owned();
@@ -197,7 +215,8 @@ fn with_variables(env: &StaticEnv, text: &str) -> String {
     replaced
 }
 
-/// Reads a file. One that is missing is empty, and so is one in a home directory that a service may not see.
+/// Reads and parses a configuration file. A missing file counts as empty. So does a default file that may not
+/// be read, because a system service often has no access to its home directory.
 fn sections(env: &StaticEnv, variable: &str, usual_name: &str) -> Result<Vec<(String, Section)>> {
     let Some(path) = path(env, variable, usual_name)? else { return Ok(Vec::new()) };
     let is_named = env.var(variable).is_some();
@@ -215,7 +234,7 @@ fn sections(env: &StaticEnv, variable: &str, usual_name: &str) -> Result<Vec<(St
     })
 }
 
-/// Fails if the environment names a file with credentials that cannot be read.
+/// Fails if `AWS_SHARED_CREDENTIALS_FILE` names a file that cannot be read.
 pub fn check_credentials_file(env: &StaticEnv) -> Result<()> {
     let variable = "AWS_SHARED_CREDENTIALS_FILE";
     match path(env, variable, "credentials")? {

@@ -1,9 +1,18 @@
-//! Address of a bucket, from its location, the environment and the profile.
+//! Builds the URLs for the objects of a backup at `s3://BUCKET/PREFIX`.
 //!
-//! The endpoint is the first of `AWS_ENDPOINT_URL_S3`, `AWS_ENDPOINT_URL`, the entry for `s3` in the section
-//! `services`, and the `endpoint_url` of the profile. Roles are assumed there too, unless `sts` has its own.
-//! `AWS_IGNORE_CONFIGURED_ENDPOINT_URLS` selects AWS all the same. The settings for FIPS, dual stack and
-//! acceleration choose other addresses of AWS.
+//! Such a location does not say which server has the bucket. If the environment or the AWS profile configures
+//! an endpoint, as for MinIO or Ceph, requests go there (see [`AwsConfig::endpoint`]). Otherwise they go to
+//! AWS, and the host name depends on the region and on the settings for FIPS, dual stack (IPv6) and Transfer
+//! Acceleration.
+//!
+//! The name of the bucket is either part of the host name or the start of the path. By default, AWS gets the
+//! first form, and other servers get the second. For example, the file `format` of the backup
+//! `s3://data/shop` is at one of these URLs:
+//!
+//! ```text
+//! https://data.s3.us-east-1.amazonaws.com/shop/format
+//! https://minio.example:9000/data/shop/format
+//! ```
 
 use std::net::IpAddr;
 
@@ -14,37 +23,38 @@ use ureq::http::Uri;
 
 use super::profile::{AwsConfig, is_true};
 
-/// Region if none is configured.
+/// The region that is assumed if none is configured.
 pub const DEFAULT_REGION: &str = "us-east-1";
-/// Characters that are escaped in the query of a URL, as the signature needs it.
+/// The characters that are percent-encoded in the query of a URL, as Signature Version 4 requires.
 const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
 
-/// Settings for the objects of a bucket whose keys begin with a prefix.
+/// The address of a bucket, and the key prefix of a backup in that bucket.
 #[derive(Clone)]
 pub struct Settings {
     bucket: String,
-    /// Beginning of all keys. Is empty or ends with a slash.
+    /// The prefix of all keys. It is either empty or ends with a slash.
     pub prefix: String,
-    /// Region that was configured. The server may name another one.
+    /// The configured region. The server may later name a different region.
     pub region: String,
-    /// Server, unless it is that of AWS for the region.
+    /// The configured endpoint, or `None` for the standard AWS endpoint of the region.
     endpoint: Option<Uri>,
-    /// Name of the host of AWS before the region, or `None` for Transfer Acceleration, which has no region.
+    /// The part of the AWS host name before the region, such as `s3`. `None` for Transfer Acceleration, whose
+    /// host name has no region.
     aws_service: Option<&'static str>,
-    /// Whether that host has addresses of IPv6, too.
+    /// Whether to use the AWS host name that also has IPv6 addresses.
     is_dual_stack: bool,
-    /// Whether the bucket is a part of the host's name instead of the path.
+    /// Whether the name of the bucket is part of the host name, and not of the path.
     is_virtual_hosted: bool,
 }
 
-/// Whether a text can be the name of a region, and so a part of a host's name.
+/// Returns whether `text` is plausible as the name of a region, and so is safe to put into a host name.
 pub fn is_region(text: &str) -> bool {
     (1..64).contains(&text.len()) && text.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_".contains(&c))
 }
 
 impl Settings {
-    /// Returns the settings for `BUCKET/PREFIX`.
+    /// Determines the settings for `path`, which has the form `BUCKET/PREFIX`.
     pub fn new(path: &str, config: &AwsConfig) -> Result<Settings> {
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         if bucket.is_empty() {
@@ -60,7 +70,8 @@ impl Settings {
         let is_address = |host: &str| host.starts_with('[') || host.parse::<IpAddr>().is_ok();
         let profile = config.profile();
         let style = config.env.var("AWS_S3_ADDRESSING_STYLE");
-        // With a dot, the name would not match the certificate of AWS.
+        // By default, put the bucket into the host name only if it is a single DNS label. With a dot, the
+        // host name would not match the TLS certificate of AWS.
         let is_label = bucket.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-');
         let is_virtual_hosted = match style.as_deref().or(profile.of_s3("addressing_style")) {
             None | Some("auto") => endpoint.is_none() && is_label,
@@ -83,7 +94,7 @@ impl Settings {
         Ok(Settings { bucket, prefix, region, endpoint, aws_service, is_dual_stack, is_virtual_hosted })
     }
 
-    /// Whether the server is one of AWS.
+    /// Returns whether the server belongs to AWS.
     pub fn is_aws(&self) -> bool {
         let is_aws = |host: &str| {
             [".amazonaws.com", ".amazonaws.com.cn", ".api.aws"].iter().any(|end| host.ends_with(end))
@@ -91,7 +102,7 @@ impl Settings {
         self.endpoint.as_ref().is_none_or(|endpoint| endpoint.host().is_some_and(is_aws))
     }
 
-    /// Returns the scheme, and host and path of the server without a slash at the end.
+    /// Returns the URL scheme, and the host and path of the server without a trailing slash.
     fn server(&self, region: &str) -> (&str, String) {
         let Some(endpoint) = &self.endpoint else {
             let country = if region.starts_with("cn-") { ".cn" } else { "" };
@@ -106,13 +117,14 @@ impl Settings {
         (endpoint.scheme_str().unwrap_or("https"), format!("{host}{}", endpoint.path().trim_end_matches('/')))
     }
 
-    /// Returns a text that differs for each place.
+    /// Returns a text that identifies the server, the bucket and the prefix. The name of the local work
+    /// directory is derived from this text.
     pub fn identity(&self) -> String {
         format!("{}/{}/{}", self.server(&self.region).1, self.bucket, self.prefix)
     }
 
-    /// Returns the URL of an object, or of the bucket if the name is empty. A name that begins with `../` is
-    /// in the folder above the place.
+    /// Returns the URL of the object `name`, or of the bucket if `name` is empty. A name that starts with
+    /// `../` refers to the parent of the prefix.
     pub fn url(&self, region: &str, name: &str, query: &[(&str, String)]) -> String {
         let (scheme, server) = self.server(region);
         let bucket = utf8_percent_encode(&self.bucket, IN_QUERY);

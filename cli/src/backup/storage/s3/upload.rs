@@ -1,5 +1,11 @@
-//! Upload of a file to S3: in one request, or as a multipart upload, which has no limit of 5 GB and retries
-//! only a part after a failure.
+//! Uploads a file of a continuous backup to S3.
+//!
+//! A small file is sent in one PUT request. For a large file that would not work well: S3 limits a single
+//! request to 5 GB, and any failure would restart the whole transfer. So a file above `--part-size` is sent
+//! as a multipart upload, in which each part is retried on its own. Either way, the object becomes visible
+//! only when it is complete.
+//!
+//! If a multipart upload fails, we abort it, because S3 would otherwise keep its parts and charge for them.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -11,9 +17,9 @@ use ureq::http::Method;
 use super::answers::{Failure, Refusal, document};
 use super::client::{Client, Content, Request, Source, header, persist, text};
 
-/// Usual size of a part in bytes. A file up to this size is sent whole.
+/// Default size of a part, in bytes. A file up to this size is sent in one request.
 pub const PART_SIZE: u64 = 64 << 20;
-/// Limits of S3 for the size of a part, and for their number.
+/// The limits of S3 for the size of a part, and for the number of parts.
 pub const PART_SIZE_MIN: u64 = 5 << 20;
 pub const PART_SIZE_MAX: u64 = 5 << 30;
 const PARTS_MAX: u64 = 10_000;
@@ -38,7 +44,7 @@ struct Part {
     tag: String,
 }
 
-/// Stores a file under this name.
+/// Stores `file` as the object `name`. Uses a multipart upload if the file is larger than `part_size` bytes.
 pub fn upload(client: &Client, file: &File, name: &str, part_size: u64) -> io::Result<()> {
     let size = file.metadata()?.len();
     if size <= part_size {
@@ -55,20 +61,22 @@ pub fn upload(client: &Client, file: &File, name: &str, part_size: u64) -> io::R
     let upload = Upload { client, name, id };
     let stored = upload.send_parts(file, size, part_size).and_then(|parts| upload.complete(parts, size));
     if stored.is_err() {
-        // The parts would cost money. If this fails, too, a rule of the bucket has to remove them.
+        // Abort the upload, because its parts would cost money. If this fails too, a lifecycle rule of the
+        // bucket has to remove them.
         let _ = client.send(&upload.request(Method::DELETE));
     }
     stored
 }
 
-/// Returns offset and size of each part of a file. Parts are larger than wanted if they would be too many.
+/// Returns the offset and the size of each part of a file of `size` bytes. The parts are larger than
+/// `wanted_size` if there would otherwise be more than [`PARTS_MAX`].
 fn parts(size: u64, wanted_size: u64) -> impl Iterator<Item = (u64, u64)> {
     let part_size = wanted_size.max(size.div_ceil(PARTS_MAX));
     let offsets = (0..size.div_ceil(part_size)).map(move |number| number * part_size);
     offsets.map(move |offset| (offset, part_size.min(size - offset)))
 }
 
-/// Multipart upload that has begun.
+/// A multipart upload that has been initiated.
 struct Upload<'a> {
     client: &'a Client,
     name: &'a str,
@@ -100,7 +108,8 @@ impl Upload<'_> {
         request.headers.push(("content-type", "application/xml".into()));
         request.content = Some(&content);
         let completed = persist(|| {
-            // The status is sent before the work is done, so an error may follow a 200.
+            // The server sends the status before it assembles the parts, so the body of a 200 response can be
+            // an error.
             let answer = text(self.client.send(&request)?)?;
             match Refusal::parse(&answer) {
                 refusal if !refusal.code.is_empty() => Err(self.client.failure(&refusal, 200)),
@@ -108,7 +117,8 @@ impl Upload<'_> {
             }
         });
         match completed {
-            // An earlier attempt has completed it, and its answer was lost.
+            // The upload is unknown, but an object of the right size exists. So an earlier attempt has
+            // completed the upload, and its response was lost.
             Err(error)
                 if error.kind() == ErrorKind::NotFound && self.size().is_ok_and(|is| is == Some(size)) =>
             {
@@ -118,7 +128,7 @@ impl Upload<'_> {
         }
     }
 
-    /// Returns the size of the stored object.
+    /// Asks the server for the size of the stored object.
     fn size(&self) -> Result<Option<u64>, Failure> {
         let answer = self.client.send(&Request::new(Method::HEAD, self.name))?;
         Ok(header(&answer, "content-length").and_then(|size| size.parse().ok()))
