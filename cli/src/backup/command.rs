@@ -1,4 +1,9 @@
-//! `dqlite backup`: its arguments, and which of its forms they mean.
+//! Defines the arguments of `dqlite backup`, and runs the operation that they select.
+//!
+//! The command has five forms. It can copy one database into an SQLite file, back up continuously
+//! (`--continuous`), update a backup of all databases once (`--all` alone), and `list` or `verify` a
+//! continuous backup. `list` and `verify` are not clap subcommands, because a database may have one of these
+//! names. [`Arguments::inspection`] decides which meaning applies.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -99,10 +104,11 @@ fn part_size(text: &str) -> Result<u64> {
     size.context("S3 takes parts from 5MiB to 5GiB")
 }
 
-/// Arguments of a cluster, which `list` and `verify` do not need.
+/// The arguments that name a cluster, with `-s` made optional, because `list` and `verify` need no cluster.
 struct OptionalCluster {
     arguments: ClusterArguments,
-    /// Origin of the servers, if there are any.
+    /// Where the list of servers came from, such as the command line or the environment. `None` if no servers
+    /// were given.
     source: Option<ValueSource>,
 }
 
@@ -128,8 +134,11 @@ impl Args for OptionalCluster {
 }
 
 impl Arguments {
-    /// Returns the place that `list` or `verify` names. A database may have one of these names: it is meant
-    /// if the command line has servers, and the other argument can be a file.
+    /// If the arguments mean `backup list` or `backup verify`, returns the backup's location and which of the
+    /// two is meant.
+    ///
+    /// A database may also be called `list` or `verify`. The word is taken as a database name if the servers
+    /// were given on the command line, and the next argument is neither a directory nor an S3 URL.
     pub fn inspection(&self) -> Option<(&Path, Depth)> {
         let depth = match self.database.as_deref()? {
             "list" => Depth::List,
@@ -142,7 +151,7 @@ impl Arguments {
     }
 }
 
-/// Runs the command.
+/// Runs `dqlite backup`, and prints any error in the output format that the arguments ask for.
 pub fn run(arguments: &Arguments) -> Outcome {
     let Arguments { database, continuous, all, json, .. } = arguments;
     let has_events = (continuous.is_some() || *all) && arguments.inspection().is_none();

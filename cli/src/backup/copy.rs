@@ -1,4 +1,13 @@
-//! Copy of a database of a running cluster, as a plain SQLite file.
+//! Downloads a database from a running cluster into a plain SQLite file.
+//!
+//! This implements `dqlite backup DATABASE FILE`. Continuous backups, and other commands that need a local
+//! copy, use the same download. A server sends a consistent dump of the database, while other clients
+//! continue to read and write. If the connection breaks, for example because the leader changes, the download
+//! starts over, since the next dump may be of a later state.
+//!
+//! The dump goes into a temporary file, which is renamed only after SQLite has checked it. So a failed backup
+//! never replaces an older one. With an encryption key, the plain copy is checked in `TMPDIR`, and only
+//! encrypted data is written to the user's file.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -19,28 +28,28 @@ use crate::output::print_json;
 use crate::output::progress::{Progress, megabytes};
 use crate::sqlite_file::CheckedFile;
 
-/// Number of times that a copy is begun. Each may wait for another leader.
+/// Maximum number of attempts to download a database. Each attempt may wait for a new leader.
 const ATTEMPTS_MAX: u32 = 5;
-/// Number of bytes that are written before each sync. A single one at the end would delay the log of a node
-/// on the same disk.
+/// Number of bytes written between two syncs. One large sync at the end would delay the Raft log of a node
+/// that uses the same disk.
 const SYNC_SIZE: usize = 4 << 20;
-/// Addition to the niceness of a thread that copies a database.
+/// Amount by which a thread that downloads a database raises its nice value.
 const NICENESS: i32 = 10;
 
-/// Result of the command.
+/// The output of `dqlite backup DATABASE FILE --json`.
 #[derive(Serialize)]
 struct Copied<'a> {
     database: &'a str,
     file: String,
     size: u64,
     encrypted: bool,
-    /// Index of its state, unless a C server has sent it.
+    /// Log index of the copied state. C dqlite does not report an index.
     index: Option<u64>,
-    /// Objects that SQLite cannot check, each with the reason.
+    /// The tables and indexes whose content SQLite could not check, each with the reason.
     unchecked: Option<String>,
 }
 
-/// Copies a database into a file, and prints the result.
+/// Copies `database` into `file`, reports the backup to the leader for monitoring, and prints the result.
 pub fn run(
     client: &Client,
     database: &str,
@@ -87,7 +96,8 @@ pub fn run(
     Ok(())
 }
 
-/// Does the work of [`Partial::complete`] for a file that gets the content of `plain`, encrypted.
+/// Works like [`Partial::complete`] for an encrypted backup: checks the file `plain`, encrypts it into
+/// `partial`, and gives `partial` its final name.
 fn complete_encrypted(
     plain: &Partial,
     key: &Key,
@@ -109,12 +119,14 @@ fn complete_encrypted(
     Ok((size, verdict))
 }
 
-/// Receives a database, and returns its position unless a C server has sent it.
+/// Downloads a database into `partial`. Returns the log position of the copied state, or `None` if the server
+/// runs C dqlite, which does not report a position.
 pub fn copy(db: &Database, partial: &Partial, shows_progress: bool) -> Result<Option<Position>> {
     copy_on(runtime()?.handle(), db, partial, shows_progress, |_| true)
 }
 
-/// Does the same on a given runtime. Each attempt calls `begun`, which returns whether it should go on.
+/// Works like [`copy`] on the given runtime. Calls `begun` at the start of each attempt, and gives up if
+/// `begun` returns false.
 pub fn copy_on(
     runtime: &Handle,
     db: &Database,
@@ -122,7 +134,7 @@ pub fn copy_on(
     shows_progress: bool,
     mut begun: impl FnMut(&Dump) -> bool,
 ) -> Result<Option<Position>> {
-    // A node on this machine needs the processor more. If this is not allowed, the copy is still right.
+    // Leave the CPU to a node that may run on this machine. Ignore a failure, which does not affect the copy.
     let _ = rustix::process::nice(NICENESS);
     let mut attempt = 1;
     loop {
@@ -133,7 +145,7 @@ pub fn copy_on(
                 eprintln!("The copy begins again: {}", explain_read(&error));
                 attempt += 1;
             }
-            // There is no such database.
+            // The server has no database of this name.
             Err(Failure::Refused(error @ Error::Sql(_))) => {
                 let advice = "`database list` shows the names, unless the leader runs C dqlite";
                 bail!("{}. {advice}", explain_read(&error));
@@ -147,15 +159,15 @@ pub fn copy_on(
     }
 }
 
-/// Reason why a copy was not received.
+/// The reason why one attempt to download a database failed.
 enum Failure {
-    /// The cluster refuses to begin, or has no leader.
+    /// The cluster refused to start the dump, or has no leader.
     Refused(Error),
-    /// The connection ended. The next leader can send another copy.
+    /// The connection broke during the dump. Another attempt may succeed, possibly with a new leader.
     Interrupted(Error),
-    /// The caller has given the copy up.
+    /// The caller's `begun` function returned false.
     Unwanted,
-    /// The file cannot be written.
+    /// The local file could not be written.
     File(io::Error),
 }
 

@@ -1,18 +1,35 @@
-//! Encryption of backups, in the format of age (<https://age-encryption.org/v1>).
+//! Encrypts and decrypts backups in the format of the tool age (<https://age-encryption.org/v1>).
 //!
-//! A file is encrypted for every identity of the key, and any of them opens it. age does not tell who wrote
-//! a file, or under which name. So in a continuous backup the plaintext ends with a *seal*:
+//! Because the format is standard, users can decrypt a backup without the `dqlite` command. The key file has
+//! one or more age *identities* (secret keys). Each file is encrypted to all of them, so any one identity can
+//! decrypt it. This allows keys to be rotated.
+//!
+//! # Seals
+//!
+//! age detects changes to a file's content, but does not authenticate the file's author or name. Anybody who
+//! knows the public key can create a valid file. And anybody with write access to the storage can swap two
+//! files. A continuous backup consists of many files whose names say where they belong in the history, so
+//! either attack could make a restore return wrong data.
+//!
+//! So in a continuous backup, the plaintext of each file ends with a *seal*. The seal has an HMAC of the
+//! file's *label*, with the identity as the key. The label is the file's name, together with the database
+//! name if the file belongs to one database. A reader accepts the file only if the seal matches the label
+//! that the reader expects.
+//!
+//! The HMAC need not cover the content. The seal is inside the encrypted data, so without an identity nobody
+//! can read a seal to reuse it, or change the content around it.
 //!
 //! ```text
-//! text          content, seal                             in age's ASCII armor
-//! copy, piece   content, u32 0x184d2a51, u32 size, seal   a skippable frame of LZ4, little-endian
-//! seal          "\n", a tag for each identity, mark
-//! tag           first 16 bytes of HMAC-SHA256(identity as text, label of the file), in hexadecimal
-//! mark          "@", 31 hexadecimal digits: the random id of the backup
+//! text file     content, seal                              in age's ASCII armor
+//! LZ4 file      content, u32 0x184d2a51, u32 size, seal    little-endian; LZ4 tools skip this frame
+//! seal          "\n", one tag for each identity, backup id
+//! tag           first 16 bytes of HMAC-SHA256(identity as text, label), in hexadecimal
+//! backup id     "@", 31 random hexadecimal digits
 //! ```
 //!
-//! The seal need not cover the content: only who has an identity can read a tag, or change the file. The mark
-//! is optional, and readers that do not know it take it for the tag of another identity.
+//! The backup id ([`Mark`]) distinguishes two backups that use the same key. It is optional, because release
+//! 0.1 does not write it. It has the same length as a tag, so that release takes it for the tag of some other
+//! identity.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
@@ -28,16 +45,16 @@ use ring::rand::{SystemRandom, generate};
 
 use crate::output::print_warning;
 
-/// First bytes of a file of age, in binary and in ASCII armor.
+/// The first bytes of an age file, in the binary format and in ASCII armor.
 const BEGINNINGS: [&str; 2] = ["age-encryption.org/", "-----BEGIN AGE ENCRYPTED FILE"];
-/// First characters of an identity.
+/// The prefix of an age identity.
 const SECRET: &str = "AGE-SECRET-KEY-";
-/// Number of bytes that are read of a key file.
+/// Maximum number of bytes that are read from a key file.
 const KEY_FILE_SIZE_MAX: u64 = 1 << 20;
 const IDENTITIES_MAX: usize = 64;
-/// Length of a tag in characters.
+/// Length of one tag of a seal, in characters.
 const TAG_SIZE: usize = 32;
-/// Magic number of the frame around a seal, and the size of the frame's header.
+/// Magic number of the LZ4 skippable frame that holds a seal, and the size of that frame's header.
 const SEAL_FRAME: u32 = 0x184d_2a51;
 const SEAL_FRAME_SIZE: u64 = 8;
 
@@ -51,28 +68,29 @@ pub struct KeyArgument {
 }
 
 impl KeyArgument {
-    /// Reads the key, which lasts as long as the process.
+    /// Reads the key file, if the option was given. The key lives until the process exits.
     pub fn load(&self) -> Result<Option<&'static Key>> {
         self.encryption_key.as_deref().map(Key::read).transpose()
     }
 }
 
-/// Identities of a key file.
+/// The age identities from a key file.
 pub struct Key {
-    /// Name of the file for error messages.
+    /// Path of the key file, for error messages.
     name: String,
     file: IdentityFile<NoCallbacks>,
     identities: Vec<Box<dyn Identity + Send + Sync>>,
     seal_keys: Vec<hmac::Key>,
 }
 
-/// Plaintext of a file.
+/// A reader for the content of a file, which decrypts the file if it is encrypted.
 pub type Plaintext = Box<dyn Read + Send>;
 
-/// Id in the seals of a backup, which tells its files from those of another one with the same key.
+/// The random id of an encrypted continuous backup. It is part of each seal, and distinguishes the backup's
+/// files from those of another backup with the same key.
 pub type Mark = [u8; TAG_SIZE];
 
-/// Returns a random mark.
+/// Generates the id for a new backup.
 pub fn new_mark() -> Result<Mark> {
     let random =
         generate::<Mark>(&SystemRandom::new()).map_err(|_| anyhow!("there are no random numbers"))?;
@@ -81,26 +99,28 @@ pub fn new_mark() -> Result<Mark> {
     Ok(mark)
 }
 
-/// Returns the words for a backup with a key, or without.
+/// Returns "encrypted" or "not encrypted", for messages.
 pub fn describe(is_encrypted: bool) -> &'static str {
     if is_encrypted { "encrypted" } else { "not encrypted" }
 }
 
-/// Warns if plain data, which is written for this reason, gets the name of an encrypted file.
+/// Warns if the file `name`, which is about to get unencrypted data, ends in `.age`. `reason` explains why
+/// the data is not encrypted.
 pub fn warn_of_plain(name: &Path, reason: &str) {
     if name.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("age")) {
         print_warning(&format!("{} is not encrypted, in spite of its name: {reason}", name.display()));
     }
 }
 
-/// Whether a file begins like one of age.
+/// Returns whether `file` starts with the header of an age file.
 pub fn is_encrypted(file: &File) -> bool {
     let mut start = [0; 32];
     file.read_exact_at(&mut start, 0).is_ok()
         && BEGINNINGS.iter().any(|beginning| start.starts_with(beginning.as_bytes()))
 }
 
-/// Says what a line of a key file is in place of an identity. The line may be secret, so it is not shown.
+/// Describes what is wrong with a line of a key file that is not a valid identity. The description does not
+/// quote the line, which may be secret.
 fn mistake(line: &str) -> &'static str {
     match line {
         _ if BEGINNINGS.iter().any(|beginning| line.starts_with(beginning)) => {
@@ -118,7 +138,8 @@ fn mistake(line: &str) -> &'static str {
 }
 
 impl Key {
-    /// Reads a file of identities, which may be a pipe.
+    /// Reads the identities from the key file at `path`, which may be a pipe. The key lives until the process
+    /// exits.
     pub fn read(path: &Path) -> Result<&'static Key> {
         let name = path.display().to_string();
         if name.contains(SECRET) {
@@ -133,7 +154,7 @@ impl Key {
                  `age-keygen -o FILE` writes it"
             )
         };
-        // This follows a byte order mark, also that of UTF-16.
+        // If the file has a byte order mark, `decode` switches to that encoding, including UTF-16.
         let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
         let lines = (1..).zip(text.lines().map(str::trim));
         let mut secrets = Vec::new();
@@ -157,12 +178,13 @@ impl Key {
         Ok(Box::leak(Box::new(Key { name, file: parse()?, identities, seal_keys })))
     }
 
-    /// Whether it has more than one identity, as during a change of the key.
+    /// Returns whether the key has more than one identity, as it does during a key rotation.
     pub fn has_several(&self) -> bool {
         self.identities.len() > 1
     }
 
-    /// Fails if it can only decrypt, because age does not encrypt one file for identities of both kinds.
+    /// Fails if the key can only be used to decrypt. age cannot encrypt one file to both post-quantum and
+    /// classical identities.
     pub fn check_encrypts(&self) -> Result<()> {
         self.encrypt(io::sink()).map(drop).map_err(|_| {
             anyhow!(
@@ -172,7 +194,8 @@ impl Key {
         })
     }
 
-    /// Begins to encrypt. The result is complete only after its `finish`.
+    /// Returns a writer that encrypts into `out`, without a seal. The caller must call `finish` on the writer
+    /// to complete the file.
     pub fn encrypt<W: Write>(&self, out: W) -> io::Result<StreamWriter<W>> {
         let encryptor = self.file.to_recipients().and_then(|recipients| {
             Encryptor::with_recipients(recipients.iter().map(|recipient| &**recipient as _))
@@ -180,7 +203,7 @@ impl Key {
         encryptor.map_err(io::Error::other)?.wrap_output(out)
     }
 
-    /// Begins to decrypt, with or without armor.
+    /// Returns a reader that decrypts `from`, which may be binary or in ASCII armor. Checks no seal.
     pub fn decrypt_any<R: Read>(&self, from: R) -> io::Result<impl Read + use<R>> {
         self.decrypt(ArmoredReader::new(from))
     }
@@ -207,7 +230,8 @@ impl Key {
         format!("\n{}", self.tags(label).chain(mark).take(IDENTITIES_MAX).collect::<String>())
     }
 
-    /// Checks the seal at the end of these bytes, and returns where it begins, and its mark.
+    /// Finds the seal at the end of `bytes`, and checks it against `label`. Returns the offset of the seal,
+    /// and the backup id if the seal has one.
     fn find_seal(&self, label: &str, bytes: &[u8]) -> io::Result<(usize, Option<Mark>)> {
         let is_right = |start: &usize| {
             let found = || bytes[start + 1..].chunks(TAG_SIZE);
@@ -219,14 +243,15 @@ impl Key {
         Ok((start, bytes.last_chunk().copied().filter(|mark: &Mark| mark[0] == b'@')))
     }
 
-    /// Encrypts a text with a seal.
+    /// Appends the seal for `label` and `mark` to `text`, and encrypts the result in ASCII armor.
     pub fn close_text(&self, label: &str, mark: Option<Mark>, text: &str) -> io::Result<String> {
         let mut out = self.encrypt(ArmoredWriter::wrap_output(Vec::new(), Format::AsciiArmor)?)?;
         write!(out, "{text}{}", self.seal(label, mark))?;
         String::from_utf8(out.finish()?.finish()?).map_err(io::Error::other)
     }
 
-    /// Reverses [`Key::close_text`].
+    /// Decrypts what [`Key::close_text`] has produced, and checks its seal against `label`. Returns the text
+    /// and the backup id.
     pub fn open_text(&self, label: &str, from: impl Read) -> io::Result<(String, Option<Mark>)> {
         let mut text = io::read_to_string(self.decrypt_any(from)?).map_err(changed)?;
         let (size, mark) = self.find_seal(label, text.as_bytes())?;
@@ -234,7 +259,8 @@ impl Key {
         Ok((text, mark))
     }
 
-    /// Checks the seal of a file that a [`Sink`] has written, and returns its content and its mark.
+    /// Opens a file that a [`Sink`] has written, and checks its seal against `label`. Returns a reader for
+    /// the content without the seal, and the backup id.
     pub fn open_file(&self, label: &str, file: File) -> io::Result<(Plaintext, Option<Mark>)> {
         let mut from = self.decrypt(BufReader::new(file))?;
         let size = from.seek(SeekFrom::End(0)).map_err(changed)?;
@@ -248,12 +274,13 @@ impl Key {
     }
 }
 
-/// Explains an error in the encrypted content, unless it is one of the system.
+/// Replaces a decryption error with the message that the file was changed or truncated. Errors of the
+/// operating system pass through.
 pub fn changed(error: io::Error) -> io::Error {
     if error.raw_os_error().is_some() { error } else { io::Error::other("it was changed or cut off") }
 }
 
-/// Copy or piece that is being written, and is encrypted if there is a key.
+/// A writer for a base backup or a change file, which encrypts the data if the backup has a key.
 pub enum Sink {
     Plain(File),
     Encrypted(Box<StreamWriter<File>>, &'static Key),
@@ -261,13 +288,14 @@ pub enum Sink {
 }
 
 impl Sink {
-    /// Begins to write into an empty file.
+    /// Starts to write into the empty `file`.
     pub fn new(file: File, key: Option<&'static Key>) -> io::Result<Sink> {
         let Some(key) = key else { return Ok(Sink::Plain(file)) };
         Ok(Sink::Encrypted(Box::new(key.encrypt(file)?), key))
     }
 
-    /// Completes the file, which opens only with this label.
+    /// Completes the file. An encrypted file gets its seal, and can then be opened only with the same
+    /// `label`.
     pub fn finish(&mut self, label: &str, mark: Option<Mark>) -> io::Result<()> {
         let Sink::Encrypted(mut out, key) = std::mem::replace(self, Sink::Finished) else { return Ok(()) };
         let seal = key.seal(label, mark);

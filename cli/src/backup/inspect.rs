@@ -1,5 +1,13 @@
-//! `dqlite backup list` and `dqlite backup verify`: what a continuous backup can restore, and whether its
-//! files are sound. Both only read, and may run beside the backup.
+//! Implements `dqlite backup list` and `dqlite backup verify`, which examine a continuous backup without a
+//! cluster.
+//!
+//! `list` shows which ranges of time and of Raft log indexes can be restored, and where the backup has gaps.
+//! It gets these ranges from the names of the backup's files, and so is fast. `verify` also reads every file
+//! and checks its checksums. It then restores the newest state into a temporary file, and lets SQLite check
+//! that file.
+//!
+//! Both commands take no lock and change nothing in the backup, so they can run while the backup is being
+//! written.
 
 use std::collections::HashMap;
 use std::thread;
@@ -17,54 +25,55 @@ use crate::output::table::aligned;
 use crate::output::{Outcome, print_json, printable};
 use crate::sqlite_file::{CheckedFile, unchecked_note};
 
-/// Number of folders of a bucket that are listed at the same time.
+/// Number of databases in a bucket that `list` examines concurrently.
 const LISTED_AT_ONCE: usize = 16;
 
-/// Depth to which a backup is examined.
+/// How thoroughly a backup is examined.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Depth {
-    /// The names of its files are read.
+    /// Look only at the file names and the metadata files, as `dqlite backup list` does.
     List,
-    /// All files are read, and SQLite checks the newest state, with its quick check or its full one.
+    /// Read all files, and let SQLite check the newest state. `is_quick` selects `PRAGMA quick_check` instead
+    /// of `PRAGMA integrity_check`.
     Verify { is_quick: bool },
 }
 
-/// Result of both commands.
+/// The JSON output of both commands.
 #[derive(Serialize)]
 struct Inspection<'a> {
     location: &'a str,
     encrypted: bool,
-    /// `sound` or `problems`, after `verify`.
+    /// `sound` or `problems`. Only `verify` has this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     result: Option<&'static str>,
     databases: Vec<Report>,
 }
 
-/// Findings about the backup of one database.
+/// The findings about the backup of one database.
 #[derive(Serialize, Default)]
 struct Report {
     database: String,
     location: Option<String>,
     format: Option<u32>,
     encrypted: Option<bool>,
-    /// Id of the cluster, if the backup has recorded one.
+    /// Id of the cluster that the data comes from, if the backup has recorded an id.
     cluster_id: Option<String>,
-    /// Size of all copies and pieces in bytes.
+    /// Total size of the base backups and change files, in bytes.
     size: u64,
-    /// Whether the last cluster that a writer has met had another history.
+    /// Whether the last cluster that a writer contacted had a history that contradicts the backup.
     diverged: bool,
-    /// Moment by which the database was deleted, if the backup ends with that.
+    /// The point by which the database was deleted, if the backup ends with a deletion.
     deleted: Option<Moment>,
     /// Ranges in which every state can be restored.
     ranges: Vec<Range>,
     gaps: Vec<Missing>,
-    /// Spans whose states can be restored only by index.
+    /// Spans with unknown commit times, whose states can be restored only by index.
     untimed: Vec<Span>,
     copies: Vec<Copy>,
-    /// Number of files with changes.
+    /// Number of change files.
     pieces: usize,
     problems: Vec<String>,
-    /// Objects of the newest state that SQLite cannot check, each with the reason.
+    /// The tables and indexes of the newest state whose content SQLite could not check, each with the reason.
     unchecked: Option<String>,
 }
 
@@ -78,14 +87,14 @@ struct Moment {
 struct Range {
     first: Moment,
     last: Moment,
-    /// Size of its files in bytes.
+    /// Total size of the files of this range, in bytes.
     size: u64,
 }
 
 #[derive(Serialize)]
 struct Missing {
     after: Moment,
-    /// First state after the gap, if there is one.
+    /// The first state after the gap that can be restored, if there is one.
     before: Option<Moment>,
     text: String,
 }
@@ -117,10 +126,11 @@ impl From<Untimed> for Span {
     }
 }
 
-/// Runs one of the commands. The outcome is bad if a backup is not readable, and for `verify` also if it has
-/// damage, a gap or no state at all.
+/// Runs `list` or `verify` on the backup at `location`. The outcome is bad if the backup of a database cannot
+/// be read. For `verify`, it is also bad if a backup is corrupt, has a gap, or has no state at all.
 pub fn run(location: &str, key: Option<&'static Key>, depth: Depth, json: bool) -> Result<Outcome> {
-    // A list of a bucket mostly waits. `verify` needs space in `TMPDIR` for each database.
+    // Listing a bucket mostly waits for the network, so do that concurrently. `verify` takes one database at
+    // a time, because each needs space in `TMPDIR`.
     let at_once = if depth == Depth::List && location.starts_with("s3://") { LISTED_AT_ONCE } else { 1 };
     let mut archives = archive::archives(location, key, depth != Depth::List)?.into_iter();
     let mut databases = Vec::new();
@@ -226,7 +236,7 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
     Ok(report)
 }
 
-/// Restores the newest state into a temporary file, and lets SQLite check it.
+/// Restores the newest state into a temporary file, and lets SQLite check that file.
 fn check_newest(archive: &Archive, contents: &Contents, is_quick: bool) -> Result<CheckedFile> {
     let index = contents.stretches().last().map_or(u64::MAX, |stretch| stretch.last.index());
     let partial = Partial::temporary()?.without_name()?;

@@ -1,7 +1,17 @@
-//! SQLite file without a name, for the plain data of an encrypted backup.
+//! Lets SQLite read a temporary database file that has been unlinked.
 //!
-//! SQLite opens files only by their names, so its connection is made while the file is still empty. It must
-//! not look for a write-ahead log either: one that a C server has sent is merged here.
+//! To check or restore an encrypted backup, we need the decrypted database as a file that SQLite can read.
+//! That plaintext must not stay on disk if the process is killed. So the temporary file is unlinked before
+//! any data is written to it, and the kernel frees it when the process ends.
+//!
+//! SQLite, however, opens databases only by name. The caller therefore opens an SQLite connection while the
+//! file is still empty and has its name. [`Nameless`] keeps that connection unused until the file is
+//! complete.
+//!
+//! SQLite would also look for the database's write-ahead log (WAL) by name. So before the connection is used,
+//! this module sets the file's header to rollback-journal mode, which needs no second file. If the server
+//! sent a WAL together with the database, this module first copies the committed frames of that WAL into the
+//! database. (C dqlite, Canonical's original implementation, sends such a WAL.)
 
 use std::fs::File;
 use std::io;
@@ -9,41 +19,47 @@ use std::os::unix::fs::FileExt;
 
 use rusqlite::Connection;
 
-/// Offset of the two bytes with the journal mode in a database.
+/// Offset of the two bytes in an SQLite header that select between rollback journal and WAL.
 const MODE_OFFSET: u64 = 18;
-/// Sizes of the header of a write-ahead log, and of that of a frame.
+/// Size of the header of a WAL, and of the header of each WAL frame.
 const WAL_HEADER_SIZE: usize = 32;
 const FRAME_HEADER_SIZE: usize = 24;
 const PAGE_SIZE_MAX: u64 = 65_536;
 
-/// Journal mode of a file that is complete, with its number in the header.
+/// The journal mode in which a finished file is left. The discriminant is the value in the SQLite header.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum JournalMode {
-    /// The file needs no second one, and can be read where nobody may write.
+    /// Rollback-journal mode. SQLite can read such a file without creating a second file, so also in a
+    /// read-only directory.
     Delete = 1,
-    /// The file has the same bytes as the database on the servers.
+    /// WAL mode. The file then has exactly the same bytes as the database on the servers.
     Wal = 2,
 }
 
-/// Companions of a file without a name.
+/// The resources that belong to an unlinked database file: the connection that was opened before the
+/// unlinking, and the WAL if one was received.
 pub struct Nameless {
     reader: Option<Connection>,
     pub wal: Option<File>,
 }
 
 impl Nameless {
-    /// Takes a connection to an empty file, which may then lose its name.
+    /// Takes a connection to a file that is still empty. The caller can unlink the file afterwards.
     pub fn new(reader: Connection) -> Nameless {
         Nameless { reader: Some(reader), wal: None }
     }
 
-    /// Returns the write-ahead log, which the first call creates.
+    /// Returns a handle for the WAL, which the first call creates as another unlinked file.
     pub fn open_wal(&mut self) -> io::Result<File> {
         let wal = self.wal.take().map_or_else(tempfile::tempfile, Ok)?;
         self.wal.insert(wal).try_clone()
     }
 
-    /// Makes the complete file readable, and returns its connection. Must be called only once.
+    /// Merges the WAL into the complete `file`, switches the file to rollback-journal mode, and returns the
+    /// connection to it.
+    ///
+    /// # Panics
+    /// Panics if called a second time.
     pub fn take_reader(&mut self, file: &File) -> io::Result<Connection> {
         self.wal.take().map_or(Ok(()), |wal| merge(&wal, file))?;
         set_journal_mode(file, JournalMode::Delete)?;
@@ -51,14 +67,15 @@ impl Nameless {
     }
 }
 
-/// Changes the mode in the header of a database. What has no known mode stays, for SQLite to refuse it.
+/// Sets the journal mode in the header of a database file. If the header has no valid mode, leaves the file
+/// unchanged, so that SQLite rejects it later.
 pub fn set_journal_mode(file: &File, mode: JournalMode) -> io::Result<()> {
     let mut old = [0; 2];
     let is_known = file.read_exact_at(&mut old, MODE_OFFSET).is_ok() && matches!(old, [1, 1] | [2, 2]);
     if is_known { file.write_all_at(&[mode as u8; 2], MODE_OFFSET) } else { Ok(()) }
 }
 
-/// Writes the committed frames of a write-ahead log into its database.
+/// Writes the committed frames of `wal` into the database `file`, as a checkpoint would.
 fn merge(wal: &File, file: &File) -> io::Result<()> {
     let word = |offset: u64| {
         let mut bytes = [0; 4];
@@ -69,7 +86,7 @@ fn merge(wal: &File, file: &File) -> io::Result<()> {
     let mut frames = Vec::new();
     let mut page = vec![0; page_size as usize];
     for frame in (WAL_HEADER_SIZE as u64..wal.metadata()?.len()).step_by(frame_size) {
-        // A frame with another salt is left from before a checkpoint.
+        // A frame whose salt differs from the salt in the WAL header is left over from before a checkpoint.
         if (word(frame + 8)?, word(frame + 12)?) != (word(16)?, word(20)?) {
             break;
         }

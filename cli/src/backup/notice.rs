@@ -1,6 +1,13 @@
-//! Tells the leader what a backup has stored, for its metric of the age of backups. If that fails, the backup
-//! is sound all the same, but looks older than it is, which raises an alert. A continuous backup soon sends
-//! the next notice. The last one of a command has the whole time limit of its client, and a failure is told.
+//! Reports to the leader how recent the backup of a database is.
+//!
+//! The cluster exports the age of each database's backup as a metric, so that operators get an alert when
+//! backups stop. Backups are taken by a separate process, so that process must send the leader a report (a
+//! *notice*) of what it has stored.
+//!
+//! A lost notice does not harm the backup, but makes the backup look older than it is, and can raise a false
+//! alert. A continuous backup sends a notice every 30 seconds in the background, and ignores failures because
+//! the next notice follows soon. A command that is about to exit has no later notice. So it waits for the
+//! reply for up to its full timeout, and prints a warning if the notice did not arrive.
 
 use std::pin::Pin;
 use std::time::{Duration, Instant, SystemTime};
@@ -11,10 +18,11 @@ use tokio::runtime::Handle;
 use crate::cluster::arguments::explain_read;
 use crate::output::print_warning;
 
-/// Time between two notices of a continuous backup.
+/// Interval between two notices of a continuous backup.
 const NOTICE_PERIOD: Duration = Duration::from_secs(30);
 
-/// Warns if the last notice of a command has not arrived. A leader that refuses it has no such metric.
+/// Prints a warning if `told`, the result of a command's last notice, shows that the notice may not have
+/// arrived. A refusal causes no warning, because it means that the leader has no such metric.
 pub fn warn_if_lost(told: Result<(), Error>) {
     if let Err(error @ (Error::NotCommitted(_) | Error::Unknown(_))) = told {
         let problem = explain_read(&error);
@@ -22,7 +30,8 @@ pub fn warn_if_lost(told: Result<(), Error>) {
     }
 }
 
-/// Tells of a copy that was begun at `begun` and is stored. One of any age proves nothing.
+/// Reports a stored single copy whose download started at `begun`. If `mode` allowed a stale read, the
+/// permitted staleness is added to the age. Reports nothing if the staleness has no bound.
 pub async fn tell_copy(client: &Client, database: &str, mode: ReadMode, begun: Instant) {
     let staleness = match mode {
         ReadMode::Leader => Duration::ZERO,
@@ -33,19 +42,20 @@ pub async fn tell_copy(client: &Client, database: &str, mode: ReadMode, begun: I
     warn_if_lost(client.note_backup(database, age).await);
 }
 
-/// Notices of a continuous backup.
+/// Sends the periodic notices of a continuous backup. With the default value, the first notice is due at
+/// once.
 #[derive(Default)]
 pub struct Notices {
     sent_at: Option<Instant>,
 }
 
 impl Notices {
-    /// Returns notices of which the first is not due yet.
+    /// Returns a sender whose first notice is due only after [`NOTICE_PERIOD`].
     pub fn deferred() -> Notices {
         Notices { sent_at: Some(Instant::now()) }
     }
 
-    /// Does the same as [`tell_stored`] if a notice is due. Never waits.
+    /// Runs [`tell_stored`] in the background if a notice is due. Never blocks.
     pub fn send_if_due<'a>(
         &mut self,
         client: &Client,
@@ -60,7 +70,8 @@ impl Notices {
     }
 }
 
-/// Tells until which time, in milliseconds since 1970, everything of each database is stored.
+/// Returns a future that reports the ages of backups. `stored` has the name of each database, and the time up
+/// to which all its commits are stored, in milliseconds since 1970.
 pub fn tell_stored<'a>(
     client: &Client,
     stored: impl IntoIterator<Item = (&'a str, u64)>,

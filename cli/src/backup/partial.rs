@@ -1,5 +1,13 @@
-//! SQLite file that is written beside its target. Only when it is complete, checked and on disk, it gets its
-//! name, so that an earlier file of this name is replaced by a whole one or not at all.
+//! Writes an SQLite file under a temporary name, and gives the file its final name only when it is complete.
+//!
+//! Backups and restores often replace an earlier file, such as last night's backup. Writing to that file
+//! directly would destroy it if the command fails halfway. So [`Partial`] writes to `NAME.partial` in the
+//! same directory, lets SQLite check the result, syncs it, and then renames it to `NAME`. The earlier file is
+//! thus replaced by a complete file or not at all.
+//!
+//! The temporary file is readable only by its owner, and is locked so that two commands cannot write it at
+//! the same time. Dropping a `Partial` removes an unfinished file. Commands also use this type for temporary
+//! databases in `TMPDIR` that never get a final name.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, ErrorKind, Seek, SeekFrom, Write};
@@ -22,21 +30,26 @@ use crate::files::{beside, create, is_link_file, remove, remove_companions};
 use crate::output::progress::Progress;
 use crate::sqlite_file::{CheckedFile, check, with_safe_schema};
 
-/// Number of symbolic links that are followed, as in Linux.
+/// Maximum number of symbolic links that are followed, the same as in Linux.
 const LINKS_MAX: u32 = 40;
 
-/// File that gets its name when it is complete. It is locked, and removed unless it was renamed.
+/// An SQLite file that is being written under a temporary name. The file is locked, and is removed on drop
+/// unless it has been renamed or kept for diagnosis.
 pub struct Partial {
     pub path: PathBuf,
     pub file: File,
-    /// File that it replaces in the end.
+    /// The final name, to which the file is renamed when it is complete.
     target: PathBuf,
     is_kept: bool,
     nameless: Option<Mutex<Nameless>>,
 }
 
-/// Returns the regular file that a name means, which need not exist. A symbolic link stays what it is, and
-/// the file behind it is replaced. Pipes and devices are refused: SQLite could not check what they get.
+/// Returns the path of the regular file that the output argument `name` refers to. The file need not exist.
+/// Symbolic links are followed, so that the link stays and the file behind it is replaced.
+///
+/// Refuses pipes and devices, because SQLite could not check what is written to them. Also refuses
+/// directories, S3 URLs, and link files, which stand in place of an SQLite file and name a database in a
+/// cluster.
 pub fn resolve(name: &Path) -> Result<PathBuf> {
     let shown = name.display();
     let text = name.to_string_lossy();
@@ -76,7 +89,7 @@ pub fn resolve(name: &Path) -> Result<PathBuf> {
 
 fn is_output(file: &Metadata) -> bool {
     let outputs = [fstat(io::stdout()), fstat(io::stderr())];
-    // The types of the fields differ between processors.
+    // The types of these fields differ between CPU architectures.
     #[allow(clippy::unnecessary_cast)]
     outputs
         .iter()
@@ -84,8 +97,9 @@ fn is_output(file: &Metadata) -> bool {
         .any(|output| (output.st_dev as u64, output.st_ino as u64) == (file.dev(), file.ino()))
 }
 
-/// Whether a file has content that no interrupted command has left. That would be the beginning of a
-/// database, which only its owner can read.
+/// Returns whether `path` is a file with content that an interrupted `dqlite` command cannot have left. Such
+/// a leftover would start like an SQLite file or an encrypted file, and would be accessible only to its
+/// owner.
 fn is_foreign(path: &Path) -> bool {
     let Some(found) = fs::symlink_metadata(path).ok().filter(|found| found.is_file() && found.len() > 0)
     else {
@@ -99,24 +113,27 @@ fn is_foreign(path: &Path) -> bool {
 }
 
 impl Partial {
-    /// Returns a new file in `TMPDIR` that only its owner can read. It is removed with the result, or at a
-    /// signal.
+    /// Creates a temporary file in `TMPDIR` that only its owner can read. The file is removed when the result
+    /// is dropped, or when a signal ends the process.
     pub fn temporary() -> Result<Partial> {
         let reserved = tempfile::Builder::new().prefix("dqlite-").suffix(".partial").tempfile();
         let reserved = reserved.context("cannot create a file in TMPDIR")?;
         let file = Partial::in_place_of(&reserved.path().with_extension(""))?;
-        // From here on, `file` removes it.
+        // From here on, dropping `file` removes the temporary file.
         reserved.keep()?;
         signals::remove_at_the_end(file.path.clone())?;
         Ok(file)
     }
 
-    /// Removes the name of an empty file, so that not even SIGKILL leaves its content behind. SQLite cannot
-    /// open its new path in `/proc`: see [`Partial::take_reader`]. Does nothing without `/proc`.
+    /// Unlinks the file, which must still be empty, so that not even SIGKILL can leave its content on disk.
+    ///
+    /// [`Partial::path`] then points into `/proc/self/fd`. SQLite cannot open that path, so use
+    /// [`Partial::take_reader`] to get a connection. Does nothing if `/proc` is not available.
     pub fn without_name(mut self) -> Result<Partial> {
         let path = PathBuf::from(format!("/proc/self/fd/{}", self.file.as_raw_fd()));
         if path.exists() {
-            // SQLite refuses to write to a file that has lost its name, even if it would roll back.
+            // Open read-only. SQLite refuses to write to an unlinked file anyway, even in a transaction that
+            // would be rolled back.
             let reader = self.connect(OpenFlags::SQLITE_OPEN_READ_ONLY)?;
             self.nameless = Some(Mutex::new(Nameless::new(reader)));
             remove(&std::mem::replace(&mut self.path, path));
@@ -124,7 +141,7 @@ impl Partial {
         Ok(self)
     }
 
-    /// Returns words for the file in an error message.
+    /// Describes the file for an error message.
     pub fn shown(&self) -> String {
         match self.nameless {
             Some(_) => format!("a file in TMPDIR ({})", std::env::temp_dir().display()),
@@ -132,18 +149,21 @@ impl Partial {
         }
     }
 
-    /// Returns the only connection to a complete file without a name.
+    /// If the file is unlinked, returns the only SQLite connection to it. The file must be complete, and this
+    /// method must be called only once. Returns `None` if the file has a name.
     pub fn take_reader(&self) -> Result<Option<Connection>> {
         let reader = self.nameless.as_ref().map(|nameless| nameless.lock().take_reader(&self.file));
         reader.transpose().context("cannot be checked")
     }
 
-    /// Creates an empty file beside the one that it replaces in the end.
+    /// Creates an empty temporary file that will replace `target`, a path given by the user. See [`resolve`]
+    /// for the targets that are refused.
     pub fn create(target: &Path) -> Result<Partial> {
         Partial::in_place_of(&resolve(target)?)
     }
 
-    /// Creates an empty file beside a regular one that it replaces, which may be a link file.
+    /// Works like [`Partial::create`] without calling [`resolve`], so `target` may be a link file. Fails if
+    /// `target` has a non-empty WAL or rollback journal, which may hold transactions of the old file.
     pub fn in_place_of(target: &Path) -> Result<Partial> {
         for suffix in ["-wal", "-journal"] {
             let other = beside(target, suffix);
@@ -159,7 +179,7 @@ impl Partial {
         Partial::beside(target)
     }
 
-    /// Creates an empty file beside `target`, whatever that is.
+    /// Creates an empty temporary file next to `target`, without any check of `target` itself.
     pub fn beside(target: &Path) -> Result<Partial> {
         let target = target.to_owned();
         let is_taken = is_foreign(&beside(&target, ".partial"));
@@ -167,7 +187,7 @@ impl Partial {
         let failed = |error: io::Error| anyhow!(error).context(path.display().to_string());
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
-        // A link with this name would make us overwrite another file.
+        // Do not follow a symbolic link with this name, because we would overwrite the file behind it.
         let file = options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(&path).map_err(failed)?;
         let found = file.metadata().map_err(failed)?;
         if !found.is_file() || found.nlink() > 1 {
@@ -181,7 +201,7 @@ impl Partial {
         Ok(partial)
     }
 
-    /// Removes what an earlier attempt has written.
+    /// Empties the file and removes its WAL, to discard what an earlier attempt has written.
     pub fn clear(&self) -> io::Result<()> {
         remove_companions(&self.path);
         self.nameless.iter().for_each(|nameless| nameless.lock().wal = None);
@@ -189,7 +209,8 @@ impl Partial {
         (&self.file).rewind()
     }
 
-    /// Adds the next piece of a dump to the file or to its write-ahead log. Returns the number of bytes.
+    /// Appends the next part of a dump to the database file or to its WAL. Returns the number of bytes
+    /// written.
     pub fn append(&self, piece: &DumpPiece) -> io::Result<usize> {
         match piece {
             DumpPiece::Database(bytes) => (&self.file).write_all(bytes).map(|()| bytes.len()),
@@ -204,8 +225,9 @@ impl Partial {
         }
     }
 
-    /// Merges the write-ahead log into the file, and lets SQLite check the result. An error continues a
-    /// sentence about the file, as that of [`check`] does.
+    /// Merges the WAL into the file, sets the journal mode, and lets SQLite check the result. As with
+    /// [`check`], the text of an error has no subject, as in "is damaged: …", and the caller puts a name for
+    /// the file in front.
     pub fn check(&self, mode: JournalMode, is_quick: bool) -> Result<CheckedFile> {
         with_safe_schema(&self.path, || self.merge_and_check(mode, is_quick))
     }
@@ -218,7 +240,7 @@ impl Partial {
             _ => anyhow!(error).context("cannot be checked"),
         };
         if let Some(db) = self.take_reader()? {
-            // This notices that the file lacks its end.
+            // This pragma fails if the file is truncated.
             db.query_row("PRAGMA schema_version", [], |_| Ok(())).map_err(failed)?;
             let verdict = check(&db, is_quick)?;
             set_journal_mode(&self.file, mode).context("cannot be checked")?;
@@ -232,15 +254,17 @@ impl Partial {
 
     fn connect(&self, access: OpenFlags) -> rusqlite::Result<Connection> {
         let flags = access | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        // A relative path that begins with "file:" could be taken for a URI.
+        // Prefix a relative path with "./", because SQLite could take a path that starts with "file:" for a
+        // URI.
         Connection::open_with_flags(Path::new(".").join(&self.path), flags)
     }
 
-    /// Merges the write-ahead log. Returns whether all of it is in the file.
+    /// Lets SQLite merge the WAL into the file, and leave the file in `mode`. Returns whether the whole WAL
+    /// was merged.
     fn merge(&self, mode: JournalMode) -> rusqlite::Result<bool> {
         let db = self.connect(OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-        // With the second pragma SQLite skips the definitions that it does not understand. It would also
-        // overlook that the file lacks its end, which the first one notices.
+        // `writable_schema` makes SQLite skip schema entries that it does not understand. It also hides that
+        // a file is truncated, so first read `schema_version`, which detects that.
         db.query_row("PRAGMA schema_version", [], |_| Ok(()))?;
         db.execute_batch("PRAGMA writable_schema = ON")?;
         match mode {
@@ -253,7 +277,8 @@ impl Partial {
         }
     }
 
-    /// Checks the complete content, and gives the file its name. Returns its size and what SQLite says.
+    /// Checks the finished file, and gives it its final name. Returns the size of the file and the result of
+    /// the check. A file that fails the check is kept under its temporary name.
     pub fn complete(mut self, is_quick: bool, shows_progress: bool) -> Result<(u64, CheckedFile)> {
         let progress = Progress::new(&format!("checking {}", self.path.display()), shows_progress);
         let verdict = self.check(JournalMode::Delete, is_quick);
@@ -266,20 +291,21 @@ impl Partial {
         Ok((size, verdict))
     }
 
-    /// Gives the file and its write-ahead log their names, unchecked, in place of an older pair.
+    /// Gives the file and its WAL their final names without merging or checking them. Replaces an older file
+    /// and its WAL.
     pub fn rename_with_wal(&mut self) -> io::Result<()> {
-        // SQLite would apply the log of an older copy to this one.
+        // Remove the WAL of the older file, which SQLite would apply to the new file.
         remove_companions(&self.target);
         let wal = beside(&self.path, "-wal");
         if wal.exists() {
-            // Nor may the older copy get the new log.
+            // Remove the older file too, so that it is never paired with the new WAL.
             remove(&self.target);
             fs::rename(wal, beside(&self.target, "-wal"))?;
         }
         self.rename().map(drop)
     }
 
-    /// Gives the file its name. Returns its size.
+    /// Syncs the file, and durably renames it to its final name. Returns the size of the file.
     pub fn rename(&mut self) -> io::Result<u64> {
         self.file.sync_all()?;
         fs::rename(&self.path, &self.target)?;

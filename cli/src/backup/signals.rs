@@ -1,4 +1,9 @@
-//! Orderly stop of a continuous backup at SIGTERM or SIGINT.
+//! Turns SIGTERM and SIGINT into a graceful stop of a continuous backup.
+//!
+//! A continuous backup collects transactions for several seconds before it stores them. If a signal killed
+//! the process at once, the backup would lack the last commits. So the first signal only sets a flag. The
+//! backup polls that flag with [`is_stopping`], stores what the cluster has committed, and then calls
+//! [`end`]. A second signal terminates the process immediately.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -9,13 +14,15 @@ use signal_hook::consts::SIGHUP;
 pub use crate::halfway::remove_at_the_end;
 use crate::halfway::{end_by, watch};
 
-/// Signal that has asked for an orderly stop, or 0.
+/// The signal that has requested a graceful stop, or 0 if there was none.
 static RECEIVED: AtomicI32 = AtomicI32::new(0);
 
-/// Makes the first SIGTERM or SIGINT ask for an orderly stop, see [`is_stopping`]. A second one ends the
-/// program at once. SIGHUP does nothing: systemd would call that end clean, and not restart the backup.
+/// Installs the signal handling that the module header describes.
+///
+/// SIGHUP is ignored. If SIGHUP terminated the process, systemd would count that as a clean exit, and would
+/// not restart the backup.
 pub fn stop_in_order() -> Result<()> {
-    // `watch` leaves this signal alone where /proc is hidden.
+    // Catch SIGHUP here as well, because `watch` does not handle that signal if `/proc` is unavailable.
     let caught = signal_hook::flag::register(SIGHUP, Arc::default());
     caught.context("cannot catch SIGHUP")?;
     watch(|signal| {
@@ -29,12 +36,12 @@ pub fn stop_in_order() -> Result<()> {
     })
 }
 
-/// Whether a signal has asked for an orderly stop.
+/// Returns whether a signal has requested a graceful stop.
 pub fn is_stopping() -> bool {
     RECEIVED.load(Ordering::Relaxed) != 0
 }
 
-/// Ends the program after an orderly stop.
+/// Terminates the process after a graceful stop, as if the received signal had killed it.
 pub fn end() -> ! {
     end_by(RECEIVED.load(Ordering::Relaxed))
 }

@@ -1,4 +1,9 @@
-//! `dqlite restore --at` and `--index`: writes a state of a continuous backup into a plain SQLite file.
+//! Restores a past state of a continuous backup into a plain SQLite file, for `dqlite restore --to-file`.
+//!
+//! The user selects the state by time (`--at`) or by Raft log index (`--index`). This module defines those
+//! two options, asks before it replaces an existing file, and prints which state was restored. The module
+//! `archive` reconstructs the state. The result gets its final name only after SQLite has checked it, so a
+//! failed restore leaves an existing file as it was.
 
 use std::io::{IsTerminal, stdin};
 use std::path::Path;
@@ -40,20 +45,22 @@ fn wanted_time(text: &str) -> Result<WantedTime> {
 }
 
 impl Moment {
-    /// Prints the time that a relative one means. An interrupted restore can only continue with that.
+    /// If `--at` was a relative time such as "10 minutes ago", prints the absolute time. An interrupted
+    /// restore must be continued with that absolute time, because the relative time would then mean a
+    /// different state.
     pub fn tell_how_to_repeat(&self) {
         if let Some(WantedTime { time_ms, is_relative: true }) = self.at {
             eprintln!("To repeat or continue this restore, use --at \"{} UTC\"", utc(time_ms));
         }
     }
 
-    /// Returns the state that the options name, if they name one.
+    /// Returns the state that `--at` or `--index` selects, or `None` if neither option was given.
     pub fn target(&self) -> Option<Target> {
         self.at.map(|at| Target::Time(at.time_ms)).or(self.index.map(Target::Index))
     }
 }
 
-/// Result of the command.
+/// The output of `dqlite restore --to-file --json`.
 #[derive(Serialize)]
 struct Written {
     file: String,
@@ -62,11 +69,12 @@ struct Written {
     time: String,
     known: String,
     digest: String,
-    /// Objects that SQLite cannot check, each with the reason.
+    /// The tables and indexes whose content SQLite could not check, each with the reason.
     unchecked: Option<String>,
 }
 
-/// Opens the backup that `restore` reads.
+/// Opens the backup of one database for `dqlite restore`. If `location` is neither a directory nor a URL, the
+/// error also explains the options for a source.
 pub fn open(location: &str, key: Option<&'static Key>) -> Result<Archive> {
     archive::open_one(location, key).map_err(|error| {
         if location.contains("://") || Path::new(location).is_dir() {
@@ -77,7 +85,8 @@ pub fn open(location: &str, key: Option<&'static Key>) -> Result<Archive> {
     })
 }
 
-/// Returns a note if the target is a moment after the end of a backup, which is `known_ms`.
+/// Returns a warning for the user if `target` is a time after `known_ms`, the time up to which the backup
+/// knows the history.
 pub fn unknown_time_note(target: Target, known_ms: u64) -> Option<String> {
     let Target::Time(wanted_ms) = target else { return None };
     if wanted_ms <= known_ms {
@@ -99,12 +108,12 @@ pub fn unknown_time_note(target: Target, known_ms: u64) -> Option<String> {
     ))
 }
 
-/// Runs the command.
+/// Restores the state `target` of `archive` into `file`, and prints the result.
 pub fn run(archive: &Archive, file: &Path, target: Target, consent: &Consent) -> Result<Outcome> {
     let contents = archive.contents()?;
-    // Nobody is asked about a state that does not exist.
+    // Check that the state exists before asking the user for confirmation.
     contents.plan(target)?;
-    // An empty file, as `mktemp` makes it, has nothing to lose.
+    // Replace an empty file, such as one from `mktemp`, without asking.
     if !consent.yes && std::fs::metadata(partial::resolve(file)?).is_ok_and(|found| found.len() > 0) {
         if consent.json || !stdin().is_terminal() {
             bail!("{} exists. Name another file, or replace it with --yes", file.display());

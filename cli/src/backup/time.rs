@@ -1,8 +1,13 @@
-//! Times of a continuous backup: milliseconds since 1970, and their text in UTC.
+//! Parses and formats the times of a continuous backup.
 //!
-//! The log has no times, so they come from the memory of the leader. They are unknown for transactions that
-//! the backup fetches after that leader has restarted or changed, or more than 4000 entries and half an hour
-//! late.
+//! A backup stores each time as milliseconds since 1970, and shows it in UTC. For `dqlite restore --at`,
+//! [`parse`] accepts `now`, a relative time such as `10 minutes ago`, ISO 8601 with or without an offset, `@`
+//! followed by Unix seconds, and a Julian day number as SQLite uses it.
+//!
+//! The Raft log contains no times, so a backup gets the time of each commit from the leader's memory. That
+//! time is unknown if the leader has restarted or changed before the backup fetches the transaction. It is
+//! also unknown if the backup lags by more than 4000 log entries and by more than about half an hour. Such
+//! transactions can be restored only by their log index.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -13,19 +18,21 @@ use jiff::{SignedDuration, Span, Timestamp, ZonedDateTime};
 
 use crate::foreign_messages;
 
-/// Time after every state, whatever the clocks of the servers say.
+/// The value of the time `now`. It is later than every state, so it selects the newest state whatever the
+/// servers' clocks say.
 pub const NEWEST: u64 = u64::MAX;
-/// Julian day of the beginning of 1970, and of the end of 9999. SQLite takes such numbers for times.
+/// The Julian day numbers from the start of 1970 to the end of 9999. SQLite also accepts such numbers as
+/// times.
 const JULIAN_DAYS: std::ops::Range<f64> = 2_440_587.5..5_373_484.5;
 const EXPECTED: &str = "expected a time as in \"2027-01-31 14:05:00\" (UTC) or 2027-01-31T15:05:00+01:00, \
     \"10 minutes ago\", or \"now\"";
 
-/// Returns the time in milliseconds since 1970.
+/// Converts `time` to milliseconds since 1970.
 pub fn milliseconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// Returns a time in a form that [`parse`] reads.
+/// Formats a time in UTC, in a form that [`parse`] accepts.
 pub fn utc(time_ms: u64) -> String {
     match i64::try_from(time_ms).ok().and_then(|time_ms| Timestamp::from_millisecond(time_ms).ok()) {
         Some(time) => time.strftime("%Y-%m-%d %H:%M:%S%.3f").to_string(),
@@ -33,8 +40,8 @@ pub fn utc(time_ms: u64) -> String {
     }
 }
 
-/// Fails if a duration has the unit `M`, which is months for some programs and minutes for others. ISO 8601
-/// tells them apart by their position.
+/// Fails if the duration `text` has the unit `M`, which means months in some programs and minutes in others.
+/// An ISO 8601 duration is accepted, because there the position of the `M` decides.
 pub fn refuse_ambiguous_unit(text: &str) -> Result<()> {
     let is_iso = text.trim_start_matches([' ', '+']).starts_with(['P', 'p']);
     if !is_iso && text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
@@ -43,12 +50,13 @@ pub fn refuse_ambiguous_unit(text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Whether a time counts back from the present, and so means another one each time that it is parsed.
+/// Returns whether `text` is a time such as "10 minutes ago", whose meaning depends on when it is parsed.
 pub fn is_relative(text: &str) -> bool {
     text.trim().to_lowercase().ends_with("ago")
 }
 
-/// Parses a time, which is in UTC unless it says otherwise. Returns milliseconds since 1970.
+/// Parses a time in one of the forms that the module header lists, and returns milliseconds since 1970. A
+/// time without an offset is in UTC.
 pub fn parse(text: &str) -> Result<u64> {
     parse_at(text, Timestamp::now())
 }
@@ -79,7 +87,8 @@ fn parse_at(text: &str, now: Timestamp) -> Result<u64> {
     u64::try_from(time?.as_millisecond()).map_err(|_| anyhow!("the time is before 1970"))
 }
 
-/// Parses ISO 8601, which may have spaces before the time of day and before the offset.
+/// Parses an ISO 8601 time. Also allows spaces before the time of day and before the offset, and a trailing
+/// "UTC" or "GMT".
 fn absolute(text: &str) -> Result<Timestamp, jiff::Error> {
     let mut words: Vec<&str> = text.split_whitespace().collect();
     words.pop_if(|last| ["utc", "gmt"].contains(&&*last.to_lowercase()));
@@ -90,7 +99,7 @@ fn absolute(text: &str) -> Result<Timestamp, jiff::Error> {
         }
         text += word;
     }
-    // The end of a day is the beginning of the next one.
+    // 24:00 means the start of the next day, so parse it as 23:00 and add an hour.
     let late = SignedDuration::from_hours(i64::from(text.contains("T24:00")));
     let text = text.replace("T24:00", "T23:00");
     let time = match text.parse::<Timestamp>() {
