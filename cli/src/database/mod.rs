@@ -49,5 +49,8 @@ pub fn run(arguments: &Arguments) -> Outcome {
         Verb::Reset(reset) => (reset.run(), reset.common.json),
         Verb::Drop(drop) => (drop.run(), drop.common.json),
     };
-    done.map_or_else(|problem| failed(json, &printable(&render(&problem))), |()| Outcome::Good)
+    match done {
+        Ok(()) => Outcome::Good,
+        Err(problem) => failed(json, &printable(&render(&problem))),
+    }
 }

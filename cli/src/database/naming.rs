@@ -70,7 +70,9 @@ pub fn put_verb_first(shell: &Command, arguments: &mut [OsString]) -> bool {
 /// This message replaces that of clap, which suggests verbs by spelling alone. For `create`, clap would
 /// suggest `reset`, which empties a database.
 pub fn unknown_verb(shell: &Command, arguments: &[OsString]) -> Option<String> {
-    arguments.get(1).filter(|word| *word == COMMAND)?;
+    if arguments.get(1)? != COMMAND {
+        return None;
+    }
     let word = arguments[first_word(shell, arguments, 2)?].to_string_lossy();
     // A word that contains whitespace is SQL for the shell, and not a mistyped verb.
     if is_verb(&word) || word.contains(char::is_whitespace) {

@@ -192,10 +192,11 @@ impl AllDatabases<'_> {
             }
         };
         thread::scope(|scope| {
-            shared.destinations.iter().try_for_each(|cluster| {
+            for cluster in &shared.destinations {
                 let thread = thread::Builder::new().spawn_scoped(scope, || work(cluster));
-                thread.map(drop).context("cannot start a thread")
-            })
+                thread.context("cannot start a thread")?;
+            }
+            Ok(())
         })
     }
 

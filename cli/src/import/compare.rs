@@ -75,7 +75,9 @@ pub async fn header(reader: &mut Transaction, source: &Source) -> Result<Vec<Str
     let mut differences = Vec::new();
     for (name, wanted) in HEADER.into_iter().zip(source.header) {
         let found: i64 = one(reader, &format!("PRAGMA {name}"), &[]).await?;
-        differences.extend((found != wanted).then(|| format!("{name} is {found} instead of {wanted}")));
+        if found != wanted {
+            differences.push(format!("{name} is {found} instead of {wanted}"));
+        }
     }
     Ok(differences)
 }
@@ -155,8 +157,11 @@ fn stored_hashes(
         let is_neutral = ["", "any", &key(&column.declared_type)].contains(&&*key(declared));
         (!is_neutral).then(|| identifier(declared))
     };
-    let types: Vec<Option<String>> =
-        with_rowid.then_some(None).into_iter().chain(table.columns.iter().map(other_type)).collect();
+    let mut types: Vec<Option<String>> = Vec::new();
+    if with_rowid {
+        types.push(None);
+    }
+    types.extend(table.columns.iter().map(other_type));
     let columns =
         types.iter().enumerate().map(|(at, name)| format!("c{at} {}", name.as_deref().unwrap_or("")));
     let scratch = Connection::open_in_memory().map_err(unreadable)?;

@@ -49,7 +49,9 @@ impl Delivered {
     /// Prints `beginning`, followed by the number of tables and the size. The notes go to standard error.
     pub fn print(&self, beginning: &str) {
         println!("{}: {}, {} MB", printable(beginning), counted(self.tables, "table"), megabytes(self.size));
-        self.notes.iter().for_each(|note| eprintln!("{}", printable(note)));
+        for note in &self.notes {
+            eprintln!("{}", printable(note));
+        }
     }
 }
 

@@ -46,7 +46,8 @@ pub async fn rebuild(
         match transaction.execute(&sql, params![]).await {
             Err(Error::Sql(refusal)) => failures
                 .push(format!("the full-text index {} cannot be rebuilt: {}", index.name, refusal.message)),
-            rebuilt => drop(rebuilt?),
+            Err(error) => return Err(error),
+            Ok(_) => {}
         }
     }
     Ok(failures)

@@ -163,7 +163,9 @@ pub fn run(arguments: Arguments) -> Outcome {
                 println!("Not added because of an equal row or a conflict: {}", counted(skipped, "row"));
                 println!("Added: {}", counted(rows.saturating_sub(skipped), "row"));
             }
-            notes.iter().for_each(|note| eprintln!("{note}"));
+            for note in notes {
+                eprintln!("{note}");
+            }
         }
         Err(problem) => return failed(json, &render(&problem)),
     }
@@ -249,8 +251,9 @@ impl Load {
             }
         }
         loaded.skipped = if was_there { loaded.rows } else { 0 };
-        let missing = missing_parents(self.source.missing_parents());
-        loaded.notes.extend(missing.err().map(|error| format!("As in the file: {}", render(&error))));
+        if let Err(error) = missing_parents(self.source.missing_parents()) {
+            loaded.notes.push(format!("As in the file: {}", render(&error)));
+        }
         loaded
     }
 
@@ -380,10 +383,9 @@ impl Load {
             let equal = count(&presence, true);
             let all = presence.len() as u64;
             is_complete &= equal == all;
-            overlaps.extend(
-                (equal > 0)
-                    .then(|| format!("{} has {equal} of the file's {}", table.name, counted(all, "row"))),
-            );
+            if equal > 0 {
+                overlaps.push(format!("{} has {equal} of the file's {}", table.name, counted(all, "row")));
+            }
         }
         if is_complete || overlaps.is_empty() {
             return Ok(());
@@ -663,7 +665,9 @@ impl Route<'_> {
             RowIds::KeptIfFree => batch.fitted(transaction, self.table).await?,
             _ => Cow::Borrowed(batch),
         };
-        self.is_renumbered.set(self.is_renumbered.get() || matches!(batch, Cow::Owned(_)));
+        if matches!(batch, Cow::Owned(_)) {
+            self.is_renumbered.set(true);
+        }
         if !self.ignores_checks {
             return self.inserter.insert(transaction, &batch).await;
         }

@@ -94,7 +94,9 @@ impl Operands {
         if let Some((first, second)) = self.first.as_ref().zip(self.second.as_ref()) {
             return self.positional_job(first, second, servers);
         }
-        self.to_database.as_deref().map_or(Ok(()), refuse_link_as_database)?;
+        if let Some(database) = &self.to_database {
+            refuse_link_as_database(database)?;
+        }
         let backup = self.from_backup.as_deref().zip(self.moment.target());
         match (&self.from_file, backup, &self.to_database, &self.to_file) {
             (Some(file), _, Some(database), _) => Ok(Job::FileToDatabase { file, database }),

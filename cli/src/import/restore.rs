@@ -158,7 +158,9 @@ fn restore_file(arguments: &Arguments, file: &Path, key: Option<&Key>, database:
                 counted(tables, "table"),
                 megabytes(size)
             );
-            notes.iter().for_each(|note| eprintln!("{note}"));
+            for note in notes {
+                eprintln!("{note}");
+            }
         }
         Ok(None) => return Outcome::Bad,
         Err(problem) => return failed(arguments.json, &render(&problem)),

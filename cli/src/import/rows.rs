@@ -80,7 +80,9 @@ impl Batch {
         let mut batch = Cow::Borrowed(self);
         if one(transaction, &sql, first).await? {
             let columns = self.values.len() / self.count;
-            batch.to_mut().values.iter_mut().step_by(columns).for_each(|id| *id = Value::Null);
+            for id in batch.to_mut().values.iter_mut().step_by(columns) {
+                *id = Value::Null;
+            }
         }
         Ok(batch)
     }

@@ -164,14 +164,18 @@ pub fn virtual_tables(objects: &[Object]) -> rusqlite::Result<HashMap<String, Vi
     let scratch = Connection::open_in_memory()?;
     // Ignore errors. A table that needs the application's collations or functions is not a shadow table, and
     // the experiment can do without it. A shadow table already exists by the time it is created here.
-    let create = |object: &&Object| drop(scratch.execute(&object.sql, []));
+    let create_all = |objects: &[&Object]| {
+        for object in objects {
+            let _ = scratch.execute(&object.sql, []);
+        }
+    };
     let is_named_after =
         |owner: &Object, other: &Object| key(&other.name).starts_with(&(key(&owner.name) + "_"));
     let (similar, unrelated): (Vec<&Object>, Vec<&Object>) = objects
         .iter()
         .filter(|object| !object.is_virtual && ["table", "view"].contains(&&*object.kind))
         .partition(|object| wanted.iter().any(|owner| is_named_after(owner, object)));
-    unrelated.iter().for_each(create);
+    create_all(&unrelated);
     let mut storages = Vec::new();
     for table in &wanted {
         // FTS4 may take its columns from its content table, which may be named like a shadow table. So if the
@@ -181,7 +185,7 @@ pub fn virtual_tables(objects: &[Object]) -> rusqlite::Result<HashMap<String, Vi
             [None].into_iter().chain(contents).map(|content| storage(&scratch, table, content));
         storages.push(attempts.find_map(Result::ok));
     }
-    similar.iter().for_each(create);
+    create_all(&similar);
     let examined = wanted.into_iter().zip(storages).map(|(table, storage)| {
         let rows = match &storage {
             Some(storage) if storage.is_empty() => VirtualRows::Computed,
@@ -199,12 +203,15 @@ fn storage(scratch: &Connection, table: &Object, content: Option<&Object>) -> ru
     let sql = "SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage > 0";
     let names = || all(scratch, sql, [], |row| Ok(key(&row.get::<_, String>(0)?)));
     let transaction = scratch.unchecked_transaction()?;
-    content.map(|content| scratch.execute(&content.sql, [])).transpose()?;
+    if let Some(content) = content {
+        scratch.execute(&content.sql, [])?;
+    }
     let before: HashSet<String> = names()?.into_iter().collect();
     scratch.execute(&table.sql, [])?;
     // A shadow table with AUTOINCREMENT also makes `sqlite_sequence` appear, which all tables share.
     let added = names()?.into_iter().filter(|name| !before.contains(name) && name != SEQUENCES).collect();
-    transaction.commit().map(|()| added)
+    transaction.commit()?;
+    Ok(added)
 }
 
 /// Classifies an empty virtual table by inserting one row and reading the table back.

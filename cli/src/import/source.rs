@@ -332,7 +332,10 @@ fn connect(path: &Path, reader: Option<Connection>) -> Result<(Connection, Check
     // `file:a`.
     let path = std::path::absolute(path)?;
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let db = reader.map_or_else(|| Connection::open_with_flags(path, flags), Ok)?;
+    let db = match reader {
+        Some(reader) => reader,
+        None => Connection::open_with_flags(path, flags)?,
+    };
     db.execute_batch("BEGIN").map_err(obstacle)?;
     // BEGIN takes no lock. This first read takes the shared lock, and waits up to five seconds for it.
     db.query_row("PRAGMA schema_version", [], |_| Ok(())).map_err(obstacle)?;

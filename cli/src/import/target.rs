@@ -168,7 +168,8 @@ pub async fn create_objects<'a>(
             // Only a missing module is an error. Any other problem exists in the file too, such as a missing
             // content table.
             Err(Error::Sql(refusal)) if !foreign_messages::is_missing_module(&refusal.message) => {}
-            opened => drop(opened.map_err(|error| about("table", name, error))?),
+            Err(error) => return Err(about("table", name, error)),
+            Ok(_) => {}
         }
     }
     Ok(())

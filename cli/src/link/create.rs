@@ -117,7 +117,10 @@ impl Arguments {
             (None, Some(database), Some(file)) => self.link(database, file),
             _ => unreachable!("clap demands a database and a file"),
         };
-        done.map_or_else(|problem| failed(self.json, &printable(&render(&problem))), |()| Outcome::Good)
+        match done {
+            Ok(()) => Outcome::Good,
+            Err(problem) => failed(self.json, &printable(&render(&problem))),
+        }
     }
 
     /// Writes a link to `database` at `file`. With `--move`, first moves an SQLite database at that path into
@@ -206,7 +209,9 @@ impl Arguments {
         match &linked.of_move {
             Some(OfMove { kept: Some(kept), notes, .. }) => {
                 println!("That has all of the file. A copy of the file stays in {}.", printable(kept));
-                notes.iter().for_each(|note| eprintln!("{note}"));
+                for note in notes {
+                    eprintln!("{note}");
+                }
             }
             Some(_) => println!("There was no SQLite file to move."),
             None => {}

@@ -93,10 +93,9 @@ impl MoveBack<'_> {
         } else if let Some((database, size)) = result.database.as_deref().map(printable).zip(result.size) {
             println!("{file} is a SQLite file with the content of {database}: {} MB", megabytes(size));
             println!("The cluster keeps {database}. What is written there from now on is not in the file.");
-            result
-                .unchecked
-                .iter()
-                .for_each(|unchecked| println!("{}", unchecked_note("The file", unchecked)));
+            if let Some(unchecked) = &result.unchecked {
+                println!("{}", unchecked_note("The file", unchecked));
+            }
         } else {
             println!("{file} is a SQLite file already. Nothing was changed.");
         }

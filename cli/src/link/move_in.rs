@@ -68,13 +68,20 @@ impl Move<'_> {
         let original = Original::lock(self.path).map_err(stays)?;
         let mut left = None;
         let prepared = self.prepare(&original, uri, &mut left).map_err(stays);
-        let (moved, link) =
-            prepared.map_err(|problem| left.iter().fold(problem, |problem, left| left.after(problem)))?;
+        let (moved, link) = prepared.map_err(|problem| match &left {
+            Some(left) => left.after(problem),
+            None => problem,
+        })?;
         // Remove the `-wal`, `-shm` and `-journal` files. They hold no transactions any more, and SQLite must
         // not apply them to the link file.
         remove_companions(self.path);
         drop(left);
-        let replaced = uninterrupted(|| link.publish().and(original.retire()));
+        let replaced = uninterrupted(|| {
+            let published = link.publish();
+            // Call `retire` even after an error, because `publish` can fail after it has replaced the file.
+            let retired = original.retire();
+            published.and(retired)
+        });
         replaced.reword(|error| {
             format!(
                 "{} has all of the file, and so has {}, but {shown} cannot be written: {error}. Run it again",

@@ -124,7 +124,9 @@ fn examine(db: &Connection, pragma: &str) -> Result<CheckedFile, Fault> {
     }
     for table in definitions.iter().filter(|table| table.kind == "table" && !table.has_pages()) {
         let opened = db.prepare(&format!("SELECT * FROM main.{}", identifier(&table.name)));
-        unchecked.extend(opened.err().map(|error| table.with_reason(&error.to_string())));
+        if let Err(error) = opened {
+            unchecked.push(table.with_reason(&error.to_string()));
+        }
     }
     Ok(CheckedFile { unchecked: listed(unchecked), unreadable })
 }
@@ -170,7 +172,9 @@ fn check_tables(
         }
         let findings = reports::run(db, pragma, Some(&text(&table.name)))?;
         unchecked.extend(findings.unchecked_indexes());
-        unchecked.extend(findings.missing.map(|missing| table.with_reason(&missing)));
+        if let Some(missing) = findings.missing {
+            unchecked.push(table.with_reason(&missing));
+        }
     }
     Ok(unchecked)
 }

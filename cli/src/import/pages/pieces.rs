@@ -106,7 +106,9 @@ impl<'a> Pieces<'a> {
         let next = piece.checked_sub(1).map_or(0, |earlier| self.trunk(earlier));
         let words = [next, self.length - 1].into_iter().chain(used(number + 1, self.size_with(piece + 1)));
         page.fill(0);
-        page.chunks_mut(4).zip(words).for_each(|(place, word)| place.copy_from_slice(&word.to_be_bytes()));
+        for (bytes, word) in page.chunks_mut(4).zip(words) {
+            bytes.copy_from_slice(&word.to_be_bytes());
+        }
         Ok(())
     }
 
