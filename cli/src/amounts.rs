@@ -63,7 +63,11 @@ pub fn unlikely(command: &Command, given: &ArgMatches) -> Vec<String> {
                 (None, _) => (id.to_owned(), &*value),
             };
             let amount = AMOUNTS.iter().find(|amount| amount.name == name);
-            sentences.extend(amount.and_then(|amount| amount.doubt(value.trim().parse().ok()?)));
+            if let Some(amount) = amount
+                && let Ok(number) = value.trim().parse()
+            {
+                sentences.extend(amount.doubt(number));
+            }
         }
     }
     sentences
@@ -95,7 +99,9 @@ mod tests {
                 assert!(help.split([' ', ',', '.']).any(|word| word == unit), "{name} lacks {unit}: {help}");
             }
         }
-        command.get_subcommands().for_each(check_help);
+        for subcommand in command.get_subcommands() {
+            check_help(subcommand);
+        }
     }
 
     #[test]

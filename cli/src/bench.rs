@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use dqlite::tooling::units;
 use dqlite::{Database, Error, params};
 use serde::Serialize;
@@ -56,13 +56,19 @@ pub struct Arguments {
 /// Parses the duration of a phase. The duration is limited because the latency of every request is kept in
 /// memory.
 fn duration(text: &str) -> Result<Duration> {
-    let duration = Some(units::positive_duration(text).map_err(anyhow::Error::msg)?);
-    duration.filter(|duration| duration.as_secs_f64() <= 600.0).context("it must be at most 10m")
+    let duration = units::positive_duration(text).map_err(anyhow::Error::msg)?;
+    if duration.as_secs_f64() > 600.0 {
+        bail!("it must be at most 10m");
+    }
+    Ok(duration)
 }
 
 fn row_size(text: &str) -> Result<u64> {
-    let size = Some(units::size_in(text, 1).map_err(anyhow::Error::msg)?);
-    size.filter(|size| (1..=1 << 20).contains(size)).context("it must be from 1B to 1MiB")
+    let size = units::size_in(text, 1).map_err(anyhow::Error::msg)?;
+    if !(1..=1 << 20).contains(&size) {
+        bail!("it must be from 1B to 1MiB");
+    }
+    Ok(size)
 }
 
 /// The output of `--json`.
@@ -148,7 +154,10 @@ async fn measure(arguments: &Arguments, database: &Database) -> Result<[Measurem
         Ok::<_, Error>([writes, all_clients(arguments, database, Work::Read { last }).await?])
     };
     let sql = format!("DROP TABLE {TABLE}");
-    let undo = async { database.execute(&sql, params![]).await.map(drop).map_err(explained) };
+    let undo = async {
+        database.execute(&sql, params![]).await.map_err(explained)?;
+        Ok(())
+    };
     let (measured, dropped) = left.undone_after(measured, undo).await;
     dropped.and(measured.map_err(explained))
 }
@@ -182,7 +191,9 @@ async fn one_client(database: Database, work: Work, client: i64, end: Instant) -
             return Ok(times_us);
         }
         match work {
-            Work::Write { size } => drop(database.execute(&write, params![size]).await?),
+            Work::Write { size } => {
+                database.execute(&write, params![size]).await?;
+            }
             Work::Read { last } => {
                 // A large prime step spreads the reads over the table, and keeps consecutive reads far apart.
                 id = (id + 7919) % last;

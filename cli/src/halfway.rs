@@ -170,7 +170,11 @@ fn end_halfway(signal: c_int) {
     }
     let left = LEFT.lock();
     for path in &left.files {
-        if path.is_dir() { drop(std::fs::remove_dir_all(path)) } else { remove(path) }
+        if path.is_dir() {
+            let _ = std::fs::remove_dir_all(path);
+        } else {
+            remove(path);
+        }
     }
     let texts: Vec<_> = left.texts.iter().filter_map(Weak::upgrade).map(|text| printable(&text)).collect();
     if !texts.is_empty() {
@@ -198,11 +202,15 @@ pub fn watch(mut on_signal: impl FnMut(c_int) + Send + 'static) -> Result<()> {
         status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     // If `/proc` does not say which signals are ignored, leave SIGHUP alone, and handle the other two.
     let is_watched = |signal: &c_int| ignored.map_or(*signal != SIGHUP, |mask| mask >> (signal - 1) & 1 == 0);
-    let signals = Signals::new([SIGHUP, SIGINT, SIGTERM].into_iter().filter(is_watched));
-    let thread = signals.and_then(|mut signals| {
-        std::thread::Builder::new().spawn(move || signals.forever().for_each(&mut on_signal))
-    });
-    thread.map(drop).context("cannot wait for signals")
+    let watched = [SIGHUP, SIGINT, SIGTERM].into_iter().filter(is_watched);
+    let mut signals = Signals::new(watched).context("cannot wait for signals")?;
+    let handle_signals = move || {
+        for signal in signals.forever() {
+            on_signal(signal);
+        }
+    };
+    std::thread::Builder::new().spawn(handle_signals).context("cannot wait for signals")?;
+    Ok(())
 }
 
 /// Terminates the process through the default action of `signal`. A shell then reports the code 128 + signal,

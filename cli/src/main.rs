@@ -432,7 +432,7 @@ fn wrong_usage(error: &clap::Error, word: Option<&str>, variables: &[String]) ->
     if !error.use_stderr() {
         // clap reports `--help` and `--version` as errors whose text goes to standard output. It does not
         // matter if that text cannot be written.
-        drop(error.print());
+        let _ = error.print();
         return Outcome::Good;
     }
     match (word, word.and_then(similar_command)) {
@@ -442,10 +442,12 @@ fn wrong_usage(error: &clap::Error, word: Option<&str>, variables: &[String]) ->
             next.as_deref().unwrap_or("--help")
         ),
         (Some(word), Some(next)) if error.kind() != ErrorKind::ValueValidation => {
-            drop(error.print());
+            let _ = error.print();
             eprintln!("\n{program}: there is no command {word}. Try: {program} {next}");
         }
-        _ => drop(error.print()),
+        _ => {
+            let _ = error.print();
+        }
     }
     if !variables.is_empty() {
         eprintln!("\nThese variables of the environment count as options: {}", variables.join(", "));

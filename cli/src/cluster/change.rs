@@ -87,8 +87,10 @@ pub fn run(arguments: &ChangeArguments, work: impl AsyncFnOnce(&Change<'_>) -> R
     let begun = Instant::now();
     let result = runtime.block_on(work(&change));
     if !arguments.json {
-        return result
-            .map_or_else(|problem| failed(false, &printable(&render(&problem))), |()| Outcome::Good);
+        return match result {
+            Ok(()) => Outcome::Good,
+            Err(problem) => failed(false, &printable(&render(&problem))),
+        };
     }
     if result.is_err() && begun.elapsed() >= arguments.cluster.timeout() {
         change.is_late.set(true);

@@ -48,7 +48,8 @@ fn period(row: &Row) -> Option<(String, Period)> {
 /// the servers' `dqlite_databases` tables.
 fn damage(reports: &[Report]) -> Vec<String> {
     let describe = |address: &str, row: &Row| {
-        let (page, database): (i64, String) = (row.get("damaged_page").ok()?, row.get("name").ok()?);
+        let page: i64 = row.get("damaged_page").ok()?;
+        let database: String = row.get("name").ok()?;
         Some(format!(
             "The memory of {address} is damaged: page {page} of {database} has changed without a \
              transaction. Restart its node: it then loads its databases from its disk."

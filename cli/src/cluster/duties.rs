@@ -157,7 +157,9 @@ impl Drain {
             change.limited_client().set_weight(address, weight).await.map_err(|error| anyhow!(reason(&error)))
         };
         let (drained, undone) = left.undone_after(drain, undo).await;
-        undone.unwrap_or_else(|problem| print_warning(&render(&problem)));
+        if let Err(problem) = undone {
+            print_warning(&render(&problem));
+        }
         drained
     }
 }

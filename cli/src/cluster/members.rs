@@ -210,7 +210,10 @@ impl Assign {
             change.tell(format!("{} is a {} already.", server.address, role_name(role)));
             return Ok(());
         }
-        if let (Err(reason), false) = (&found.answer, self.force || role == Role::Spare) {
+        if let Err(reason) = &found.answer
+            && !self.force
+            && role != Role::Spare
+        {
             bail!(
                 "{} does not answer, so it stays a {}: {reason}. Start it first",
                 server.address,
@@ -290,7 +293,11 @@ async fn reconfigure(change: &Change<'_>, targets: Targets, consent: &Consent) -
     while plan.len() < 2 * members.len()
         && let Some(next) = next_change(&members, targets, leader)
     {
-        members.iter_mut().filter(|member| member.id == next.id).for_each(|member| member.role = next.role);
+        for member in &mut members {
+            if member.id == next.id {
+                member.role = next.role;
+            }
+        }
         plan.push(next);
     }
     let server = |next: &RoleChange| survey.members.iter().find(|member| member.server.id == next.id.0);
@@ -304,7 +311,9 @@ async fn reconfigure(change: &Change<'_>, targets: Targets, consent: &Consent) -
         steps.iter().map(|(server, role)| format!("{} becomes a {}", server.address, role_name(*role)));
     let plan: Vec<String> = plan.collect();
     if !consent.json {
-        plan.iter().for_each(|step| println!("{}", printable(step)));
+        for step in &plan {
+            println!("{}", printable(step));
+        }
     }
     if !consent::is_given(consent, "Do this?") {
         bail!("not done yet: {}", plan.join(", "));

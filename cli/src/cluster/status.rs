@@ -188,12 +188,18 @@ fn print(survey: &Survey, problems: &[String], details: &Details) {
         ["SERVER", "ID", "ROLE", "ANSWER", "ITS LEADER", "LAG", "DATA", "VERSION"].map(str::to_owned);
     let rows = survey.members.iter().map(|member| row(member, details));
     print!("{}", aligned([heading.to_vec()].into_iter().chain(rows)));
-    details.locks.iter().for_each(|lock| println!("\n{}", printable(&lock.to_string())));
+    for lock in &details.locks {
+        println!("\n{}", printable(&lock.to_string()));
+    }
     if !problems.is_empty() {
         println!("\nProblems:");
-        problems.iter().for_each(|problem| println!("  {}", printable(problem)));
+        for problem in problems {
+            println!("  {}", printable(problem));
+        }
     }
-    details.warnings.iter().for_each(|warning| println!("\n{}", printable(warning)));
+    for warning in &details.warnings {
+        println!("\n{}", printable(warning));
+    }
     if !details.explanations.is_empty() {
         println!("\nWhat the servers say:");
         for Explanation { address, text } in &details.explanations {

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{self, Command};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Result, anyhow, bail};
 use clap::builder::NonEmptyStringValueParser as NonEmpty;
 use dqlite::tooling::units::duration;
 
@@ -68,10 +68,11 @@ pub struct Arguments {
 }
 
 fn timeout(text: &str) -> Result<Duration> {
-    let is_allowed = |timeout: &Duration| (LOCK_TIMEOUT_MIN..=LOCK_TIMEOUT_MAX).contains(timeout);
-    Some(duration(text).map_err(anyhow::Error::msg)?)
-        .filter(is_allowed)
-        .context("expected 1s to 1h; a number alone is seconds")
+    let timeout = duration(text).map_err(anyhow::Error::msg)?;
+    if !(LOCK_TIMEOUT_MIN..=LOCK_TIMEOUT_MAX).contains(&timeout) {
+        bail!("expected 1s to 1h; a number alone is seconds");
+    }
+    Ok(timeout)
 }
 
 impl Arguments {

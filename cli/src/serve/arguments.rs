@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Result, bail};
 use dqlite::tooling::node_settings::{
     CLIENT_THREADS_MAX, NETWORK_LATENCY_MAX_MS, SNAPSHOT_THRESHOLD, SNAPSHOT_TRAILING,
 };
@@ -156,7 +156,11 @@ fn milliseconds(text: &str) -> Result<Duration> {
 
 fn latency(text: &str) -> Result<Duration> {
     let range = Duration::from_millis(1)..=Duration::from_millis(NETWORK_LATENCY_MAX_MS);
-    Some(milliseconds(text)?).filter(|latency| range.contains(latency)).context("it must be from 1ms to 1h")
+    let latency = milliseconds(text)?;
+    if !range.contains(&latency) {
+        bail!("it must be from 1ms to 1h");
+    }
+    Ok(latency)
 }
 
 fn mebibytes(text: &str) -> Result<u64> {
@@ -211,7 +215,10 @@ impl IfGiven for NodeBuilder {}
 impl Arguments {
     /// Returns the value of `--address`, or else the entry of `--cluster` that belongs to this machine.
     pub(super) fn own_address(&self) -> Result<String> {
-        self.address.clone().map_or_else(|| own_address::find(&self.cluster), Ok)
+        match &self.address {
+            Some(address) => Ok(address.clone()),
+            None => own_address::find(&self.cluster),
+        }
     }
 
     /// Returns a builder for the node at `address`, with all options applied.

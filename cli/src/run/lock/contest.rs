@@ -195,12 +195,16 @@ impl Contest {
         match step {
             Step::Write(change) => {
                 self.write(change).await?;
-                self.rules.deadline().into_iter().for_each(extend);
+                if let Some(deadline) = self.rules.deadline() {
+                    extend(deadline);
+                }
             }
             Step::Wait(_) if self.rules.deadline().is_none() && now() >= self.rejoin_at => {
                 self.rejoin().await?
             }
-            Step::Wait(limit) => drop(self.lock.changed_within(&mut self.watch, limit.min(WATCH_MAX)).await?),
+            Step::Wait(limit) => {
+                self.lock.changed_within(&mut self.watch, limit.min(WATCH_MAX)).await?;
+            }
             Step::GiveUp => {}
         }
         Ok(step)
@@ -242,7 +246,8 @@ impl Contest {
     async fn rejoin(&mut self) -> Result<(), Error> {
         self.rejoin_at = now() + self.identity.timeout / 2;
         self.execute(self.identity.join_waiters()).await?;
-        self.execute(Identity::remove_silent_waiters()).await.map(drop)
+        self.execute(Identity::remove_silent_waiters()).await?;
+        Ok(())
     }
 
     /// Executes a write statement on the lock database, and returns whether it has changed a row.

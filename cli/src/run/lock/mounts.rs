@@ -64,11 +64,13 @@ pub async fn failure(database: &str, descendants: Descendants) -> String {
             let sender = sender.clone();
             let follow = move || match watch.await_failure(&path, is_only) {
                 Usage::Unused => {}
-                usage => drop(sender.send(explain(usage, &path))),
+                usage => {
+                    let _ = sender.send(explain(usage, &path));
+                }
             };
-            drop(
-                thread::Builder::new().name("dqlite/mount".into()).spawn(follow).map(|new| entry.insert(new)),
-            );
+            if let Ok(thread) = thread::Builder::new().name("dqlite/mount".into()).spawn(follow) {
+                entry.insert(thread);
+            }
         }
         if let Ok(Some(problem)) = tokio::time::timeout(4 * PERIOD, failures.recv()).await {
             return problem;
@@ -143,6 +145,7 @@ impl Watch {
                 (Usage::Dead, _) if !is_named && !mount_points().iter().any(|listed| listed == path) => {
                     return Err(Usage::Unused);
                 }
+                // Close the descriptor before sleeping, so that it does not block an `umount`.
                 (_, root) => drop(root),
             }
             thread::sleep(PERIOD);

@@ -191,8 +191,12 @@ impl Contender {
 
     /// Applies a waiter's rules to the row of another holder: wait, set the warning flag, or take over.
     fn watch(&mut self, other: Holder, now: Time) -> Step {
-        let known = self.seen.filter(|(version, _)| *version == other.version);
-        let (version, since) = *self.seen.insert(known.unwrap_or((other.version, now)));
+        let version = other.version;
+        let since = match self.seen {
+            Some((seen_version, since)) if seen_version == version => since,
+            _ => now,
+        };
+        self.seen = Some((version, since));
         let (due, change) = match other.is_warned {
             false => (since + other.timeout / 2, Change::Warn(version)),
             true => (since + other.timeout / 2 + MARGIN, Change::Take(Some(version))),

@@ -66,7 +66,8 @@ impl Relay {
             // Errors are ignored. A sender is not told either when systemd itself drops a notification.
             let _ = self.pass_on(&descendants);
         };
-        thread::Builder::new().name("dqlite/notify".into()).spawn::<_, ()>(relay).map(drop)
+        thread::Builder::new().name("dqlite/notify".into()).spawn::<_, ()>(relay)?;
+        Ok(())
     }
 
     /// Receives one notification, and forwards it to systemd together with any descriptors that it carries.

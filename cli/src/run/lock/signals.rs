@@ -56,11 +56,13 @@ pub fn relay(
             let is_running = deadlines.borrow().is_some();
             match received.ssi_signo.cast_signed() {
                 // If this process is PID 1 of a container, it inherits orphans and must reap them.
-                libc::SIGCHLD => _ = reap(None),
+                libc::SIGCHLD => {
+                    reap(None);
+                }
                 signal if !is_running && ends_waiter(signal) => break signal,
                 signal if is_running && received.ssi_pid != process::id() => {
                     let received = Received { signal, sender: received.ssi_pid, at: now() };
-                    drop(guard::send(&guard, &Order::Signal(received)));
+                    let _ = guard::send(&guard, &Order::Signal(received));
                 }
                 _ => {}
             }

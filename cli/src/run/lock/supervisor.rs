@@ -80,7 +80,9 @@ pub fn run(wanted: &Wanted, libraries: &Path, command: &[OsString]) -> io::Resul
     guard.set_nonblocking(true)?;
     let (deadline, deadlines) = watch::channel(None);
     let cancellation = signals::relay(guard.try_clone()?, deadlines.clone())?;
-    relay.map_or(Ok(()), |relay| relay.start(descendants.clone()))?;
+    if let Some(relay) = relay {
+        relay.start(descendants.clone())?;
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _context = runtime.enter();
     let reports = tokio::net::UnixStream::from_std(guard.try_clone()?)?;
