@@ -16,7 +16,7 @@
 //!
 //! 1. Check that S2 and S3 have caught up and are able to vote.
 //! 2. Give S1 the highest weight. Otherwise a leader that assigns roles automatically could see four voters
-//!    after step 4, and demote the wrong one.
+//!    in the middle of step 4, and demote another server instead of S1.
 //! 3. Transfer the leadership to S2.
 //! 4. Promote S4 to voter, and then demote S1 to stand-by.
 //! 5. Wait briefly and read the roles again, because the leader may have undone these changes. Report whether
