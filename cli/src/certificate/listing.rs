@@ -75,5 +75,8 @@ impl Listing {
 fn append_whole(mut file: File, text: &str) -> io::Result<()> {
     let size = file.metadata()?.len();
     let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
-    written.inspect_err(|_| drop(file.set_len(size)))
+    if written.is_err() {
+        let _ = file.set_len(size);
+    }
+    written
 }

@@ -255,9 +255,15 @@ fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_sign)?;
     let chain = authority.sign(params, &key)?;
     let pair = Pair::at(arguments.out.as_deref().unwrap_or(name.as_ref()))?;
-    let made = uninterrupted(|| {
+    let made = uninterrupted(|| -> Result<Made> {
         let made = store(&pair, &chain, &key, end_s)?;
-        listing.iter().try_for_each(Listing::append).inspect_err(|_| pair.remove()).map(|()| made)
+        if let Some(listing) = &listing
+            && let Err(error) = listing.append()
+        {
+            pair.remove();
+            return Err(error);
+        }
+        Ok(made)
     })?;
     let rights_file = listing.as_ref().map(|listing| listing.path.display().to_string());
     let rights = listing.map_or(rights, |listing| listing.rights);

@@ -35,12 +35,17 @@ impl Pair {
     /// exists, even as a dangling symbolic link.
     pub fn create(&self, certificates: &str, key: &str) -> Result<()> {
         create(&self.key, key, 0o600)?;
-        create(&self.certificate, certificates, 0o644).inspect_err(|_| drop(fs::remove_file(&self.key)))
+        let created = create(&self.certificate, certificates, 0o644);
+        if created.is_err() {
+            let _ = fs::remove_file(&self.key);
+        }
+        created
     }
 
     /// Removes the files that [`Pair::create`] has written, so that the command can be repeated.
     pub fn remove(&self) {
-        [&self.certificate, &self.key].into_iter().for_each(|path| drop(fs::remove_file(path)));
+        let _ = fs::remove_file(&self.certificate);
+        let _ = fs::remove_file(&self.key);
     }
 }
 
@@ -58,5 +63,8 @@ fn create(path: &Path, text: &str, mode: u32) -> Result<()> {
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
     let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
     let written = written.and_then(|()| File::open(directory.unwrap_or(Path::new(".")))?.sync_all());
-    written.map_err(explain).inspect_err(|_| drop(fs::remove_file(path)))
+    if written.is_err() {
+        let _ = fs::remove_file(path);
+    }
+    written.map_err(explain)
 }

@@ -83,7 +83,9 @@ fn print(directory: &Path, found: &Inspection, identity: &Identity) {
     }
     if let Some(record) = &identity.record {
         println!("  cluster   {}, {}", record.lineage.id, record.state());
-        record.lineage.former.iter().for_each(|id| println!("            formerly {id}"));
+        for id in &record.lineage.former {
+            println!("            formerly {id}");
+        }
     }
     match &found.metadata {
         Ok(metadata) if metadata.is_absent() => println!("  term      none yet"),
@@ -172,7 +174,9 @@ fn print_verdict(directory: &Path, found: &Inspection, identity: &Identity) {
 /// of its log.
 fn print_loss(directory: &Path, contents: &Contents, identity: &Identity) {
     if contents.has_lost_vote && !contents.has_lost_entries && contents.torn.is_empty() {
-        contents.notes.iter().for_each(|note| println!("DAMAGED: {note}."));
+        for note in &contents.notes {
+            println!("DAMAGED: {note}.");
+        }
         println!(
             "A start keeps the whole log, up to index {}. If there are other voters, the server gives no\n\
              vote until its leader has brought it up to date: then just start the node, unless most of the\n\
@@ -213,8 +217,12 @@ fn print_repair(directory: &Path, identity: &Identity, configuration: Option<&Co
         Ok(plan) => {
             println!("  3. {} repair {}", program_name(), path_word(directory));
             println!("     It would keep everything up to index {}:", plan.last_index);
-            step_texts(&plan).iter().for_each(|step| println!("     {step}"));
-            consequence(&plan).lines().for_each(|line| println!("     {line}"));
+            for step in step_texts(&plan) {
+                println!("     {step}");
+            }
+            for line in consequence(&plan).lines() {
+                println!("     {line}");
+            }
         }
         Err(error) => println!("  3. No repair is possible: {}", reason(&error)),
     }

@@ -381,7 +381,9 @@ impl Plan<'_> {
                 println!("the original refuse it.");
             }
         }
-        self.warnings().iter().for_each(|warning| println!("WARNING: {}.", harmless(warning)));
+        for warning in self.warnings() {
+            println!("WARNING: {}.", harmless(&warning));
+        }
     }
 
     /// Counts the voters of the `old` configuration whose directories the operator has supplied. A directory

@@ -113,7 +113,9 @@ pub fn run(arguments: &Arguments) -> Outcome {
     let last_index = plan.last_index.0;
     if !options.json {
         println!("{}: the repair keeps everything up to index {last_index}:", directory.display());
-        steps.iter().for_each(|step| println!("  {step}"));
+        for step in &steps {
+            println!("  {step}");
+        }
         println!("Nothing is deleted: the files move to {}/removed-N.", directory.display());
         println!("{}", consequence(&plan));
     }

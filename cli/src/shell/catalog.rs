@@ -47,7 +47,10 @@ impl Shell {
     async fn list(&mut self, kind: &str, table: Option<&str>) -> Result<(), Failure> {
         let sql = format!("SELECT prefix || name FROM {OBJECTS} WHERE {kind} AND {} ORDER BY 1", of_table());
         let names = self.texts(&sql, &params![table]).await?;
-        Ok(names.iter().try_for_each(|name| self.out.name(name))?)
+        for name in &names {
+            self.out.name(name)?;
+        }
+        Ok(())
     }
 
     /// Implements `.schema`: prints the `CREATE` statements for `table` with its indexes and triggers, or for
@@ -62,10 +65,15 @@ impl Shell {
             of_table()
         );
         let statements = self.texts(&sql, &params![table]).await?;
-        if let (Some(table), true) = (table, statements.is_empty()) {
+        if let Some(table) = table
+            && statements.is_empty()
+        {
             return Err(anyhow!("there is no table {table}. Enter .tables for the list").into());
         }
-        Ok(statements.iter().try_for_each(|statement| writeln!(self.out, "{}", terminated(statement)))?)
+        for statement in &statements {
+            writeln!(self.out, "{}", terminated(statement))?;
+        }
+        Ok(())
     }
 
     /// Implements `.databases`: prints the names of the cluster's databases, except the internal databases
@@ -83,7 +91,10 @@ impl Shell {
         names.push(self.connection.database().name().to_owned());
         names.sort();
         names.dedup();
-        Ok(names.iter().try_for_each(|name| self.out.name(name))?)
+        for name in &names {
+            self.out.name(name)?;
+        }
+        Ok(())
     }
 
     /// Implements `.open`: switches to `database` on a new connection, and rolls back any open transaction.

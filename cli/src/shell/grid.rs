@@ -70,8 +70,16 @@ pub struct Grid {
 impl Grid {
     /// Starts a table with the column names `names`, which are printed only if `has_header` is true.
     pub fn new(style: Style, names: Vec<Vec<u8>>, has_header: bool) -> Grid {
-        let (waiting, widths) = Default::default();
-        Grid { style, names, has_header, waiting, waiting_size: 0, widths, is_divided: false, printed: 0 }
+        Grid {
+            style,
+            names,
+            has_header,
+            waiting: Vec::new(),
+            waiting_size: 0,
+            widths: Vec::new(),
+            is_divided: false,
+            printed: 0,
+        }
     }
 
     /// Adds a row. The row is printed at once if the column widths are known, and is buffered otherwise.
@@ -110,7 +118,10 @@ impl Grid {
             self.cells(out, &self.names, matches!(self.style, Style::Box | Style::Markdown))?;
             self.rule(out, below)?;
         }
-        rows.iter().try_for_each(|row| self.print(out, row))
+        for row in &rows {
+            self.print(out, row)?;
+        }
+        Ok(())
     }
 
     fn print(&mut self, out: &mut impl Write, cells: &[Vec<u8>]) -> io::Result<()> {

@@ -131,10 +131,12 @@ enum Field {
 
 impl Field {
     fn of(row: &Row, column: usize) -> Field {
-        let declared = match () {
-            () if row.is_boolean(column) => Declared::Boolean,
-            () if row.is_date(column) => Declared::Date,
-            () => Declared::Other,
+        let declared = if row.is_boolean(column) {
+            Declared::Boolean
+        } else if row.is_date(column) {
+            Declared::Date
+        } else {
+            Declared::Other
         };
         match row.get(column) {
             Ok(value) => Field::Value(value, declared),
@@ -196,8 +198,16 @@ impl<'a, W: Write> Printer<'a, W> {
                 let field = |name: &String| Field::Value(Value::Text(name.clone()), Declared::Other);
                 self.separated(&names.iter().map(field).collect::<Vec<_>>())?;
             }
-            Mode::Json => names.iter_mut().for_each(|name| *name = json_text(name)),
-            Mode::Line if self.is_terminal => names.iter_mut().for_each(|name| *name = one_line(name)),
+            Mode::Json => {
+                for name in &mut names {
+                    *name = json_text(name);
+                }
+            }
+            Mode::Line if self.is_terminal => {
+                for name in &mut names {
+                    *name = one_line(name);
+                }
+            }
             _ => {}
         }
         self.names = names;
@@ -212,7 +222,10 @@ impl<'a, W: Write> Printer<'a, W> {
             Mode::Tabular | Mode::Tabs | Mode::Csv | Mode::Quote => self.separated(fields),
             Mode::Grid(_) => {
                 let cells = fields.iter().map(|field| self.cell(&format.show(field))).collect();
-                self.grid.as_mut().map_or(Ok(()), |grid| grid.row(self.out, cells))
+                match &mut self.grid {
+                    Some(grid) => grid.row(self.out, cells),
+                    None => Ok(()),
+                }
             }
             Mode::Json => {
                 self.out.write_all(if is_first { b"[{" } else { b",\n{" })?;
@@ -339,7 +352,9 @@ mod tests {
         if !rows.is_empty() {
             printer.begin(vec!["id".into(), "who, or what".into()]).unwrap();
         }
-        rows.iter().for_each(|row| printer.fields(row).unwrap());
+        for row in &rows {
+            printer.fields(row).unwrap();
+        }
         printer.end().unwrap();
         out
     }

@@ -44,8 +44,12 @@ impl Destination {
 
 impl Write for Destination {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let shown = self.is_terminal.then(|| printable(bytes));
-        self.out.write_all(shown.as_deref().map_or(bytes, str::as_bytes)).map(|()| bytes.len())
+        if self.is_terminal {
+            self.out.write_all(printable(bytes).as_bytes())?;
+        } else {
+            self.out.write_all(bytes)?;
+        }
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

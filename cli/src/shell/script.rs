@@ -103,7 +103,8 @@ fn check(mut file: &File, encoding: Encoding) -> Result<(), Problem> {
     {
         input.admit(&piece)?;
     }
-    file.seek(SeekFrom::Start(start)).map(drop).map_err(unreadable)
+    file.seek(SeekFrom::Start(start)).map_err(unreadable)?;
+    Ok(())
 }
 
 impl Session<'_> {

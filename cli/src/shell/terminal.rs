@@ -69,7 +69,11 @@ fn with_dot(input: &str) -> Option<&'static str> {
 pub fn run(session: &mut Session, leader: String) -> Result<(), Failure> {
     let mut signals = Signals::new([SIGINT]).context("cannot wait for Ctrl-C")?;
     let (sender, receiver) = watch::channel(());
-    std::thread::spawn(move || signals.forever().for_each(|_| sender.send_replace(())));
+    std::thread::spawn(move || {
+        for _ in signals.forever() {
+            sender.send_replace(());
+        }
+    });
     session.interrupts = Some(receiver);
     crate::halfway::survive_ctrl_c();
     session.shell.is_interactive = true;

@@ -105,12 +105,16 @@ impl<'a> Text<'a> {
     /// Creates a reader, and reads the first bytes of `input` to determine the encoding. With
     /// [`Encoding::Detected`], fails if those bytes show an unsupported kind of file, such as a ZIP archive.
     pub fn new(input: impl Read + 'a, encoding: Encoding) -> Result<Text<'a>, Problem> {
-        let input = Box::new(input);
-        let buffer = Vec::new();
-        let is_ended = false;
-        let is_malformed = false;
-        let mut text =
-            Text { input, decoder: None, buffer, start: 0, line: 1, position: 0, is_ended, is_malformed };
+        let mut text = Text {
+            input: Box::new(input),
+            decoder: None,
+            buffer: Vec::new(),
+            start: 0,
+            line: 1,
+            position: 0,
+            is_ended: false,
+            is_malformed: false,
+        };
         // Read more only while the bytes so far could still become one of the known prefixes. Waiting for a
         // fixed number of bytes could deadlock, because the writer of a pipe may wait for the result of its
         // first short statement.

@@ -123,7 +123,9 @@ fn choose(samples: [Sample; 4], options: &Options, columns: usize) -> Result<Opt
 /// Returns the most frequent of `numbers`, or 0 if there are none. The highest number wins a tie.
 fn most_frequent(numbers: impl Iterator<Item = usize>) -> usize {
     let mut counts = BTreeMap::new();
-    numbers.for_each(|number| *counts.entry(number).or_insert(0) += 1);
+    for number in numbers {
+        *counts.entry(number).or_insert(0) += 1;
+    }
     counts.into_iter().max_by_key(|(_, count)| *count).map_or(0, |(number, _)| number)
 }
 

@@ -163,7 +163,9 @@ impl<'a> Source<'a> {
     /// row with an empty value. In other tables, empty lines are skipped.
     fn next(&mut self) -> Result<Option<Record>, Problem> {
         while let Some(mut record) = self.records.next()? {
-            record.flaw.take().map_or(Ok(()), Err)?;
+            if let Some(flaw) = record.flaw.take() {
+                return Err(flaw);
+            }
             let is_empty = record.filled() == 0;
             if record.is_blank() && self.columns != 1 || is_empty && self.options.skips_empty {
                 continue;
@@ -207,7 +209,9 @@ impl<'a> Source<'a> {
         let text = "a name of a column is not UTF-8 text: name the encoding with --encoding".into();
         let names = names.ok_or(Problem { line: self.header.line, text })?;
         let mut counts = HashMap::new();
-        names.iter().for_each(|name| *counts.entry(name.to_ascii_lowercase()).or_insert(0) += 1);
+        for name in &names {
+            *counts.entry(name.to_ascii_lowercase()).or_insert(0) += 1;
+        }
         let unique = names.iter().enumerate().map(|(index, name)| match counts[&name.to_ascii_lowercase()] {
             1 if !name.is_empty() => name.clone(),
             _ => format!("{name}_{}", index + 1),
@@ -286,7 +290,9 @@ impl Shell {
                 .execute(&format!("CREATE TABLE {table}({})", columns.join(", ")), params![])
                 .await?;
         }
-        layout.remarks.iter().for_each(|remark| warn(&options.describe(remark)));
+        for remark in &layout.remarks {
+            warn(&options.describe(remark));
+        }
         self.copy_rows(source, &table, found.len(), &remedy).await
     }
 
@@ -300,7 +306,9 @@ impl Shell {
             Options { encoding: self.encoding, likely_separator, ..Options::default() }.parse(words)?;
         let names_format =
             options.separator.is_some() || words.iter().any(|word| ["--csv", "-csv"].contains(word));
-        if let (Some(text), false) = (&self.format.separator, names_format) {
+        if let Some(text) = &self.format.separator
+            && !names_format
+        {
             options.separator = Some(separator(text)?);
         }
         match self.format.row_separator.as_deref() {

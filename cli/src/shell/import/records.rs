@@ -103,8 +103,9 @@ impl<'a> Records<'a> {
                 }
                 // The file may end without a line break, so supply one. If the record is still incomplete
                 // after that, a quote is open, which `check_quotes` reports below.
-                let _ = self.parse(&raw[parsed..], &mut values, &mut count, record.line)?
-                    || self.parse(b"\n", &mut values, &mut count, record.line)?;
+                if !self.parse(&raw[parsed..], &mut values, &mut count, record.line)? {
+                    self.parse(b"\n", &mut values, &mut count, record.line)?;
+                }
                 break;
             };
             if raw.is_empty() {
@@ -273,7 +274,9 @@ mod tests {
         let mut records = Records::new(Text::new(file.as_bytes(), Encoding::Detected)?, b',', quotes);
         let mut found = Vec::new();
         while let Some(record) = records.next()? {
-            record.flaw.map_or(Ok(()), Err)?;
+            if let Some(flaw) = record.flaw {
+                return Err(flaw);
+            }
             found.push(format!("{}:{}", record.line, String::from_utf8(record.fields.join(&b'|')).unwrap()));
         }
         Ok(found)

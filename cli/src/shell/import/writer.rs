@@ -126,7 +126,9 @@ impl<'a> Writer<'a> {
             match self.attempt(rows, range.clone()).await {
                 Ok(refused) => {
                     retries = 0;
-                    refused.into_iter().for_each(|refused| self.report(rows, refused));
+                    for row in refused {
+                        self.report(rows, row);
+                    }
                 }
                 Err(Stop::RolledBack(_, refusal)) if is_own && range.len() == 1 => {
                     self.report(
@@ -158,7 +160,10 @@ impl<'a> Writer<'a> {
     /// Checks at the end of the file that no rows are waiting for a commit. Fails if a deferred foreign key
     /// is still violated.
     pub fn finish(&mut self) -> Result<(), Failure> {
-        self.deferred.take().map_or(Ok(()), |refusal| Err(Error::Sql(refusal).into()))
+        match self.deferred.take() {
+            Some(refusal) => Err(Error::Sql(refusal).into()),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether the writer's transaction is still open because a deferred foreign key is violated.
