@@ -15,7 +15,7 @@ use dqlite::tooling::units;
 
 use crate::backup::continuous::{self, ANSWER_TIMEOUT, Settings};
 use crate::backup::copy;
-use crate::backup::encryption::{Key, KeyArgument, warn_of_plain};
+use crate::backup::encryption::{KeyArgument, warn_of_plain};
 use crate::backup::inspect::{self, Depth};
 use crate::backup::storage::{PART_SIZE_MAX, PART_SIZE_MIN};
 use crate::backup::time::refuse_ambiguous_unit;
@@ -119,7 +119,8 @@ impl FromArgMatches for OptionalCluster {
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        OptionalCluster::from_arg_matches(matches).map(|cluster| *self = cluster)
+        *self = OptionalCluster::from_arg_matches(matches)?;
+        Ok(())
     }
 }
 
@@ -182,7 +183,9 @@ fn execute(arguments: &Arguments) -> Result<Outcome> {
         eprintln!("{}: --all takes one PLACE, and no database\n\nUsage: {USAGE}", program_name());
         return Ok(Outcome::Unusable);
     }
-    key.into_iter().try_for_each(Key::check_encrypts)?;
+    if let Some(key) = key {
+        key.check_encrypts()?;
+    }
     let client = cluster.client()?;
     let location = arguments.continuous.as_ref().or(database.as_ref()).map_or("", String::as_str);
     if key.is_none() {

@@ -285,8 +285,12 @@ impl Report {
             true => {}
             false => print!("{}", aligned(rows)),
         }
-        self.gaps.iter().for_each(|gap| println!("{}", gap.text));
-        self.untimed.iter().for_each(|span| println!("{}", span.text));
+        for gap in &self.gaps {
+            println!("{}", gap.text);
+        }
+        for span in &self.untimed {
+            println!("{}", span.text);
+        }
         if let Some(deleted) = &self.deleted {
             println!("The database was deleted by {}", time(deleted));
         }
@@ -296,7 +300,9 @@ impl Report {
         if let Some(unchecked) = &self.unchecked {
             println!("{}", unchecked_note("The newest state", unchecked));
         }
-        self.problems.iter().for_each(|problem| println!("Problem: {problem}"));
+        for problem in &self.problems {
+            println!("Problem: {problem}");
+        }
         println!();
     }
 }

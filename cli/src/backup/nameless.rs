@@ -61,7 +61,9 @@ impl Nameless {
     /// # Panics
     /// Panics if called a second time.
     pub fn take_reader(&mut self, file: &File) -> io::Result<Connection> {
-        self.wal.take().map_or(Ok(()), |wal| merge(&wal, file))?;
+        if let Some(wal) = self.wal.take() {
+            merge(&wal, file)?;
+        }
         set_journal_mode(file, JournalMode::Delete)?;
         Ok(self.reader.take().expect("a file without a name is read once"))
     }

@@ -204,7 +204,9 @@ impl Partial {
     /// Empties the file and removes its WAL, to discard what an earlier attempt has written.
     pub fn clear(&self) -> io::Result<()> {
         remove_companions(&self.path);
-        self.nameless.iter().for_each(|nameless| nameless.lock().wal = None);
+        if let Some(nameless) = &self.nameless {
+            nameless.lock().wal = None;
+        }
         self.file.set_len(0)?;
         (&self.file).rewind()
     }

@@ -98,7 +98,9 @@ impl Digest {
             let removed = self.parts.drain(count.min(self.parts.len())..);
             self.sum = removed.fold(self.sum, u64::wrapping_sub);
             // If the database grows, pages that no transaction has written consist of zeros.
-            (self.parts.len()..count).for_each(|_| self.push(&[0; PAGE_SIZE]));
+            while self.parts.len() < count {
+                self.push(&[0; PAGE_SIZE]);
+            }
             self.is_deleted = size == 0;
         }
         for (number, part) in &step.parts {
@@ -118,7 +120,9 @@ mod tests {
     fn step(index: u8, size: Option<u32>, numbers: &[u32]) -> DigestChange {
         let mut step = DigestChange::new(index.into());
         let mut page = [index; PAGE_SIZE];
-        numbers.iter().for_each(|number| step.write(*number, &page));
+        for number in numbers {
+            step.write(*number, &page);
+        }
         if let Some(size) = size {
             page[28..32].copy_from_slice(&size.to_be_bytes());
             step.write(1, &page);
@@ -137,9 +141,15 @@ mod tests {
                 let mut single = Digest::default();
                 let mut joined = Digest::default();
                 let mut sum = DigestChange::default();
-                all().take(end).for_each(|step| single.apply(&step));
-                all().take(begin).for_each(|step| joined.apply(&step));
-                all().take(end).skip(begin).for_each(|step| sum.append(step));
+                for step in all().take(end) {
+                    single.apply(&step);
+                }
+                for step in all().take(begin) {
+                    joined.apply(&step);
+                }
+                for step in all().take(end).skip(begin) {
+                    sum.append(step);
+                }
                 joined.apply(&sum);
                 assert_eq!((joined.reported(), &joined.parts), (single.reported(), &single.parts));
                 assert_eq!(single.reported().is_none(), end == 5);

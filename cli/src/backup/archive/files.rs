@@ -297,7 +297,9 @@ impl Archive {
     /// SQLite checks it.
     pub fn begin_copy(&self) -> Result<Partial> {
         let private = self.place.private_directory();
-        private.iter().try_for_each(|path| temporary::create_private(path)).map_err(at(self.location()))?;
+        if let Some(path) = &private {
+            temporary::create_private(path).map_err(at(self.location()))?;
+        }
         let partial = Partial::create(&private.unwrap_or_else(|| self.path("")).join("copy.db"))?;
         if self.is_encrypted() { partial.without_name() } else { Ok(partial) }
     }
@@ -357,7 +359,9 @@ impl Archive {
         let read_back = |file| PieceReader::new(self.place.plaintext(name, file)?, piece).check();
         self.place.renew(false)?;
         self.place.add(&writer.path, name, read_back)?;
-        self.place.notes().into_iter().for_each(|notes| drop(notes.lock().remove(self.database())));
+        if let Some(notes) = self.place.notes() {
+            notes.lock().remove(self.database());
+        }
         Ok(piece)
     }
 

@@ -21,6 +21,12 @@ use super::naming::{DATABASE, DATABASES};
 use super::place::Place;
 use crate::backup::encryption::{Mark, new_mark};
 
+/// The backup of all databases to which a subdirectory belongs.
+struct EnclosingSet {
+    /// The id of that backup, if it has one.
+    mark: Option<Mark>,
+}
+
 impl Place {
     /// Returns the backup id to put into new files, if the backup has one.
     pub fn mark(&self) -> Option<Mark> {
@@ -60,9 +66,12 @@ impl Place {
     ) -> Result<()> {
         let former = self.mark();
         if self.lacks_mark() {
-            let mark = match self.mark_of_set().filter(|_| kind == DATABASE) {
-                Some(mark) => mark,
-                None => Some(find()?.map_or_else(new_mark, Ok)?),
+            let mark = match self.enclosing_set() {
+                Some(set) if kind == DATABASE => set.mark,
+                _ => match find()? {
+                    Some(found) => Some(found),
+                    None => Some(new_mark()?),
+                },
             };
             *self.own_mark.lock() = mark;
         }
@@ -71,12 +80,13 @@ impl Place {
 
     /// Returns the enclosing backup of all databases, if this destination is one of its subdirectories. Looks
     /// at the parent directory if the destination was opened on its own.
-    fn mark_of_set(&self) -> Option<Option<Mark>> {
+    fn enclosing_set(&self) -> Option<EnclosingSet> {
         if self.is_in_set {
-            return Some(self.set_mark);
+            return Some(EnclosingSet { mark: self.set_mark });
         }
         let list = self.storage.open(&format!("../{}", self.stored(DATABASES))).ok()?;
-        Some(self.key?.open_text(DATABASES, list).ok()?.1)
+        let (_, mark) = self.key?.open_text(DATABASES, list).ok()?;
+        Some(EnclosingSet { mark })
     }
 
     /// Returns the id of a backup of one database. The id comes from the file [`DATABASE`] or, if that file

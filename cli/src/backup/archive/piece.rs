@@ -172,7 +172,9 @@ impl PieceReader {
     pub fn check(mut self) -> io::Result<()> {
         let mut page = [0; PAGE_SIZE];
         while let Some(head) = self.change()? {
-            head.numbers.iter().try_for_each(|_| self.page(&mut page))?;
+            for _ in &head.numbers {
+                self.page(&mut page)?;
+            }
         }
         self.finish().map(drop)
     }
@@ -213,8 +215,10 @@ impl PieceWriter {
         mut next_spooled: impl FnMut(&mut Page) -> io::Result<()>,
     ) -> io::Result<DigestChange> {
         let numbers = change.pages.iter().map(|(number, _)| u64::from(*number));
-        let mut head = [change.position.index, time_ms, change.pages.len() as u64].into_iter().chain(numbers);
-        head.try_for_each(|word| self.write(&word.to_le_bytes()))?;
+        let head = [change.position.index, time_ms, change.pages.len() as u64].into_iter().chain(numbers);
+        for word in head {
+            self.write(&word.to_le_bytes())?;
+        }
         let mut step = DigestChange::new(change.position.index);
         let mut spooled = [0; PAGE_SIZE];
         for (number, content) in &change.pages {

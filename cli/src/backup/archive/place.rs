@@ -199,7 +199,10 @@ impl Place {
 
     /// Reads all encrypted metadata files, and fails if one of them cannot be decrypted or authenticated.
     pub fn check_texts(&self) -> Result<()> {
-        self.secret_texts().iter().try_for_each(|name| self.text(name).map(drop))
+        for name in self.secret_texts() {
+            self.text(&name)?;
+        }
+        Ok(())
     }
 
     /// Rewrites all [`LASTING`] files if `is_due` is set. Otherwise rewrites only those that have disappeared
@@ -207,8 +210,12 @@ impl Place {
     pub fn renew(&self, is_due: bool) -> Result<()> {
         let is_lost = |name: &str| self.notes().is_none() && !self.path(&self.stored(name)).exists();
         let lasting = self.lasting.lock().clone();
-        let mut wanted = lasting.iter().filter(|(name, _)| is_due || is_lost(name));
-        wanted.try_for_each(|(name, text)| self.add_text(name, text))
+        for (name, text) in &lasting {
+            if is_due || is_lost(name) {
+                self.add_text(name, text)?;
+            }
+        }
+        Ok(())
     }
 
     /// Takes an exclusive lock on a file or directory, without waiting. The lock lasts until the returned
@@ -473,7 +480,9 @@ impl Place {
     pub fn remove_itself(&self, is_own: impl Fn(&str) -> bool) -> Result<()> {
         let names = self.names.lock().clone();
         let own = names.iter().map(String::as_str).filter(|name| is_own(name));
-        own.chain([DATABASE, FORMAT, LOCK]).try_for_each(|name| self.remove(name))?;
+        for name in own.chain([DATABASE, FORMAT, LOCK]) {
+            self.remove(name)?;
+        }
         let _ = fs::remove_dir(&self.writer().work);
         Ok(())
     }
@@ -486,17 +495,25 @@ impl Place {
 
     /// Fails if another writer has taken over. Sends no request to S3 as long as the lease is being renewed.
     pub fn check_writer(&self) -> Result<()> {
-        self.writer().lock.iter().try_for_each(|lock| lock.check()).map_err(at(&self.location))
+        match &self.writer().lock {
+            Some(lock) => lock.check().map_err(at(&self.location)),
+            None => Ok(()),
+        }
     }
 
     /// Fails if another writer has taken over. Renews the lease first unless it was renewed recently, so that
     /// it does not expire just as a write starts.
     fn confirm(&self) -> Result<()> {
-        self.writer().lock.iter().try_for_each(|lock| lock.confirm()).map_err(at(&self.location))
+        match &self.writer().lock {
+            Some(lock) => lock.confirm().map_err(at(&self.location)),
+            None => Ok(()),
+        }
     }
 
     /// Releases the lease, so that the next writer need not wait for it to expire.
     pub fn release(&self) {
-        self.writer().lock.iter().for_each(|lock| lock.release());
+        if let Some(lock) = &self.writer().lock {
+            lock.release();
+        }
     }
 }

@@ -148,14 +148,18 @@ impl Archive {
             plan = fallback;
             eprintln!("{}. An older copy takes its place", render(&problem));
         };
-        plan.pieces.iter().try_for_each(|piece| replay.apply(*piece))?;
+        for piece in &plan.pieces {
+            replay.apply(*piece)?;
+        }
         Ok(Restored { known_ms: end.time_ms, ..replay.written })
     }
 
     /// Reads the files of `plan`, and returns the digest of the database at their end. Writes nothing.
     pub fn digest(&self, plan: &Plan) -> Result<Digest, Unreadable> {
         let mut replay = Replay::begin(self, plan.copy, None)?;
-        plan.pieces.iter().try_for_each(|piece| replay.apply(*piece))?;
+        for piece in &plan.pieces {
+            replay.apply(*piece)?;
+        }
         Ok(replay.digest)
     }
 }
@@ -180,9 +184,13 @@ impl<'a> Replay<'a> {
         let mut page = [0; PAGE_SIZE];
         while reader.page(&mut page).map_err(&damaged)? {
             digest.push(&page);
-            writer.iter_mut().try_for_each(|writer| writer.write_all(&page)).map_err(unwritable)?;
+            if let Some(writer) = &mut writer {
+                writer.write_all(&page).map_err(unwritable)?;
+            }
         }
-        writer.iter_mut().try_for_each(Write::flush).map_err(unwritable)?;
+        if let Some(writer) = &mut writer {
+            writer.flush().map_err(unwritable)?;
+        }
         let index = copy.index();
         let time_ms = copy.time_ms;
         let written = Restored { index, time_ms, digest: digest.sum(), known_ms: time_ms, is_deleted: false };
@@ -201,7 +209,9 @@ impl<'a> Replay<'a> {
         let mut page = [0; PAGE_SIZE];
         while let Some(head) = reader.change().map_err(&damaged)? {
             if head.index <= self.reached {
-                head.numbers.iter().try_for_each(|_| reader.page(&mut page)).map_err(&damaged)?;
+                for _ in &head.numbers {
+                    reader.page(&mut page).map_err(&damaged)?;
+                }
                 continue;
             }
             self.reach(head.index - 1)?;

@@ -58,7 +58,9 @@ impl Archive {
     }
 
     fn remove_all(&self, names: &[String]) -> Result<usize> {
-        names.iter().try_for_each(|name| self.place.remove(name))?;
+        for name in names {
+            self.place.remove(name)?;
+        }
         Ok(names.len())
     }
 }

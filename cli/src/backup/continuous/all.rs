@@ -218,7 +218,10 @@ impl All<'_> {
         }
         self.note_progress()?;
         let lagging = self.close(goal)?;
-        self.fault.take().map_or_else(|| self.first_failure(), Err)?;
+        if let Some(fault) = self.fault.take() {
+            return Err(fault);
+        }
+        self.first_failure()?;
         match (self.feed.lock().silence.take(), lagging) {
             _ if signals::is_stopping() => Ok(()),
             (Some(silence), _) => Err(anyhow!(silence)),
@@ -291,10 +294,12 @@ impl All<'_> {
     }
 
     fn first_failure(&self) -> Result<()> {
-        self.tasks.iter().try_for_each(|(name, task)| match &task.state {
-            State::Failed(problem, _) => Err(anyhow!("{}: {problem}", printable(name))),
-            _ => Ok(()),
-        })
+        for (name, task) in &self.tasks {
+            if let State::Failed(problem, _) = &task.state {
+                return Err(anyhow!("{}: {problem}", printable(name)));
+            }
+        }
+        Ok(())
     }
 
     fn plan_period(&self) -> Duration {
@@ -467,7 +472,7 @@ impl All<'_> {
         let absent_since = matches!(state, State::Absent(_)).then_some(task.last_change);
         let turn = Turn { goal: self.feed.lock().index(), idle: task.idle, may_copy, absent_since };
         let is_complete = !self.is_waiting;
-        let absent_until = task.absent_until.take_if(|_| !is_probe);
+        let absent_until = if is_probe { None } else { task.absent_until.take() };
         let work: Box<dyn FnOnce() -> State + Send> = match state {
             State::Resting(backup) if need == Need::Close => {
                 Box::new(move || state_after(backup.close(turn.idle, is_complete).map(|()| Ended::Stopped)))
@@ -532,17 +537,24 @@ impl All<'_> {
         let client = self.client.clone();
         let runtime = self.runtime.clone();
         let settings = self.settings;
-        let feed = Some(self.feed.clone());
+        let feed = self.feed.clone();
         move || {
             let opened = folder.write(&|text| settings.tell(Some(&name), 0, "waiting", text));
             let opened = opened.and_then(|archive| {
-                let created = feed.as_ref().zip(absent_until).map(|(feed, at)| creation(feed, &name, at));
-                created.into_iter().try_for_each(|point| archive.add_creation(point)).map(|()| archive)
+                if let Some(absent_until) = absent_until {
+                    archive.add_creation(creation(&feed, &name, absent_until))?;
+                }
+                Ok(archive)
             });
-            let opened = opened.inspect_err(|problem| _ = pruning::note_if_disk_is_full(problem));
+            if let Err(problem) = &opened {
+                pruning::note_if_disk_is_full(problem);
+            }
             state_after(opened.and_then(|archive| {
-                Backup::new(Context { feed, ..Context::new(&client, &runtime, settings, archive) })
-                    .run(Some(turn))
+                Backup::new(Context {
+                    feed: Some(feed),
+                    ..Context::new(&client, &runtime, settings, archive)
+                })
+                .run(Some(turn))
             }))
         }
     }

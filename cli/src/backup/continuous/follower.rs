@@ -240,7 +240,9 @@ impl Follower {
             };
             let has_thread = self.copy.is_some() || self.reading.is_some() || !self.pruner.is_idle();
             if !has_thread && !self.wants_copy() && self.stream.as_ref().is_none_or(is_stored) {
-                self.stream.iter_mut().try_for_each(|stream| stream.rest(&self.context))?;
+                if let Some(stream) = &mut self.stream {
+                    stream.rest(&self.context)?;
+                }
                 return Ok(End::Turn);
             }
             if is_silent && self.context.is_ending() && !self.lacks_beginning() {
@@ -262,7 +264,10 @@ impl Follower {
     }
 
     fn skip(&mut self, idle: Option<Idle>) -> Result<(), Fault> {
-        self.stream.as_mut().zip(idle).map_or(Ok(()), |(stream, idle)| stream.skip(idle))
+        match (&mut self.stream, idle) {
+            (Some(stream), Some(idle)) => stream.skip(idle),
+            _ => Ok(()),
+        }
     }
 
     /// Returns how far the database is unchanged after its last file. Returns `None` if the backup needs a
@@ -286,7 +291,9 @@ impl Follower {
     /// whether the cluster has confirmed that nothing is missing.
     pub fn close(&mut self, idle: Option<Idle>, is_complete: bool) -> Result<(), Fault> {
         self.skip(idle)?;
-        self.stream.iter_mut().try_for_each(|stream| stream.store(&self.context))?;
+        if let Some(stream) = &mut self.stream {
+            stream.store(&self.context)?;
+        }
         let index = self.stored().map_or(0, Point::index);
         self.tell("stopped", &stopped(index, is_complete));
         Ok(())
@@ -408,7 +415,9 @@ impl Follower {
             News::Silence(_) => {}
             News::Lost => self.note_loss()?,
         }
-        self.stream.iter_mut().try_for_each(|stream| stream.store_if_due(&self.context))?;
+        if let Some(stream) = &mut self.stream {
+            stream.store_if_due(&self.context)?;
+        }
         let may_end = matches!(news, News::Nothing) && self.has_deletion() && self.copy.is_none();
         // Ask the leader, because the stream may be behind and the database may have been created again.
         if may_end && exists(&self.context)? == Some(false) {
@@ -425,8 +434,13 @@ impl Follower {
 
     /// Stores the remaining transactions, and records that they end with the deletion of the database.
     fn store_deletion(&mut self) -> Result<()> {
-        self.stream.iter_mut().try_for_each(|stream| stream.store(&self.context))?;
-        self.stored().into_iter().try_for_each(|point| self.context.archive.add_deletion(point))
+        if let Some(stream) = &mut self.stream {
+            stream.store(&self.context)?;
+        }
+        if let Some(point) = self.stored() {
+            self.context.archive.add_deletion(point)?;
+        }
+        Ok(())
     }
 
     /// Ends the backup of a database that is gone, although the backup has not seen the transaction that
@@ -562,7 +576,9 @@ impl Follower {
                 self.copy = None;
                 self.may_copy = false;
                 self.is_postponed = true;
-                self.stream.take_if(|_| needs_copy);
+                if needs_copy {
+                    self.stream = None;
+                }
             }
             // Without this base backup, no transaction can be stored either.
             Ok(Report::NotStored(problem)) if needs_copy => return Err(problem.into()),

@@ -111,7 +111,9 @@ impl History {
         self.digest = Some(digest);
         for (first_index, step) in std::mem::take(&mut self.pending) {
             self.reach(first_index - 1)?;
-            self.digest.iter_mut().for_each(|digest| digest.apply(&step));
+            if let Some(digest) = &mut self.digest {
+                digest.apply(&step);
+            }
         }
         self.reach(reached)
     }
@@ -135,8 +137,12 @@ impl History {
     pub fn reach(&mut self, index: u64) -> Result<(), Mismatch> {
         self.reached = index;
         let Some(digest) = self.digest.as_ref().map(Digest::reported) else { return Ok(()) };
-        let mut due = self.claims.extract_if(.., |claim| claim.index <= index);
-        due.find(|claim| claim.digest != digest).map_or(Ok(()), |claim| Err(Mismatch(claim.index)))
+        for claim in self.claims.extract_if(.., |claim| claim.index <= index) {
+            if claim.digest != digest {
+                return Err(Mismatch(claim.index));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -296,7 +302,9 @@ mod tests {
     /// Returns a database of two pages, the second of which is filled with this byte.
     fn state(fill: u8) -> Digest {
         let mut digest = Digest::default();
-        [0, fill].iter().for_each(|fill| digest.push(&[*fill; 4096]));
+        for fill in [0, fill] {
+            digest.push(&[fill; 4096]);
+        }
         digest
     }
 

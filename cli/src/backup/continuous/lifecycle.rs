@@ -72,9 +72,13 @@ impl Backup {
         if self.follower.is_some() {
             archive.resume()?;
         }
-        let Some(mut ended) = self.back_up(turn).map_err(|fault| self.explain(fault)).transpose() else {
-            archive.rest();
-            return Ok(Ended::Resting(self));
+        let mut ended = match self.back_up(turn) {
+            Ok(Some(ended)) => Ok(ended),
+            Ok(None) => {
+                archive.rest();
+                return Ok(Ended::Resting(self));
+            }
+            Err(fault) => Err(self.explain(fault)),
         };
         // Wait for a base backup that is still running, so that it cannot collide with the next turn.
         if turn.is_some() && !self.context.is_ending() {
@@ -93,7 +97,10 @@ impl Backup {
     /// if a backup of this database alone had stopped there.
     pub fn close(mut self: Box<Self>, idle: Option<Idle>, is_complete: bool) -> Result<()> {
         self.context.archive.resume()?;
-        let closed = self.follower.iter_mut().try_for_each(|follower| follower.close(idle, is_complete));
+        let closed = match &mut self.follower {
+            Some(follower) => follower.close(idle, is_complete),
+            None => Ok(()),
+        };
         let closed = closed.map_err(|fault| self.explain(fault));
         self.context.archive.release();
         self.context.archive.rest();

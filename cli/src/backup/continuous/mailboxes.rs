@@ -202,7 +202,9 @@ impl Mailboxes {
     /// that transaction. A transaction that came without its pages becomes a placeholder.
     pub fn deliver(&mut self, database: String, after: Point, mut change: Change) {
         // Copy the pages. Each is a slice of the response buffer, and would keep that whole buffer alive.
-        change.pages.iter_mut().for_each(|(_, page)| *page = Bytes::copy_from_slice(page));
+        for (_, page) in &mut change.pages {
+            *page = Bytes::copy_from_slice(page);
+        }
         let index = change.position.index;
         let change = Some(change).filter(|change| !change.pages.is_empty());
         if change.is_none() && !self.urgent.contains(&database) {
@@ -368,7 +370,9 @@ mod tests {
         assert_eq!(next(feed, "calm", 4, 0), ("fetch", 4));
         assert_eq!(next(feed, "calm", 5, 0), ("prove", 5));
         commit(feed, "calm");
-        (0..100).for_each(|_| commit(feed, "busy"));
+        for _ in 0..100 {
+            commit(feed, "busy");
+        }
         assert!(feed.pages <= PAGES_MAX);
         assert_eq!(next(feed, "busy", 6, 1), ("fetch", 11));
         assert_eq!(next(feed, "calm", 5, 1), ("change", 11));
@@ -399,7 +403,9 @@ mod tests {
         let feed = &mut Mailboxes::default();
         let names = ["gone", "back", "present"];
         begin(feed, 10, &names.map(|name| (name, 5)));
-        names.iter().for_each(|name| commit(feed, name));
+        for name in &names {
+            commit(feed, name);
+        }
         begin(feed, 13, &[("present", 13)]);
         commit(feed, "back");
         assert_eq!(names.map(|name| feed.is_absent_since(name, 13)), [true, false, false]);

@@ -375,7 +375,9 @@ impl Stream {
         let replaced = self.quiet;
         match self.piece.take() {
             Some((piece, _)) => {
-                self.untimed_in_piece.drain(..).try_for_each(|span| archive.add_untimed(span))?;
+                for span in self.untimed_in_piece.drain(..) {
+                    archive.add_untimed(span)?;
+                }
                 archive.add_piece(piece, self.end, digest)?;
                 self.quiet = None;
             }

@@ -72,18 +72,30 @@ fn context(config: &AwsConfig, http: Http) -> Context {
 }
 
 fn web_identity(role: Role, token_file: String) -> WebIdentity {
-    let provider = WebIdentity::with_config(role.arn, token_file.into()).with_sts_endpoint(role.sts_url);
-    role.session_name.into_iter().fold(provider, WebIdentity::with_role_session_name)
+    let mut provider = WebIdentity::with_config(role.arn, token_file.into()).with_sts_endpoint(role.sts_url);
+    if let Some(name) = role.session_name {
+        provider = provider.with_role_session_name(name);
+    }
+    provider
 }
 
 fn assume_role(role: Role, keys: &Credential, region: String, context: &Context) -> AssumeRole {
-    let fixed = StaticCredentialProvider::new(&keys.access_key_id, &keys.secret_access_key);
-    let fixed = keys.session_token.iter().fold(fixed, |fixed, token| fixed.with_session_token(token));
+    let mut fixed = StaticCredentialProvider::new(&keys.access_key_id, &keys.secret_access_key);
+    if let Some(token) = &keys.session_token {
+        fixed = fixed.with_session_token(token);
+    }
     let signer = Signer::new(context.clone(), fixed, RequestSigner::new("sts", &region));
-    let provider = AssumeRole::new(role.arn, signer).with_region(region).with_sts_endpoint(role.sts_url);
-    let provider = role.session_name.into_iter().fold(provider, AssumeRole::with_role_session_name);
-    let provider = role.external_id.into_iter().fold(provider, AssumeRole::with_external_id);
-    role.duration_s.into_iter().fold(provider, AssumeRole::with_duration_seconds)
+    let mut provider = AssumeRole::new(role.arn, signer).with_region(region).with_sts_endpoint(role.sts_url);
+    if let Some(name) = role.session_name {
+        provider = provider.with_role_session_name(name);
+    }
+    if let Some(id) = role.external_id {
+        provider = provider.with_external_id(id);
+    }
+    if let Some(seconds) = role.duration_s {
+        provider = provider.with_duration_seconds(seconds);
+    }
+    provider
 }
 
 fn ask(provider: impl ProvideCredential<Credential = Credential>, context: &Context) -> Fetched {
@@ -117,7 +129,9 @@ impl Credentials {
     /// Records that the server has rejected the cached credentials. Returns whether a new fetch could yield
     /// different credentials, which is not the case for keys from the environment.
     pub fn note_refusal(&self) -> bool {
-        self.current.lock().iter_mut().for_each(|(_, is_refused)| *is_refused = true);
+        if let Some((_, is_refused)) = &mut *self.current.lock() {
+            *is_refused = true;
+        }
         !self.is_of_environment
     }
 

@@ -63,7 +63,9 @@ impl Bucket {
     fn receive_rest(&self, name: &str, file: &mut File) -> Result<(), Failure> {
         let begin = file.stream_position()?;
         let mut request = Request::new(Method::GET, name);
-        request.headers.extend((begin > 0).then(|| ("range", format!("bytes={begin}-"))));
+        if begin > 0 {
+            request.headers.push(("range", format!("bytes={begin}-")));
+        }
         let answer = self.client.get(&request)?;
         let is_rest = header(&answer, "content-range")
             .is_some_and(|range| range.starts_with(&format!("bytes {begin}-")));
