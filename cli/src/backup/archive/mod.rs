@@ -34,18 +34,20 @@
 //! Base backups and change files are LZ4 frames with checksums. Each file gets its name only after it has
 //! been synced and read back, so a crash cannot leave an incomplete file under a final name.
 //!
+//! In an encrypted backup, all files except `format` and `writer` are [encrypted](super::encryption).
+//!
 //! # Idle databases
 //!
 //! A backup also records that nothing was committed. Otherwise a restore could not tell an idle database from
-//! a backup that has stopped. The writer stores an empty change file for this purpose. As time passes, it
-//! stores a longer empty file with the same start, and then removes the shorter one. A crash in between
-//! leaves both files, so change files may overlap. In S3, a running writer puts this information into its
-//! lease instead, which it must rewrite regularly anyway (see [`Progress`]).
+//! a backup that has stopped. The writer stores a change file without transactions for this purpose. As time
+//! passes, it stores another such file with the same start and a later end, and then removes the previous
+//! one. A crash in between leaves both files, so change files may overlap. In S3, a running writer saves
+//! these requests: it puts the same information into its lease, which it must rewrite regularly anyway.
 //!
 //! # Backups of all databases
 //!
-//! The destination of `dqlite backup --all` is called a *backup set*. It records idle time once for all
-//! databases, and not with an empty change file for each.
+//! The destination of `dqlite backup --all` is called a *backup set*. It records that nothing was committed
+//! once for all idle databases, and not with a change file for each.
 //!
 //! ```text
 //! format, writer      as above
