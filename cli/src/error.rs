@@ -36,9 +36,14 @@ pub fn render(error: &anyhow::Error) -> String {
 }
 
 /// Returns whether the message of `error` already includes its sources, so that [`render`] must not print
-/// them again.
+/// them again. When the command starts to use another such error type, add the type here.
 fn has_complete_message(error: &(dyn Error + 'static)) -> bool {
-    error.is::<Reworded>() || error.is::<io::Error>() || error.is::<rusqlite::Error>()
+    error.is::<Reworded>()
+        || error.is::<io::Error>()
+        || error.is::<rusqlite::Error>()
+        || error.is::<age::DecryptError>()
+        || error.is::<rustyline::error::ReadlineError>()
+        || error.is::<tempfile::PersistError>()
 }
 
 /// An error whose message already contains the message of its cause. The cause stays in the chain, so that a

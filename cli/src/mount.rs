@@ -151,6 +151,7 @@ impl SqlCatalog {
     }
 }
 
+// The crate `dqlite-mount` defines this trait, and takes an error as its rendered message.
 impl Catalog for SqlCatalog {
     fn list(&self, cluster: Option<ClusterId>) -> Result<BTreeSet<String>, String> {
         let listed = self.runtime.block_on(async { databases(self.client(cluster)?).await });
