@@ -227,6 +227,8 @@ impl Key {
 
     fn seal(&self, label: &str, mark: Option<Mark>) -> String {
         let mark = mark.map(|mark| String::from_utf8_lossy(&mark).into_owned());
+        // Released readers look for the seal within the size of `IDENTITIES_MAX` tags. So a key with that
+        // many identities leaves no room for the backup id, and its files are written without one.
         format!("\n{}", self.tags(label).chain(mark).take(IDENTITIES_MAX).collect::<String>())
     }
 
