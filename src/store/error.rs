@@ -115,10 +115,12 @@ pub(super) fn is_no_space(error: &io::Error) -> bool {
 /// Returns whether an operation failed for lack of disk space, file descriptors or kernel memory. Such a
 /// resource may be available again later.
 pub(super) fn is_shortage(error: &io::Error) -> bool {
-    is_no_space(error)
+    // An error to which a file name was added has lost its error code, and keeps only this kind.
+    error.kind() == io::ErrorKind::OutOfMemory
+        || is_no_space(error)
         || matches!(
             Errno::from_io_error(error),
-            Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::NOBUFS | Errno::AGAIN)
+            Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::AGAIN)
         )
 }
 

@@ -1,6 +1,8 @@
 use super::*;
 use crate::store::fs::Disk;
 use crate::store::snapshot_writer::tests::{Running, directory, listing, load, start};
+use crate::store::testing::test_fs::TestFs;
+use rustix::io::Errno;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -52,6 +54,22 @@ fn a_sound_directory_is_left_alone() {
     let snapshots = listing(dir.path()).snapshots;
     assert_eq!(scrub(&running), []);
     assert_eq!((listing(dir.path()).snapshots, running.store.first_index()), (snapshots, Index(1)));
+}
+
+#[test]
+fn a_lack_of_descriptors_or_memory_is_no_damage() {
+    // A snapshot is opened, its `.meta` file is read whole, and its content is read in parts.
+    for (error, operation) in
+        [(Errno::MFILE, "open"), (Errno::NFILE, "read snapshot"), (Errno::NOMEM, "read_at snapshot")]
+    {
+        let dir = directory();
+        let fs = TestFs::new();
+        let mut running = start(Arc::new(fs.clone()), dir.path());
+        running.append_to(6);
+        running.snapshot(6, 100);
+        fs.short(error, &[operation]);
+        assert_eq!(scrub(&running), [], "{operation}");
+    }
 }
 
 #[test]

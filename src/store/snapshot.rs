@@ -164,7 +164,7 @@ pub(super) fn read_meta(
 }
 
 /// Adds the file `name` to the message of `error`. A shortage of space, memory or file descriptors gets the
-/// kind `OutOfMemory`.
+/// kind `OutOfMemory`, by which [`is_shortage`] still recognises it.
 fn with_name(name: &str, error: &io::Error) -> io::Error {
     let kind = if is_shortage(error) { io::ErrorKind::OutOfMemory } else { error.kind() };
     io::Error::new(kind, format!("read {name}: {error}"))
@@ -306,9 +306,12 @@ struct Exact {
 impl Read for Exact {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let StoredContent { name, is_compressed, size, checksum, .. } = &self.content;
-        let read = self.inner.read(out).map_err(|e| match is_compressed {
-            true => self.content.damaged(&format_args!("{e}, after {} bytes", self.done)),
-            false => with_name(name, &e),
+        let read = self.inner.read(out).map_err(|e| {
+            if *is_compressed && !is_shortage(&e) {
+                self.content.damaged(&format_args!("{e}, after {} bytes", self.done))
+            } else {
+                with_name(name, &e)
+            }
         })?;
         self.done += read as u64;
         let is_short = read == 0 && !out.is_empty() && self.done < *size;
