@@ -756,11 +756,9 @@ impl DatabaseConnection {
     /// Then waits until the state on which the reply depends is committed and published.
     async fn leave(&mut self) -> Result<(), Failure> {
         let mut reads = false;
-        if let Some(lane) = &self.lane {
+        if self.lane.is_some() {
             let state = self.sqlite.as_ref().map(|sqlite| sqlite.transaction_state());
-            if state == Some(TransactionState::Write) {
-                lane.keep_for_transaction(self.budget.client());
-            } else {
+            if state != Some(TransactionState::Write) {
                 // Outside of a transaction, the connection simply stays in the speculative view.
                 // `show_committed` switches the view before the next read.
                 if let Some(sqlite) = &self.sqlite {
@@ -771,6 +769,11 @@ impl DatabaseConnection {
             }
         }
         let settled = self.settle().await;
+        // The client of an open transaction cannot send its next request before it has this reply. So the
+        // client's pause, which makes other writers give up, starts only after the wait.
+        if let Some(lane) = &self.lane {
+            lane.keep_for_transaction(self.budget.client());
+        }
         if reads { self.leave_speculative_view(settled) } else { settled }
     }
 

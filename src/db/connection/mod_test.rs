@@ -546,3 +546,28 @@ async fn a_write_waits_for_the_commit_of_a_large_transaction_as_long_as_for_a_st
     large.await.unwrap();
     tokio::join!(again, world.commit()).0.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_waits_for_its_reply_does_not_count_as_idle() {
+    let mut world = World::new();
+    let mut first = world.open();
+    let mut holder = world.open();
+    let mut waiting = world.open();
+    world.exec(&mut first, "CREATE TABLE t (n)").await;
+    let mut inserted = pin!(exec(&mut first, "INSERT INTO t VALUES (1)"));
+    assert!(poll(inserted.as_mut()).is_pending());
+    // The holder has seen the insert, so its reply waits for the commit of the insert, which is slow.
+    let mut begun = pin!(exec(&mut holder, "BEGIN IMMEDIATE; INSERT INTO t VALUES (2)"));
+    assert!(poll(begun.as_mut()).is_pending());
+    let mut queued = pin!(exec(&mut waiting, "INSERT INTO t VALUES (3)"));
+    let early = tokio::time::timeout(Duration::from_secs(1), queued.as_mut()).await;
+    assert!(early.is_err(), "{early:?}");
+
+    world.commit().await;
+    inserted.await.unwrap();
+    begun.await.unwrap();
+    // Only now can the holder's client send a request, and it does not.
+    let replied_at = tokio::time::Instant::now();
+    assert!(queued.await.unwrap_err().text.starts_with("database is locked"));
+    assert!(replied_at.elapsed() < Duration::from_millis(10));
+}
