@@ -121,6 +121,10 @@ impl Options {
         let mut certificate = None;
         let mut key = None;
         let parameters: Vec<_> = parameters.into_iter().collect();
+        // If a value of `_cluster` is no cluster id, the parameter belongs to a driver and is ignored. The
+        // parameter `cluster` replaces this id below.
+        let mut ids = parameters.iter().filter(|(parameter, _)| *parameter == "_cluster");
+        options.identity.cluster = ids.find_map(|(_, value)| value.parse().ok());
         for (parameter, value) in parameters.into_iter().rev() {
             let parsed = match parameter {
                 "cert" => path(value).map(|path| certificate = Some(path)),
@@ -183,8 +187,6 @@ impl Options {
                 let id = value.parse().map_err(|error: InvalidClusterId| error.to_string())?;
                 self.identity.cluster = Some(id);
             }
-            // If the value is no cluster id, the parameter belongs to a driver and is ignored.
-            "_cluster" => self.identity.cluster = self.identity.cluster.or(value.parse().ok()),
             "mode" if matches!(value, "ro" | "rw" | "rwc") => self.has_read_only_mode |= value == "ro",
             "mode" => return Err("expected ro, rw or rwc".into()),
             "cache" if matches!(value, "shared" | "private") => {}
@@ -271,6 +273,20 @@ mod tests {
         let aged = parsed("servers=[::1]:1&max_age=250").unwrap();
         assert_eq!(aged.identity.max_age, Some(MaxAge::Limit(Duration::from_millis(250))));
         assert!(aged.is_read_only() && parsed("servers=@a&mode=ro").unwrap().is_read_only());
+    }
+
+    #[test]
+    fn the_first_of_two_cluster_ids_counts() {
+        let first = "1".repeat(32);
+        let second = "2".repeat(32);
+        let cluster = |query: String| parsed(&format!("servers=a:1&{query}")).unwrap().identity.cluster;
+        let expected = Some(first.parse().unwrap());
+        assert_eq!(cluster(format!("cluster={first}&cluster={second}")), expected);
+        assert_eq!(cluster(format!("_cluster={first}&_cluster={second}")), expected);
+        assert_eq!(cluster(format!("_cluster=of-a-driver&_cluster={first}")), expected);
+        // The parameter without an underscore is the user's own, and wins in either position.
+        assert_eq!(cluster(format!("_cluster={second}&cluster={first}")), expected);
+        assert_eq!(cluster(format!("cluster={first}&_cluster={second}")), expected);
     }
 
     #[test]
