@@ -8,12 +8,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::report::harmless;
-use crate::output::program_name;
+use crate::output::{printable, program_name};
 
 /// Prints a suggested shell command on an indented line that starts with `$`.
 pub fn print_command(command: &str) {
-    println!("       $ {}", harmless(command));
+    println!("       $ {}", printable(command));
 }
 
 /// Quotes `text`, if necessary, so that a POSIX shell reads it as one literal word.
@@ -80,5 +79,5 @@ pub fn print_rejoin(directory: &Path, own: Option<&str>, others: &[String]) {
         print_command(&format!("{} remove -s {others} {} && mv -T {from} {to}", program_name(), word(own)));
     }
     println!("     Then let it join with a new directory;");
-    println!("     dqlite serve needs --join {} (or these in --cluster)", harmless(&others));
+    println!("     dqlite serve needs --join {} (or these in --cluster)", printable(&others));
 }

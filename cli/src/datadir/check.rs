@@ -17,8 +17,8 @@ use super::advice::{path_word, print_rejoin};
 use super::check_json::{Report, c_obstacle, kind};
 use super::identity::Identity;
 use super::repair::consequence;
-use super::report::{harmless, print_servers, reason, step_texts, unreadable, unusable};
-use crate::output::{Outcome, print_json, program_name};
+use super::report::{print_servers, reason, step_texts, unreadable, unusable};
+use crate::output::{Outcome, print_json, printable, program_name};
 
 /// Says what is in a data directory, whether it is sound, and what a start would do. Changes nothing
 #[derive(clap::Args)]
@@ -47,7 +47,7 @@ pub fn inspect(directory: &Path, json: bool) -> Outcome {
         && !found.has_lock_file
         && let Some(inner) = data_directory_in(directory)
     {
-        let inner = harmless(&inner.to_string_lossy());
+        let inner = printable(&inner.to_string_lossy());
         return unusable(directory, format!("it has no data itself: check {inner} instead"), json);
     }
     let identity = Identity::of(directory);
@@ -79,7 +79,7 @@ pub fn outcome(found: &Inspection) -> Outcome {
 fn print(directory: &Path, found: &Inspection, identity: &Identity) {
     println!("{}", directory.display());
     if let Some((form, own)) = &identity.own {
-        println!("  server    {}@{}, says {}", own.id, harmless(&own.address), form.identity_file());
+        println!("  server    {}@{}, says {}", own.id, printable(&own.address), form.identity_file());
     }
     if let Some(record) = &identity.record {
         println!("  cluster   {}, {}", record.lineage.id, record.state());
@@ -100,7 +100,7 @@ fn print(directory: &Path, found: &Inspection, identity: &Identity) {
     }
     println!("  files");
     for file in &found.files {
-        println!("    {:>10} bytes  {:<44} {}", file.size, harmless(&file.name), kind(file).1);
+        println!("    {:>10} bytes  {:<44} {}", file.size, printable(&file.name), kind(file).1);
     }
     if !found.has_lock_file {
         println!(
@@ -111,7 +111,7 @@ fn print(directory: &Path, found: &Inspection, identity: &Identity) {
     println!();
     identity.print_faults(directory, found.configuration());
     if let Some(mismatch) = found.configuration().and_then(|configuration| identity.mismatch(configuration)) {
-        println!("Note: {}.", harmless(&mismatch));
+        println!("Note: {}.", printable(&mismatch));
     }
     if let Some(obstacle) = found.contents.as_ref().ok().and_then(c_obstacle) {
         println!("Note: {obstacle}.");

@@ -24,8 +24,8 @@ use dqlite::tooling::data_directory::identity::{Form, RECOVERED, has_log};
 use dqlite::tooling::data_directory::{Configuration, FileError, IdFile, IdRecord, ServerId};
 
 use super::advice::{print_command, real, write_command};
-use super::report::harmless;
 use super::servers::listed;
+use crate::output::printable;
 
 /// The name of the marker file that records a split brain. A node writes the file if it has bootstrapped a
 /// cluster and accepted writes, and then finds that another cluster counts it as a member. The node refuses
@@ -186,12 +186,12 @@ impl Identity {
     /// for each possible server.
     pub fn print_faults(&self, directory: &Path, configuration: Option<&Configuration>) {
         if let Some(claim) = self.mark() {
-            println!("A start would refuse: {}.", harmless(claim));
+            println!("A start would refuse: {}.", printable(claim));
         }
         let servers = configuration.map_or_else(|| self.known.clone(), listed);
         for Fault { form, is_list, text, stops_start } in &self.faults {
             let heading = if *stops_start { "DAMAGED. A start would refuse" } else { "Note" };
-            println!("{heading}: {}", harmless(text));
+            println!("{heading}: {}", printable(text));
             if *is_list && !servers.is_empty() {
                 println!("  Write the file again:");
                 print_command(&write_command(
@@ -200,7 +200,7 @@ impl Identity {
                 ));
             }
             for Server { id, address, .. } in servers.iter().filter(|server| !is_list && server.id != 0) {
-                println!("  If this is the directory of the server at {}:", harmless(address));
+                println!("  If this is the directory of the server at {}:", printable(address));
                 let file = real(directory).join(form.identity_file());
                 print_command(&write_command(&file, &form.identity_text(*id, address)));
             }

@@ -39,13 +39,13 @@ use serde::Serialize;
 
 use super::advice::{path_word, real};
 use super::identity::Identity;
-use super::report::{harmless, print_servers, reason, return_to_owner, servers_json, unreadable};
+use super::report::{print_servers, reason, return_to_owner, servers_json, unreadable};
 use super::servers;
 use super::steps::{self, Place};
 use crate::cluster::json::ServerJson;
 use crate::error::{Reword, render};
 use crate::output::consent::{self, Consent};
-use crate::output::{Outcome, Undone, print_json, program_name};
+use crate::output::{Outcome, Undone, print_json, printable, program_name};
 
 /// Recovers a cluster that has lost too many servers to elect a leader
 ///
@@ -248,7 +248,7 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<()> {
     write(&kept, &configuration, Purpose::Successor)?;
     if let Some(own) = kept.identity.server() {
         let id = own.id;
-        let address = harmless(&own.address);
+        let address = printable(&own.address);
         match kept.heir(&configuration) {
             Some(heir) if heir.id.0 == id && heir.address == own.address => {}
             Some(heir) => eprintln!(
@@ -382,7 +382,7 @@ impl Plan<'_> {
             }
         }
         for warning in self.warnings() {
-            println!("WARNING: {}.", harmless(&warning));
+            println!("WARNING: {}.", printable(&warning));
         }
     }
 

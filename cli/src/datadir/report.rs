@@ -2,7 +2,7 @@
 //!
 //! All three commands work on the data directory of a stopped node. The helpers here print lists of servers,
 //! describe the steps of a repair, and turn the library's errors into messages for an operator. Text from a
-//! damaged directory can contain any bytes, so [`harmless`] escapes control characters before they reach a
+//! damaged directory can contain any bytes, so [`printable`] escapes control characters before they reach a
 //! terminal.
 
 use std::path::Path;
@@ -11,7 +11,7 @@ use dqlite::tooling::data_directory::{Configuration, Error, RepairPlan, RepairSt
 use serde::Serialize;
 
 use crate::cluster::json::ServerJson;
-use crate::output::{Outcome, print_json};
+use crate::output::{Outcome, print_json, printable};
 
 /// Returns the servers of `configuration` in the form that the JSON reports use.
 pub fn servers_json(configuration: &Configuration) -> Vec<ServerJson<'_>> {
@@ -22,16 +22,8 @@ pub fn servers_json(configuration: &Configuration) -> Vec<ServerJson<'_>> {
 /// Prints each server of `configuration` on its own line, as `ID@ADDRESS` followed by the role.
 pub fn print_servers(configuration: &Configuration) {
     for server in &configuration.servers {
-        println!("    {}@{}  {}", server.id, harmless(&server.address), server.role.name());
+        println!("    {}@{}  {}", server.id, printable(&server.address), server.role.name());
     }
-}
-
-/// Escapes the control characters in `text`. Use this for text that was read from a data directory, so that
-/// the text cannot send escape sequences to the operator's terminal.
-pub fn harmless(text: &str) -> String {
-    text.chars()
-        .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
-        .collect()
 }
 
 /// Reports that `directory` cannot be read because of `error`, and returns `Outcome::Unusable`.

@@ -19,7 +19,7 @@ use dqlite::tooling::data_directory::{Configuration, Server};
 use serde::Serialize;
 
 use super::advice::{beside, path_word, print_command, real, write_command};
-use super::report::harmless;
+use crate::output::printable;
 
 /// Files in a data directory that a node needs at startup and that may differ between servers. Each server
 /// keeps its own version of these files.
@@ -75,8 +75,8 @@ pub fn print(places: &[Place], configuration: &Configuration, has_identity: bool
     println!("Now:");
     println!("  1. Give each server its directory, before any of them starts.");
     for Place { id, address, directory, command, .. } in places {
-        let address = harmless(address);
-        let directory = harmless(directory);
+        let address = printable(address);
+        let directory = printable(directory);
         match command {
             None => println!("     Server {id} at {address} has {directory}, which is ready."),
             Some(command) => {
@@ -95,7 +95,7 @@ pub fn print(places: &[Place], configuration: &Configuration, has_identity: bool
         println!("  3. Start the servers together, each with {what} above.");
         println!("     There is a leader when {} of the {voters} voters run.", voters / 2 + 1);
     }
-    let addresses: Vec<String> = places.iter().map(|place| harmless(&place.address)).collect();
+    let addresses: Vec<String> = places.iter().map(|place| printable(&place.address)).collect();
     println!("  4. To bring another server back: rename its directory, and let it join with a new one;");
     println!("     dqlite serve needs --join {} (or these in --cluster)", addresses.join(","));
     println!("Keep the renamed directories until you have checked the data. Never start a server with one:");
