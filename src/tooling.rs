@@ -144,7 +144,7 @@ pub use dqlite_protocol::units;
 pub mod starting {
     use crate::member::app::{Node, NodeBuilder, NodeError};
     pub use crate::node::Obstacle;
-    pub use crate::store::CLAIM_MARK;
+    pub use crate::store::{CLAIM_MARK, read_mark};
 
     /// Starts a node. If the start fails for a common reason, the error comes with an [`Obstacle`] that
     /// identifies the reason.

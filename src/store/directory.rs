@@ -51,6 +51,23 @@ pub fn write_mark(directory: &Path, name: &str, text: &str) {
         tracing::error!(%error, "cannot write {}", directory.join(name).display());
     }
 }
+
+/// Returns the text of [`CLAIM_MARK`] or [`COPY_MARK`], or `None` if the directory has no such file.
+///
+/// The existence of the file is what keeps a node from starting. So a file that cannot be read counts too,
+/// and the returned text then describes the failure, in one line.
+pub fn read_mark(directory: &Path, name: &str) -> Option<String> {
+    let path = directory.join(name);
+    match fs::read(&path) {
+        Ok(content) => Some(String::from_utf8_lossy(&content).into_owned()),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => None,
+        Err(error) => Some(format!(
+            "cannot read the marker file {}, which explains why this directory must not be started: {error}",
+            path.display()
+        )),
+    }
+}
+
 /// Name of the empty file that records that the node has run with TLS, so that a start without TLS can warn.
 /// C dqlite ignores the file.
 pub(super) const ENCRYPTION_MARK: &str = "tls-in-use";

@@ -107,7 +107,9 @@ mod truncate;
 mod writer;
 
 pub use committed::Committed;
-pub use directory::{CLAIM_MARK, COPY_MARK, Directory, LOCK_NAME, LockedDirectory, has_log, write_mark};
+pub use directory::{
+    CLAIM_MARK, COPY_MARK, Directory, LOCK_NAME, LockedDirectory, has_log, read_mark, write_mark,
+};
 pub use dropped::{dropped_path, find_dropped};
 pub use error::Error;
 pub use foreign::ForeignLog;

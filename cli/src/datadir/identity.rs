@@ -16,12 +16,12 @@
 //! A directory may have neither format. An application that calls `dqlite_node_create` in the C API passes
 //! the id and the address at every start, and needs no such files.
 
-use std::fs;
 use std::path::Path;
 
 use dqlite::Server;
 use dqlite::tooling::data_directory::identity::{Form, RECOVERED, has_log};
 use dqlite::tooling::data_directory::{Configuration, FileError, IdFile, IdRecord, ServerId};
+use dqlite::tooling::starting::read_mark;
 
 use super::advice::{print_command, real, write_command};
 use super::servers::listed;
@@ -68,10 +68,10 @@ impl Identity {
     /// Reads the files in `directory`. This never fails: problems with the identity files and server lists
     /// are recorded in `faults`.
     pub fn of(directory: &Path) -> Identity {
-        let claim = fs::read_to_string(directory.join(CLAIM_MARK)).ok();
+        let claim = read_mark(directory, CLAIM_MARK);
         let mut identity = Identity { claim: claim.map(|text| text.trim().into()), ..Identity::default() };
         // Skip the first line of the file, which holds the address of the original server.
-        let copied = fs::read_to_string(directory.join(COPY_MARK)).ok();
+        let copied = read_mark(directory, COPY_MARK);
         identity.copied =
             copied.map(|text| text.split_once('\n').map_or("a copy", |(_, why)| why).trim().into());
         // Ignore errors here, because `data_directory::inspect` reports a damaged cluster id file.

@@ -41,7 +41,6 @@
 //! If S2 and S3 are unreachable instead, the grace period ends, and S1 commits the client's write as entry 2.
 //! When S2 connects later, S1 halts and writes the marker file, so the split brain is at least detected.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +57,7 @@ use crate::config::{BOOTSTRAP_IDS, PEER_RECONNECT_MAX_MS};
 use crate::net::connect::Connect;
 use crate::node::raft_thread::inbound::Inbound;
 use crate::raft::{Configuration, Peer, ServerId};
-use crate::store::{CLAIM_MARK, write_mark};
+use crate::store::{CLAIM_MARK, read_mark, write_mark};
 use crate::trace;
 
 /// Grace period of a bootstrap node that has written nothing. The other voters make eight connection attempts
@@ -166,9 +165,9 @@ impl FounderCheck {
     /// Fails with the text of the marker file if that file exists, that is, if another cluster has claimed
     /// this server. A forced recovery removes the file.
     pub fn check_mark(&self) -> Result<(), String> {
-        match fs::read_to_string(self.directory.join(CLAIM_MARK)) {
-            Ok(text) => Err(text.trim_end().into()),
-            Err(_) => Ok(()),
+        match read_mark(&self.directory, CLAIM_MARK) {
+            Some(text) => Err(text.trim_end().into()),
+            None => Ok(()),
         }
     }
 

@@ -13,7 +13,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::raft::ServerId;
-use crate::store::{COPY_MARK, write_mark};
+use crate::store::{COPY_MARK, read_mark, write_mark};
 
 /// Writes the marker file into `directory`, stating that the server `id` runs at the address `original`.
 /// Returns the explanation for the operator. Blocks on the disk.
@@ -49,12 +49,32 @@ pub fn record(directory: &Path, id: ServerId, original: &str) -> String {
 /// operator has evidently put this directory in the original's place.
 pub fn check(directory: &Path, address: &str) -> Result<(), String> {
     let mark = directory.join(COPY_MARK);
-    let Ok(content) = fs::read_to_string(&mark) else { return Ok(()) };
+    let Some(content) = read_mark(directory, COPY_MARK) else { return Ok(()) };
     match content.split_once('\n') {
         Some((original, _)) if original == address => {
             fs::remove_file(&mark).map_err(|error| format!("cannot remove {}: {error}", mark.display()))
         }
         Some((_, text)) => Err(text.trim_end().into()),
         None => Err(format!("{} marks this directory as the copy of another one", mark.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_marker_that_is_damaged_or_unreadable_still_stops_the_start() {
+        let directory = tempfile::tempdir().unwrap();
+        let marker = directory.path().join(COPY_MARK);
+        assert_eq!(check(directory.path(), "b:1"), Ok(()));
+
+        fs::write(&marker, b"a:1\na copy \xff\n").unwrap();
+        assert!(check(directory.path(), "b:1").unwrap_err().starts_with("a copy"));
+
+        // Not even root can read a directory as a file.
+        fs::remove_file(&marker).unwrap();
+        fs::create_dir(&marker).unwrap();
+        assert!(check(directory.path(), "b:1").unwrap_err().contains("marks this directory as the copy"));
     }
 }
