@@ -78,6 +78,11 @@ struct Candidate {
 }
 
 impl Candidate {
+    /// Returns whether the log may lack entries that its server has acknowledged to a leader.
+    fn may_lack_entries(&self) -> bool {
+        self.contents.has_lost_entries || self.contents.has_amnesia
+    }
+
     /// Returns the key by which logs are compared. As in Raft, the term counts first, and then the last
     /// index.
     ///
@@ -367,6 +372,10 @@ impl Plan<'_> {
                      of every"
                 );
                 println!("acknowledged transaction. Add more directories if you have them.");
+                for candidate in self.candidates.iter().filter(|candidate| candidate.may_lack_entries()) {
+                    let directory = candidate.directory.display();
+                    println!("{directory} does not count, because it may have lost acknowledged entries.");
+                }
             }
         }
         println!("New list of servers:");
@@ -387,9 +396,11 @@ impl Plan<'_> {
     }
 
     /// Counts the voters of the `old` configuration whose directories the operator has supplied. A directory
-    /// without an identity file is assumed to belong to a voter.
+    /// without an identity file is assumed to belong to a voter. A directory that may lack entries does not
+    /// count, because its log proves nothing about what its server has acknowledged.
     fn given_voters(&self, old: &Configuration) -> usize {
-        let owners = || self.candidates.iter().map(|candidate| candidate.identity.server());
+        let complete = || self.candidates.iter().filter(|candidate| !candidate.may_lack_entries());
+        let owners = || complete().map(|candidate| candidate.identity.server());
         let named = old.voters().filter(|voter| owners().flatten().any(|own| own.id == voter.id.0));
         (named.count() + owners().filter(Option::is_none).count()).min(old.voters().count())
     }

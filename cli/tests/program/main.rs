@@ -558,6 +558,12 @@ fn recover_says_whether_acknowledged_transactions_may_be_missing() {
     assert!(text(&run(&arguments)).contains("LOSS IS POSSIBLE: 1 of 3 voters are given, 2 are needed"));
     let both = [&arguments[..], &["--from", &two_path]].concat();
     assert!(text(&run(&both)).contains("With 2 of 3 voters no acknowledged transaction is lost"));
+
+    // A server with this marker file may have lost entries that it had acknowledged.
+    fs::write(two.path().join("past-unknown"), "").unwrap();
+    let said = text(&run(&both));
+    assert!(said.contains("LOSS IS POSSIBLE: 1 of 3 voters"), "{said}");
+    assert!(said.contains(&format!("{two_path} does not count")), "{said}");
 }
 
 #[test]
