@@ -306,8 +306,8 @@ impl Destination {
             return Ok(None);
         }
         source.check_for_sql(&reason)?;
-        let replaced = runtime.block_on(replace_through_sql(db, source, progress));
-        replaced.map(Some).map_err(|failure| with_reason(failure, &reason).into())
+        let replaced = runtime.block_on(replace_through_sql(db, source, existing, progress));
+        replaced.map_err(|failure| with_reason(failure, &reason).into())
     }
 }
 
@@ -347,13 +347,14 @@ fn too_large(source: &Source, reason: &str) -> anyhow::Error {
 async fn replace_through_sql(
     db: &Database,
     source: &Source,
+    existing: Existing,
     progress: impl Fn() -> Progress,
-) -> Result<Vec<String>, Failure> {
+) -> Result<Option<Vec<String>>, Failure> {
     let database = db.name();
     let mut attempt = 1;
     loop {
         let mut progress = progress();
-        let error = match replace(db, source, &mut progress).await {
+        let error = match replace(db, source, existing, &mut progress).await {
             Ok(notes) => return Ok(notes),
             Err(Failure::Client(error)) => error,
             Err(failure) => return Err(failure),
@@ -368,12 +369,29 @@ async fn replace_through_sql(
 }
 
 /// Replaces the content of the database in one SQL transaction. Returns messages about what was not copied.
+/// Returns `None`, and changes nothing, if `existing` is [`Existing::Kept`] and the database has tables or
+/// views.
 ///
 /// If the reply to the commit is lost, the schema version decides. The transaction changes that version, so
 /// the old value means that the commit has failed, and the new value means that it has succeeded. With any
 /// other value, another client has changed the schema, and the outcome stays unknown.
-async fn replace(db: &Database, source: &Source, progress: &mut Progress) -> Result<Vec<String>, Failure> {
+async fn replace(
+    db: &Database,
+    source: &Source,
+    existing: Existing,
+    progress: &mut Progress,
+) -> Result<Option<Vec<String>>, Failure> {
     let mut transaction = begin(db).await?;
+    // Another client may have created a table since the caller's check. The transaction holds the write lock,
+    // so the result of this check stays true.
+    if existing == Existing::Kept {
+        let sql = "SELECT name FROM sqlite_master WHERE type IN ('table', 'view') LIMIT 1";
+        let found: Vec<(String,)> = transaction.query_as(sql, params![]).await?;
+        if !found.is_empty() {
+            transaction.rollback().await;
+            return Ok(None);
+        }
+    }
     let before = schema_version(&mut transaction).await?;
     let notes = fill(&mut transaction, source, progress).await.map_err(|failure| match failure {
         Failure::Other(error) => error.context(format!("{} keeps its old content", db.name())).into(),
@@ -382,10 +400,10 @@ async fn replace(db: &Database, source: &Source, progress: &mut Progress) -> Res
     })?;
     let after = schema_version(&mut transaction).await?;
     match transaction.commit().await {
-        Ok(()) => Ok(notes),
+        Ok(()) => Ok(Some(notes)),
         Err(Error::Unknown(cause)) => match committed_schema_version(db).await {
             Ok(version) if version == before => Err(Error::NotCommitted(cause).into()),
-            Ok(version) if version == after => Ok(notes),
+            Ok(version) if version == after => Ok(Some(notes)),
             unknown => Err(Failure::Other(anyhow!(
                 "{} has either all of the old content or all of the new one. Run it again: {}",
                 db.name(),

@@ -174,6 +174,21 @@ fn a_restore_through_sql_replaces_what_sqlite_cannot_drop_and_refuses_an_unknown
 }
 
 #[test]
+fn a_restore_through_sql_keeps_a_table_that_is_created_while_it_waits() {
+    let scene = Scene::serving(&["--busy-timeout", "10m"]);
+    scene.file("file", "CREATE TABLE t (a)");
+    let mut other = scene.server.open("app");
+    other.exec("BEGIN IMMEDIATE; CREATE TABLE new AS SELECT 42 AS a").unwrap();
+    // The database still looks empty, so the restore does not ask for consent.
+    let mut restore = scene.client(&["restore"], &["app", "file", "--sql"]);
+    let restore = restore.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    other.wait_for_waiters(1);
+    other.exec("COMMIT").unwrap();
+    assert_ends(&restore.wait_with_output().unwrap(), 1, "another client has created tables in it meanwhile");
+    assert_eq!(scene.sql("app", "SELECT a FROM new"), "42\n");
+}
+
+#[test]
 fn a_second_load_adds_no_row_twice() {
     let scene = Scene::serving(&[]);
     let rows = || scene.sql("app", "SELECT group_concat(quote(a)) FROM (SELECT a FROM t ORDER BY 1)");
