@@ -323,13 +323,15 @@ fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
         Command::Drain(arguments) => arguments.run(),
         Command::Weight(arguments) => arguments.run(),
         Command::Reconfigure(arguments) => arguments.run(),
-        Command::Database(arguments) => database::run(&arguments),
+        Command::Database(arguments) => opening_sqlite_files(|| database::run(&arguments)),
         Command::EndTransaction(arguments) => arguments.run(),
         Command::Backup(arguments) => backup::command::run(&arguments),
-        Command::Restore(arguments) => restore::run(arguments, given.value_source("servers")),
-        Command::Load(arguments) => load::run(arguments),
+        Command::Restore(arguments) => {
+            opening_sqlite_files(|| restore::run(arguments, given.value_source("servers")))
+        }
+        Command::Load(arguments) => opening_sqlite_files(|| load::run(arguments)),
         Command::Bench(arguments) => bench::run(&arguments),
-        Command::Link(arguments) => arguments.run(),
+        Command::Link(arguments) => opening_sqlite_files(|| arguments.run()),
         Command::Run(arguments) => arguments.run(),
         Command::Mount(arguments) => mount::run(&arguments, given.value_source("timeout")),
         Command::Check(arguments) => check::run(&arguments),
@@ -337,6 +339,15 @@ fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
         Command::Recover(arguments) => recover::run(&arguments),
         Command::Completions(arguments) => completions::run(&arguments, definition()),
     }))
+}
+
+/// Runs a subcommand that opens SQLite files. SQLite resolves a schema recursively, and the stack of the main
+/// thread may be too small for a schema that a node has accepted.
+fn opening_sqlite_files(subcommand: impl FnOnce() -> Outcome + Send) -> Outcome {
+    sqlite_file::with_large_stack(subcommand).unwrap_or_else(|error| {
+        eprintln!("{}: cannot start a thread: {error}", program_name());
+        Outcome::Unusable
+    })
 }
 
 /// Runs the SQL shell. If the database does not exist and its name resembles a subcommand, also prints a

@@ -36,6 +36,7 @@ use crate::error::render;
 use crate::output::consent::{self, Consent};
 use crate::output::progress::{Progress, counted, megabytes};
 use crate::output::{Outcome, print_json, printable, program_name};
+use crate::sqlite_file::large_stack_thread;
 
 /// Number of databases that are restored in parallel. The restore of a small database mostly waits for
 /// replies, so parallelism pays off.
@@ -193,7 +194,7 @@ impl AllDatabases<'_> {
         };
         thread::scope(|scope| {
             for cluster in &shared.destinations {
-                let thread = thread::Builder::new().spawn_scoped(scope, || work(cluster));
+                let thread = large_stack_thread().spawn_scoped(scope, || work(cluster));
                 thread.context("cannot start a thread")?;
             }
             Ok(())

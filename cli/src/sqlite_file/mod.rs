@@ -31,7 +31,7 @@ use crate::foreign_messages;
 use crate::output::printable;
 use crate::quoting::{identifier, text};
 use definitions::Definition;
-pub use stack::with_safe_schema;
+pub use stack::{large_stack_thread, with_large_stack, with_safe_schema};
 pub use structure::back_up;
 
 /// Maximum number of unchecked objects that a message lists.

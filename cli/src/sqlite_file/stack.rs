@@ -7,9 +7,11 @@
 //! [`with_safe_schema`] therefore uses the same two protections as a server. First it reads the CREATE
 //! statements directly from the file's pages, without SQLite, and rejects the file if they exceed the
 //! server's limit on nesting. Then it runs the check on a thread whose stack is large enough for any schema
-//! within that limit.
+//! within that limit. Commands that copy a database into a cluster open the file with SQLite too, and so run
+//! on such a thread as a whole ([`with_large_stack`]).
 
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::thread;
@@ -33,8 +35,19 @@ pub fn with_safe_schema<T: Send>(path: &Path, check: impl FnOnce() -> Result<T> 
         bail!("is damaged: its schema is nested too deeply for SQLite");
     }
     drop(file);
+    with_large_stack(check).context(failed)?
+}
+
+/// Calls `work` on a thread whose stack is large enough for every schema that a server accepts. Fails only if
+/// the thread cannot be started.
+pub fn with_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     thread::scope(|scope| {
-        let thread = thread::Builder::new().stack_size(STATEMENT_STACK_SIZE).spawn_scoped(scope, check);
-        thread.context(failed)?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let thread = large_stack_thread().spawn_scoped(scope, work)?;
+        Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })
+}
+
+/// Returns a builder for a thread with the stack of [`with_large_stack`].
+pub fn large_stack_thread() -> thread::Builder {
+    thread::Builder::new().stack_size(STATEMENT_STACK_SIZE)
 }

@@ -189,6 +189,34 @@ fn a_restore_through_sql_keeps_a_table_that_is_created_while_it_waits() {
 }
 
 #[test]
+fn a_deeply_nested_schema_that_a_node_accepts_can_be_restored_and_copied() {
+    let scene = Scene::serving(&[]);
+    // SQLite resolves this chain of generated columns recursively, with several MiB of stack.
+    let columns: String = (1..=300).map(|n| format!(", c{n} AS (c{}{})", n - 1, "+1".repeat(25))).collect();
+    let schema =
+        format!("CREATE TABLE t (c0{columns}); CREATE INDEX i ON t (c300); INSERT INTO t VALUES (1)");
+    succeeded(scene.shell("app", &schema));
+    succeeded(scene.client(&["backup"], &["--all", "all"]).output().unwrap());
+
+    let target = Scene::serving(&[]);
+    let backup = scene.path("all");
+    target.bring("restore", &["--all", "--from-backup", backup.to_str().unwrap(), "--at", "now"], 0);
+    assert_eq!(target.sql("app", "SELECT c300 FROM t"), "7501\n");
+
+    // The other commands must not depend on the size of the main thread's stack either.
+    let file = scene.backup("app");
+    let file = file.to_str().unwrap();
+    for words in
+        [&["restore", "one", file][..], &["load", "two", file], &["database", "copy", "app", "three"]]
+    {
+        let mut command = scene.command(&["sh", "-c", "ulimit -s 1024 && exec \"$@\"", "sh"]);
+        succeeded(command.args(words).args(["-s", &scene.server.address]).output().unwrap());
+        let database = words.iter().find(|word| ["one", "two", "three"].contains(word)).unwrap();
+        assert_eq!(scene.sql(database, "SELECT c300 FROM t"), "7501\n");
+    }
+}
+
+#[test]
 fn a_second_load_adds_no_row_twice() {
     let scene = Scene::serving(&[]);
     let rows = || scene.sql("app", "SELECT group_concat(quote(a)) FROM (SELECT a FROM t ORDER BY 1)");
