@@ -1,10 +1,13 @@
 //! Turns errors into the messages that users of the `dqlite` command read.
 //!
-//! Most functions of this crate return [`anyhow::Error`], which is a chain of contexts with a cause at its
-//! end. Neither of anyhow's own formats gives the right message. `{}` and `to_string` print only the
-//! outermost context, and so lose the cause. `{:#}` prints the whole chain, including the sources of the
-//! cause. That repeats text, because errors such as those of rusqlite already include their source in their
-//! own message.
+//! Most functions of this crate return [`anyhow::Error`], which is a chain of messages. The chain starts with
+//! the contexts that callers have added, such as "cannot read a.db". Next comes the original error, the
+//! *cause*, and then any errors that the cause returns from `Error::source`.
+//!
+//! Neither of anyhow's own formats gives the right message. `{}` and `to_string` print only the outermost
+//! context, and so lose the cause. `{:#}` prints the whole chain. That repeats text, because some causes,
+//! such as the errors of rusqlite, already include their source in their own message. [`render`] prints the
+//! chain, but stops after such a cause.
 //!
 //! Therefore **never format an `anyhow::Error` directly**. Use one of these instead:
 //!
@@ -14,10 +17,6 @@
 //! | any other message that contains the cause, for example with advice after it | [`Reword::reword`] |
 //! | print, log or store the message | [`render`] |
 //! | pass the error on as an `io::Error` | [`into_io`] |
-//!
-//! clap prints the error of a value parser with `{}`, which would lose the cause. A value parser must
-//! therefore use `reword` in place of `context` on a `Result`. `context` on an `Option` is safe, because
-//! there is no cause to lose.
 
 use std::error::Error;
 use std::io;
@@ -69,6 +68,10 @@ pub fn followed_by(cause: impl Into<anyhow::Error>, sentences: &str) -> anyhow::
 }
 
 /// Counterpart of [`anyhow::Context`] for messages that do not have the form "context: cause".
+///
+/// A clap value parser must always use `reword` in place of `context` on a `Result`. clap prints the parser's
+/// error with `{}`, which would show only the context and lose the cause. `context` on an `Option` is safe,
+/// because there is no cause to lose.
 pub trait Reword<T> {
     /// Applies [`reworded`] to the error, as in `.reword(|problem| format!("{problem}. Run it again"))`.
     fn reword(self, compose: impl FnOnce(&str) -> String) -> anyhow::Result<T>;

@@ -4,8 +4,9 @@
 //! together with the database, so that a later database at the same path does not pick them up.
 //!
 //! A path may also hold a *link file*: a small text file that stands in place of an SQLite file and names a
-//! database in a cluster. The remaining functions recognise link files. They also catch the mistake of
-//! passing the path of a link file where a subcommand expects the name of a database.
+//! database in a cluster. This module has functions to recognise and read link files. It also catches a
+//! likely mistake: a user passes the path of a link file, such as `app.db`, to a subcommand that expects the
+//! name of a database in the cluster.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};

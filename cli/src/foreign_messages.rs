@@ -5,7 +5,8 @@
 //! library. For example, SQLite reports a missing table with the generic code `SQLITE_ERROR`, so only the
 //! text "no such table" identifies that case. Matching text is fragile, because a new release of the
 //! component can change the wording. Such matches are therefore collected here as named functions, where they
-//! are easy to find and update. A few functions also adapt such a message for the users of the command.
+//! are easy to find and update. The few functions that edit such a message before it is printed are here too,
+//! because they also depend on its wording.
 //!
 //! Errors that the `dqlite` command creates itself are never matched by text. Each of them that a caller must
 //! recognise has its own type.

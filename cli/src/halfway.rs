@@ -4,20 +4,20 @@
 //! assigns its role. If Ctrl-C or an error stops such a subcommand halfway, the user must learn what state
 //! remains and how to continue. Incomplete files should not remain at all.
 //!
-//! So before a step, a subcommand registers what an interruption would leave:
+//! So before each step, a subcommand registers what must be printed or deleted if that step is interrupted:
 //!
 //! * A [`Leftover`] holds a message such as "10.0.0.4:9001 may be in the cluster. To remove it: ...". The
-//!   message is registered until the value is dropped. The subcommand can also append the message to an
-//!   error.
+//!   message stays registered until the `Leftover` is dropped. If the step fails with an error, the
+//!   subcommand appends the same message to that error.
 //! * [`remove_at_the_end`] registers an incomplete file.
 //!
 //! A background thread waits for SIGINT, SIGTERM and SIGHUP. When one of them arrives, the thread deletes the
 //! registered files, prints the registered messages, and terminates the process.
 //!
-//! The subcommand keeps running while the thread does this, so the printed message could become outdated. To
-//! prevent that, the thread holds the mutex [`LEFT`] until the process has ended. Creating or dropping a
-//! `Leftover` needs the same mutex. So the subcommand cannot get past the step that its current message
-//! describes.
+//! The subcommand keeps running while the thread does this. If the subcommand went on to its next step, the
+//! printed message would be wrong. So the thread locks the mutex [`LEFT`], and holds it until the process has
+//! ended. To go on to its next step, the subcommand must drop or create a `Leftover`, and both operations
+//! block on that mutex.
 
 use std::ffi::c_int;
 use std::path::PathBuf;

@@ -11,15 +11,15 @@
 //! | code | meaning |
 //! |---|---|
 //! | 0 | The work is done, or a check has found no problem. |
-//! | 1 | The work was refused or has failed, a check has found a problem, or output was lost. |
+//! | 1 | The work was refused or failed, a check found a problem, or a write to stdout failed. |
 //! | 2 | The arguments are wrong, or a data directory cannot be read. |
 //!
 //! # Modules for subcommands
 //!
 //! * `shell`: the SQL shell.
 //! * `serve`: runs a node. `certificate`: creates TLS certificates.
-//! * `cluster`: shows and changes the servers of a running cluster. It also has the connection options that
-//!   the other subcommands share.
+//! * `cluster`: shows and changes the servers of a running cluster. This module also has the connection
+//!   options that the other subcommands share.
 //! * `database`: lists, copies, limits and deletes databases.
 //! * `backup`: makes backups. `import`: the subcommands `restore` and `load`, which copy data into a cluster.
 //! * `link`, `run` and `mount`: let unmodified SQLite applications use databases in a cluster.

@@ -4,13 +4,14 @@
 //! unmodified applications can use them. The `dqlite mount` command runs in one of three modes:
 //!
 //! * By default, it is the *supervisor* process. The supervisor mounts the file system, starts a worker
-//!   process, and replaces the worker after a crash or for an upgrade.
+//!   process, and starts a new worker after a crash or an upgrade, so that the file system stays mounted.
 //! * With a hidden option that the supervisor passes, it is that *worker* process, which serves the kernel's
 //!   requests.
 //! * With `--check`, it mounts nothing, and only tests whether an existing mount is healthy.
 //!
-//! The file system also has to list and delete databases. This module supplies those two operations
-//! ([`SqlCatalog`]), using the same code as the subcommand `dqlite database`.
+//! When an application lists or deletes files, the file system must list or delete databases in the cluster.
+//! The subcommand `dqlite database` already has code for both operations, so this module passes that code to
+//! the file system as [`SqlCatalog`].
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -5,12 +5,14 @@
 //! `--continuous`. If the option were ignored silently, the user would rely on a setting that does nothing.
 //! The table [`FORMS`] lists such combinations.
 //!
-//! These are warnings and not errors, because existing scripts may contain such command lines. Only options
-//! that were typed are reported. An option can also come from an environment variable such as
-//! `DQLITE_SERVERS`, but many subcommands share a variable, so it is normal that some of them do not use it.
+//! These are warnings and not errors, because existing scripts may contain such command lines.
 //!
-//! [`warnings`] also collects the warnings about implausible numbers and about unknown environment variables,
-//! which other modules produce.
+//! An option can also be set through an environment variable, such as `DQLITE_SERVERS` for `--servers`. Such
+//! options cause no warning. A user typically exports a variable once and then runs many different
+//! subcommands, so an unused variable is not a sign of a mistake.
+//!
+//! [`warnings`] returns these warnings together with two kinds from other modules: numbers that were probably
+//! meant in another unit, and misspelt `DQLITE_` variables.
 
 use std::collections::HashSet;
 

@@ -2,14 +2,15 @@
 //! `dqlite add`, `remove`, `assign` and `drain`.
 //!
 //! Such a change is risky in two ways. It can leave the cluster without a quorum. And its request can fail
-//! with an unknown outcome, for example when the leader changes. So each of these subcommands runs inside
-//! [`run`], and uses the [`Change`] that it gets to follow one pattern:
+//! with an unknown outcome, for example when the leader changes. So each of these subcommands passes a
+//! closure to [`run`]. The closure receives a [`Change`], whose methods implement the following steps:
 //!
-//! 1. Ask every server for its state ([`Change::survey`]), and refuse the change if too few running voters
-//!    would remain.
-//! 2. Send the requests. If a request fails, read the list of servers again, because the request may have
-//!    taken effect anyway ([`Change::settle`]).
-//! 3. Report each completed step ([`Change::tell`]), as a line of text or as part of one final JSON object.
+//! 1. Ask every server for its state ([`Change::survey`]), and refuse the change if the running voters would
+//!    no longer be a majority.
+//! 2. Send the requests. A request that fails may have taken effect anyway. So after a failure, read the
+//!    cluster's list of servers, and report success if the list shows the change ([`Change::settle`]).
+//! 3. Report each completed step ([`Change::tell`]), as a line of text. With `--json`, the steps are
+//!    collected and printed as one JSON object at the end.
 //!
 //! [`Change`] also implements the two operations that several subcommands need: assigning a role to a server,
 //! and transferring the leadership.

@@ -1,12 +1,16 @@
 //! Checks for `dqlite status` that all servers have the same data.
 //!
 //! Raft keeps the logs equal, but a bug or faulty memory can still make a server's databases differ. So each
-//! server keeps a *digest* of each database, which is a checksum of its content. The server reports its
-//! recent digests, each with the range of log indexes for which it was valid. This module fetches the digests
-//! from all servers, and passes them to [`compare_all`], which compares them at equal log indexes.
+//! server keeps a *digest* of each database, which is a checksum of its content. Servers apply the log at
+//! different speeds, so their current digests can differ even if nothing is wrong. Each server therefore
+//! reports its recent digests, each with the range of log indexes during which the database had that digest.
 //!
-//! Each server also verifies checksums of its own pages in memory. This module adds any corrupt page that a
-//! server has reported to the list of problems.
+//! This module fetches the digests from all servers, and [`compare_all`] compares them at equal log indexes.
+//! For example, S1 reports a digest for the indexes 10 to 19, and S2 reports one for 10 to 15. Both ranges
+//! contain index 15, so the two digests must be equal.
+//!
+//! Each server also verifies the checksums of the database pages in its own memory. If a server has found a
+//! corrupt page, this module reports that page too.
 
 pub use dqlite::tooling::digests::Comparison;
 use dqlite::tooling::digests::{Period, Periods, compare_all};

@@ -3,28 +3,30 @@
 //!
 //! * `drain` prepares a server for maintenance, and says whether it can be stopped safely.
 //! * `transfer` moves the leadership to another voter.
-//! * `weight` sets a server's *weight*. A leader that assigns roles automatically prefers servers with lower
-//!   weights as voters.
-//! * `describe` prints a server's settings and its view of the cluster.
+//! * `weight` sets a server's *weight*. A leader can be configured to manage roles, which means that it
+//!   promotes and demotes servers by itself to keep a fixed number of voters. Such a leader prefers servers
+//!   with lower weights as voters.
+//! * `describe` prints a server's settings, and the leader and the servers that this server knows.
 //!
 //! # Draining
 //!
 //! Simply stopping a voter leaves the cluster with less fault tolerance, and stopping the leader also
-//! interrupts writes. So `drain` first moves both duties to other servers. For example, S1, S2 and S3 are
-//! voters, S1 leads, and S4 is a stand-by, which replicates the log but does not vote. Draining S1 takes
-//! these steps:
+//! interrupts writes. So `drain` moves the server's vote and its leadership to other servers. For example,
+//! S1, S2 and S3 are voters, S1 leads, and S4 is a stand-by, which replicates the log but does not vote.
+//! Draining S1 takes these steps:
 //!
-//! 1. Check that S2 and S3 have caught up and are able to vote.
-//! 2. Give S1 the highest weight. Otherwise a leader that assigns roles automatically could see four voters
-//!    in the middle of step 4, and demote another server instead of S1.
+//! 1. Check that S2 and S3 have caught up with the log and are able to vote.
+//! 2. Give S1 the highest weight. There will briefly be four voters in step 4, and a leader that manages
+//!    roles may then demote one of them. The weight makes that leader choose S1.
 //! 3. Transfer the leadership to S2.
 //! 4. Promote S4 to voter, and then demote S1 to stand-by.
-//! 5. Wait briefly and read the roles again, because the leader may have undone these changes. Report whether
-//!    S1 can be stopped.
-//! 6. Restore the weight of S1.
+//! 5. Wait briefly and read the roles again, because a leader that manages roles may have undone step 4.
+//!    Report whether S1 can be stopped.
+//! 6. Restore the original weight of S1.
 //!
-//! If no server can take over the vote, the drained server may stay a voter. `drain` then succeeds only if
-//! the other responding voters are a majority.
+//! In a cluster of only S1, S2 and S3, there is no server to promote, so S1 stays a voter. `drain` then
+//! reports that S1 can be stopped only if both S2 and S3 respond, because they must form the quorum without
+//! S1.
 
 use std::time::Duration;
 

@@ -1,12 +1,13 @@
 //! Collects the cluster id that each server reports, for the output of `dqlite status`.
 //!
 //! A cluster id is a random number that identifies a cluster, so that servers and clients notice when an
-//! address leads to the wrong cluster. A leader first proposes the id. The id is *settled*, which means
-//! final, once a majority of the voters has stored it. Each server reports its id, and whether the id is
-//! settled, in its table `dqlite_status`.
+//! address leads to the wrong cluster. A new cluster starts without an id. Its leader proposes one, and the
+//! id becomes *settled*, which means final, once a majority of the voters has stored it. Each server reports
+//! its id, and whether the id is settled, in its read-only SQL table `dqlite_status`.
 //!
-//! `dqlite status` shows one id for the whole cluster. That is the leader's id, or without a leader the
-//! settled id that most servers report.
+//! Servers can therefore report different ids, but `dqlite status` must also show one id for the cluster as a
+//! whole. This module chooses the id that the leader reports. If there is no leader, it chooses the settled
+//! id that most servers report.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,10 @@
 //! Defines how servers appear in the `--json` output of subcommands such as `dqlite status`, `describe` and
 //! `add`.
 //!
-//! [`ServerJson`] is an entry in a list of servers, with id, address and role. [`MemberJson`] adds what that
-//! server has reported when it was asked, or the reason why it did not respond. Scripts parse this output, so
-//! the field names must not change.
+//! [`ServerJson`] is an entry in a list of servers, with id, address and role. Some subcommands also contact
+//! each server directly. [`MemberJson`] extends the entry with the server's response, such as which leader
+//! the server knows, or with the reason why the server did not respond. Scripts parse this output, so the
+//! field names must not change.
 
 use dqlite::{Role, Server, ServerView};
 use serde::Serialize;

@@ -3,11 +3,16 @@
 //!
 //! `dqlite run --lock DATABASE` is started on several machines, and runs an application only on the machine
 //! that holds the lock. Each lock is stored in a small replicated database of its own, so it survives a
-//! change of leader. The holder and each waiting process have a row there, which they refresh regularly.
+//! change of leader. The `dqlite run` process that holds the lock has a row in that database, and so has each
+//! process that waits for the lock. Each process refreshes its row regularly.
 //!
-//! Each row records the leader's wall-clock time at the last refresh. If a row is older than the process's
-//! `--lock-timeout`, its lock is shown as expired, or its waiting process is left out. These timestamps never
-//! decide who may run the application, so a wrong wall clock cannot make it run twice.
+//! A process that crashes leaves its row behind. To recognise such rows, each row records the wall-clock time
+//! of its last refresh, taken from the leader's clock. A row is stale if that time is longer ago than the
+//! process's `--lock-timeout`. If the holder's row is stale, the lock is shown as expired. A waiting process
+//! with a stale row is not shown.
+//!
+//! The lock protocol does not use these timestamps to decide who holds the lock. So a wrong wall clock can
+//! make this output wrong, but cannot make the application run twice.
 
 use std::fmt;
 

@@ -9,10 +9,11 @@
 //! S1 and S3, which have no quorum while S3 is down. So `remove` refuses that, and suggests starting or
 //! removing S3 first.
 //!
-//! * `add` checks that a node responds at the address and belongs to no other cluster. It adds the node as a
-//!   spare, and then assigns the requested role. If the assignment fails, it removes the node again.
-//! * `remove` and `assign` change one server. If the leader is to lose its vote, they first transfer the
-//!   leadership.
+//! * `add` checks that the new server responds at its address and belongs to no other cluster. It adds the
+//!   server as a spare, and then assigns the requested role. If the assignment fails, it removes the server
+//!   again.
+//! * `remove` removes one server, and `assign` changes the role of one server. If that server is the leader,
+//!   both subcommands first transfer the leadership to another voter.
 //! * `reconfigure` computes new roles for all servers, so that responding servers replace those that are
 //!   down. It shows the plan, and carries it out after confirmation.
 

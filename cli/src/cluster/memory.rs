@@ -1,17 +1,19 @@
 //! Warns in `dqlite status` when clients use too much of a server's memory, or when a database is near its
 //! size limit.
 //!
-//! A server limits the memory that the work of its clients may take. It counts that memory in two pools: one
-//! for SQLite's heap, and one for buffers of large requests and results. When a pool is full, the server
-//! refuses requests, and may disconnect the client that uses the most. Operators should learn of that in
-//! advance.
+//! A server limits the memory that it uses for the requests of its clients. It counts that memory in two
+//! pools, each with its own limit: SQLite's heap, and buffers for large requests and results. When a pool is
+//! full, the server refuses more memory to the client that uses the most. If the pool stays over its limit,
+//! the server also rolls back that client's transaction, and may disconnect the client. Operators should be
+//! warned before this happens.
 //!
-//! So this module reads the usage and the limit of each pool from every server. From 80% of the limit on it
-//! produces a warning, which names the database and the connection that use the most. Above the limit, it
-//! reports a problem instead, which makes `dqlite status` exit with code 1.
+//! So this module reads the usage and the limit of each pool from every server. If a pool is at least 80%
+//! full, the module produces a warning, which names the database whose clients use the most memory, and the
+//! largest of those clients. If a pool is over its limit, the same message counts as a failure, and
+//! `dqlite status` exits with code 1.
 //!
-//! A database can have a size limit too. [`full_databases`] warns about databases that have reached 80% of
-//! theirs.
+//! Separately, an operator can limit the size of a database. [`full_databases`] warns about each database
+//! that has reached 80% of its size limit.
 
 use std::collections::BTreeMap;
 

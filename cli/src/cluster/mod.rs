@@ -4,28 +4,29 @@
 //! # Shared code
 //!
 //! * `arguments`: the options that name a cluster, such as `--servers`, and the messages for failed requests.
-//! * `survey`: asks every server for its view of the cluster. Most subcommands here start with that.
-//! * `reports`: fetches the tables in which each server describes its own state.
+//! * `survey`: asks every server for its leader and its list of servers. Most subcommands start this way.
+//! * `reports`: fetches the read-only SQL tables in which each server describes its own state.
 //! * `change`: the steps that the subcommands for membership and roles have in common.
 //! * `json`: the representation of servers in `--json` output.
 //!
 //! # Subcommands
 //!
-//! * `members`: `add`, `remove`, `assign` and `reconfigure`, which change the membership and the roles.
-//! * `duties`: `transfer` and `drain`, which move the leadership or the vote away from a server; also
-//!   `weight` and `describe`.
+//! * `members`: `add`, `remove`, `assign` and `reconfigure`, which add and remove servers, and change their
+//!   roles, for example from voter to non-voter.
+//! * `duties`: `transfer`, which moves the leadership; `drain`, which prepares a server for maintenance;
+//!   `weight`, which influences which servers become voters; and `describe`, which shows one server.
 //! * `moves`: `move`, which changes the address of a server.
 //! * `blockers`: `end-transaction`, which rolls back a transaction that blocks other writers.
 //! * `status`: `status`, which shows the servers and diagnoses problems.
 //!
 //! # Checks of `dqlite status`
 //!
-//! * `readiness`: voters that respond, but lag behind or may not vote.
+//! * `readiness`: voters that respond, but lag behind the leader or refuse to vote.
 //! * `digests`: servers whose databases differ.
-//! * `memory`: clients and databases that are near their limits.
+//! * `memory`: servers near their memory limits, and databases near their size limits.
 //! * `rights`: servers that give clients different access rights.
-//! * `ids`: the id by which each server identifies its cluster.
-//! * `locks`: who holds the locks of `dqlite run --lock`.
+//! * `ids`: the random id by which each server identifies its cluster.
+//! * `locks`: who holds each lock of `dqlite run --lock`, which runs an application on one machine at a time.
 
 pub mod arguments;
 pub mod blockers;

@@ -1,19 +1,23 @@
 //! Implements `dqlite move`, which changes the address that a cluster's configuration has for a server.
 //!
-//! A node that restarts at a new address normally tells its cluster by itself. This subcommand is for the
-//! remaining cases, such as a node that runs C dqlite (Canonical's original implementation), which cannot do
-//! that.
+//! A server that restarts at a new address normally announces that address to the other servers. An operator
+//! needs this subcommand when that does not work, for example because the server runs C dqlite (Canonical's
+//! original implementation), which makes no such announcement.
 //!
-//! The danger is that the node at the new address was started from a copy of the data directory, while the
-//! original still runs. Two nodes with the same id could vote twice in one term. So unless `--force` is
-//! given, the subcommand first checks both addresses. The new address must respond as this server, and no
-//! other node with the same id may respond at the old address. Then the subcommand asks the leader to commit
-//! the new address.
+//! The danger is that the process at the new address was started from a copy of the data directory, while the
+//! original process still runs. Two processes with the same server id could vote twice in one term. So the
+//! subcommand first checks that the server responds at the new address, and that no second process with its
+//! id responds at the old address. Then the subcommand asks the leader to commit a configuration with the new
+//! address. `--force` skips both checks.
 //!
-//! If a majority of the voters have new addresses, they cannot reach one another, so there is no leader to
-//! ask. With `--force`, the subcommand then tells each reachable node directly to accept the server at its
-//! new address. Once enough voters have been moved in this way, they elect a leader, which can commit the
-//! address.
+//! # Without a leader
+//!
+//! Suppose that all three voters have restarted at new addresses, and that no announcement has succeeded.
+//! Each voter still looks for the other two at their old addresses, so no leader can be elected, and no
+//! configuration can be committed. `--force` also covers this case: the subcommand then sends the server's
+//! new address directly to every server that it can reach, and those servers use the address without a
+//! commit. The operator repeats the command for each voter. Once a majority of the voters can reach one
+//! another, they elect a leader, and the subcommand asks that leader to commit the address.
 
 use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::census::{entries, guess};

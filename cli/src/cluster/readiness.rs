@@ -1,16 +1,19 @@
 //! Finds voters that respond to requests, but on which the cluster cannot rely for its quorum.
 //!
-//! Before an operator stops a server, the remaining voters must be able to commit and to elect a leader. That
-//! a voter responds does not prove this. The voter may be far behind the leader's log. Or it may have lost
-//! its data directory. Such a voter has forgotten its earlier votes, and refuses to vote until it has caught
-//! up.
+//! Before an operator stops a server, the remaining voters must be able to commit and to elect a leader. A
+//! voter can respond and still be unable to help, for two reasons:
 //!
-//! [`unready_voters`] finds both kinds of voter, from each voter's own status and from the replication lag
-//! that the leader reports. `dqlite status` lists them as problems, and `dqlite drain` refuses to prepare
-//! another server for shutdown while there are any.
+//! * The voter is far behind the leader's log, so it cannot acknowledge new entries yet.
+//! * The voter was restarted with an empty or damaged data directory. It may have forgotten its earlier votes
+//!   and log entries, so it refuses to vote until a leader has brought it up to date.
 //!
-//! [`lost_majority`] detects the worse case in which so many voters have lost their data that the intact
-//! voters are not a majority.
+//! [`unready_voters`] finds both kinds of voter, by asking each voter whether it is ready, and by asking the
+//! leader how far each voter lags. `dqlite status` reports these voters as problems. `dqlite drain`, which
+//! prepares a server for shutdown, refuses to proceed while any other voter is in this state.
+//!
+//! [`lost_majority`] detects a worse case: so many voters have lost their data that the intact voters are not
+//! a majority. Waiting does not help then, so the operator is told to run `dqlite recover`, which rebuilds
+//! the cluster from the surviving data.
 
 use std::time::{Duration, Instant};
 

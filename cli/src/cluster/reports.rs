@@ -4,10 +4,11 @@
 //! server) and `dqlite_connections` (one row for each client). A server answers queries for these tables by
 //! itself, so they are available even while the cluster has no leader.
 //!
-//! [`collect`] fetches one table from several servers in parallel. If a server does not respond, or its
-//! release lacks the table, the result for that server is the reason, and the other servers are not affected.
-//! [`print()`] shows the results unchanged, for `dqlite status --table`. Most other functions turn particular
-//! columns into messages for the normal output of `dqlite status`, for example about damaged files.
+//! [`collect`] fetches one table from several servers in parallel. It returns a separate result for each
+//! server: either the rows, or an error, for example if the server does not respond or is too old to have
+//! that table. So one failed server does not hide the rows of the other servers. [`print()`] prints these
+//! results as they are, for `dqlite status --table`. Most other functions turn particular columns into
+//! messages for the normal output of `dqlite status`, for example about damaged files.
 
 use std::collections::HashMap;
 

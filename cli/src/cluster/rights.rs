@@ -1,14 +1,18 @@
 //! Checks for `dqlite status` that all servers give clients the same access rights.
 //!
 //! In a cluster with TLS, the name in a client's certificate determines which databases the client may read
-//! or write. Each server takes these rights from its own `--allow` options and from its own *rights file*,
-//! which lies next to its certificate. The rights are not replicated. So if the servers' settings differ, a
-//! client gains or loses access whenever the leader changes.
+//! or write. The operator grants these rights on each server separately, with the `--allow` options of
+//! `dqlite serve` or in a *rights file* in the same directory as the server's certificate. The rights are not
+//! replicated, and clients send their requests to the leader. So if the servers' settings differ, a client
+//! gains or loses access whenever the leader changes.
 //!
 //! Each server reports a checksum of its rights file and a checksum of its `--allow` options, and this module
-//! compares the checksums. It also passes on any mistakes that a server has found in its own rights. Finally,
-//! it warns if the local machine has a rights file that no server uses, because the operator has probably
-//! edited the file and forgotten to copy it.
+//! compares the checksums. The module also shows any mistakes that a server has found in its own rights
+//! settings.
+//!
+//! The machine on which `dqlite status` runs may have a rights file too, next to the certificate given with
+//! `--cert`. If that file differs from the file of every server, this module prints a warning, because the
+//! operator has probably edited the file and forgotten to copy it to the servers.
 
 use std::collections::BTreeMap;
 use std::path::Path;

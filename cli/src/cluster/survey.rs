@@ -5,14 +5,20 @@
 //! So a survey asks each server directly for its leader and its list of servers. It starts with the addresses
 //! that the user has given, and continues with every address that a response mentions.
 //!
-//! The responses may come from more than one cluster, for example if a server has lost its disk and has
-//! bootstrapped a new cluster. The survey therefore groups the servers by cluster, and describes the cluster
-//! that an ordinary client with the same addresses would choose. The members are those that the leader of
-//! this cluster lists. Without a leader, the list that most servers report is used.
-//!
 //! For example, the user gives only the address of S1. S1 reports that S2 leads and that the members are S1,
 //! S2 and S3, so S2 and S3 are asked next. S2 confirms that it leads, and S3 times out. The survey then has
 //! the leader S2 and three members, and records for S3 why it did not respond.
+//!
+//! The survey takes its list of members from the leader. If there is no leader, it takes the list that most
+//! servers report.
+//!
+//! # Responses from several clusters
+//!
+//! The addresses may lead to more than one cluster, for example if a server has lost its disk and has
+//! bootstrapped a new cluster. The survey therefore groups the responses by cluster, and describes one of
+//! these clusters. It chooses by the same rules as an ordinary client, which normally prefers the cluster
+//! that contains most of the user's addresses. The other clusters are recorded too, so that `dqlite status`
+//! can warn about them.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;

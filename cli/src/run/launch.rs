@@ -2,12 +2,14 @@
 //! started.
 //!
 //! With `--lock`, `dqlite run` starts an application only once it holds a lock in the cluster, and kills the
-//! application if it loses the lock. Two mistakes would then go unnoticed until a failover, so they are
-//! detected at once:
+//! application if it loses the lock. A machine may wait for the lock for months, until the machine that holds
+//! the lock fails. Two mistakes in the command line would show only during such a failover, so `dqlite run`
+//! looks for them before it starts to wait:
 //!
-//! * The executable is missing, or may not be executed ([`check`]).
+//! * The executable is missing, or lacks execute permission. This is an error ([`check`]).
 //! * The command, for example `docker run`, only asks a daemon to start the real application. Killing that
-//!   command would leave the application running without the lock ([`daemon_client`]).
+//!   command would leave the application running without the lock. [`daemon_client`] recognises well-known
+//!   commands of this kind by name, and `dqlite run` prints a warning.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};

@@ -1,11 +1,12 @@
 //! Finds the address of this machine in the list of servers that `dqlite serve --cluster` is given.
 //!
 //! A node must know its own address. Deriving that address from the list lets all machines use the same
-//! command line, without an individual `--address`. An entry with an IP address belongs to this machine if a
-//! socket can be bound to that IP address. An entry with a name belongs to this machine if the name matches
-//! the machine's host name. For example, with `--cluster
-//! db1.example.com:9001,db2.example.com:9001`, the machine `db2` chooses the second entry. If no entry or
-//! more than one entry matches, the start fails.
+//! command line, without an individual `--address`.
+//!
+//! An entry with an IP address belongs to this machine if a socket can be bound to that IP address. An entry
+//! with a name belongs to this machine if the name equals the machine's host name, or if one of the two is
+//! the other with a domain appended. For example, the machine `db2` chooses the second entry of
+//! `db1.example.com:9001,db2.example.com:9001`. If no entry or more than one entry matches, the start fails.
 //!
 //! Names are compared as text, and are not resolved through DNS. In a container network, DNS names appear and
 //! disappear while the nodes are starting, so a lookup would be unreliable.

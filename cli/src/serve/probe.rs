@@ -2,10 +2,10 @@
 //! code.
 //!
 //! A node that was started with `--metrics ADDRESS` answers HTTP health checks at that address. `/healthz`
-//! succeeds unless the node has failed. `/readyz` succeeds if the node also knows a leader, has caught up
-//! with the log, and is able to vote. A container's health check would normally request these paths with
-//! `curl`, but a minimal image contains only the `dqlite` executable. So this command sends the request
-//! itself.
+//! succeeds unless the node has halted after an internal error or a disk failure. `/readyz` succeeds only if
+//! the node is also ready to serve, which requires that it knows a leader and has caught up with the log. A
+//! container's health check would normally request these paths with `curl`, but a minimal image contains only
+//! the `dqlite` executable. So this command sends the request itself.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;

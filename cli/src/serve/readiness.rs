@@ -2,15 +2,20 @@
 //!
 //! A rolling restart stops the next server as soon as the previous one reports that it is ready. If that
 //! report came too early, two servers would be unavailable at once, and the cluster could lose its quorum. So
-//! the report normally waits until the node has caught up with the log and is able to vote.
+//! the report waits until the node has caught up with the log and can take part in elections.
 //!
 //! Catching up needs a leader, so that rule alone could wait for ever. Suppose that the servers S1, S2 and S3
 //! are all down, and a script starts each one only after the previous one is ready. S1 cannot get a leader
 //! while it runs alone, so S2 would never be started.
 //!
-//! While it waits, this module therefore also polls the other servers. The wait ends early if the node has no
-//! leader and the other running voters are too few to elect one. The report then includes a warning not to
-//! stop any other node. [`until_pointless`] lists the rarer cases in which the wait ends early.
+//! While it waits, this module therefore also polls the other servers. If the node has no leader, and the
+//! other running voters are not a majority by themselves, the node is reported as started at once, with a
+//! warning not to stop any other node. In the example, S1 finds no other voter running, so it reports at once
+//! and the script starts S2. In a rolling restart of S1, however, S2 and S3 are running and are a majority,
+//! so S1 waits until it has caught up.
+//!
+//! The wait also ends in a few rarer cases in which it could last for ever, for example if the server has
+//! been removed from its cluster. [`until_pointless`] lists these cases.
 
 use std::time::{Duration, Instant};
 

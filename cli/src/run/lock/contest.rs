@@ -7,10 +7,13 @@
 //! 1. Read the row of the lock, and pass it to the rules.
 //! 2. Do what the rules decide: write the row, wait for a change of the row, or give up because the lock is
 //!    lost.
-//! 3. Whenever the rules have computed how long the application may run, pass that deadline to the caller.
-//!    The caller kills the application if the deadline passes.
+//! 3. While this process holds the lock, the rules compute a deadline until which the application may run,
+//!    and successful requests extend it. Pass each new deadline to the caller, which has the application
+//!    killed if the deadline passes.
 //!
-//! A failed request is normally retried for ever. That is safe, because a failure never extends the deadline.
+//! Failed requests are retried without limit. Retrying is safe, because a failed request never extends the
+//! deadline. The only exception is at startup: if the cluster rejects the certificate or the access rights of
+//! this process, the command fails.
 //!
 //! While the process waits for the lock, it prints who holds the lock. It also lists itself in a table of
 //! waiters, which `dqlite status` shows.

@@ -4,9 +4,10 @@
 //! Most SQLite applications must not run twice on the same database. To make such an application highly
 //! available, the operator starts `dqlite run --lock DATABASE -- APPLICATION` on several machines. These
 //! processes, the *contenders*, compete for a lock that is stored as a row in the dqlite cluster. The
-//! contender that holds the lock starts the application and keeps renewing the lock. The renewals extend a
-//! *deadline*, at which the application is killed. Another contender can take the lock over only after that
-//! deadline has passed.
+//! contender that holds the lock starts the application and keeps renewing the lock. Each renewal lets the
+//! application run until a later *deadline*. If the renewals fail, for example because the machine is cut off
+//! from the cluster, the application is killed at that deadline. Another contender can take the lock over
+//! only after the deadline has passed, so the two instances do not overlap.
 //!
 //! # Processes
 //!
@@ -31,7 +32,8 @@
 //! * `service` forwards the application's notifications to systemd.
 //! * `mounts` detects that the application has lost the FUSE file system (`dqlite mount`) through which it
 //!   uses its database.
-//! * `notes` lets the next `dqlite run` on the same machine release a lock that its holder could not release.
+//! * `notes` handles an application that ends while the cluster is unreachable. It leaves a local file that
+//!   lets the next `dqlite run` on that machine release the lock.
 
 mod clock;
 mod contest;

@@ -1,20 +1,24 @@
 //! Detects that the application of `dqlite run --lock` can no longer use its database through `dqlite mount`.
 //!
 //! `dqlite run --lock` runs an application on one machine at a time, under a lock in the cluster. The
-//! application may open its database in a *mount*, the FUSE file system of `dqlite mount`. If that mount
-//! dies, `dqlite run` can still renew the lock. The application would then serve nobody, and no other machine
-//! could take over. So this module watches the mount. When it reports a failure, `dqlite run` kills the
+//! application may open its database in a *mount*, a FUSE file system in which `dqlite mount` shows the
+//! cluster's databases as SQLite files. If the mount's process dies, `dqlite run` still renews the lock,
+//! because it has its own connection to the cluster. The application would then serve nobody, and no other
+//! machine could take over. So this module watches the mount. When the mount fails, `dqlite run` kills the
 //! application and releases the lock.
 //!
-//! No option tells `dqlite run` which mount the application uses, if any. So every dqlite mount on the
-//! machine is watched, in two phases:
+//! No option tells `dqlite run` which mount the application uses, if any. But a mount can be asked whether
+//! the application has opened the database named by `--lock`, and whether its access to that database still
+//! works. So this module polls every dqlite mount on the machine, in two phases:
 //!
-//! 1. Poll the mount until it reports that the application has opened the locked database.
-//! 2. Keep a descriptor inside the mount, and poll through that descriptor until the mount reports a failure
-//!    or is dead. The path is no longer used, because a new mount at the same path would look healthy
-//!    although the application's open files belong to the dead mount.
+//! 1. Poll the mount by its path, until the mount replies that the application has opened the database for
+//!    writing.
+//! 2. Keep a file descriptor that refers to the mount, and poll through that descriptor until the mount
+//!    reports a failure or is dead. Polling by path would miss a restart of the mount: the new mount at the
+//!    same path would look healthy, although the application's open files belong to the dead mount.
 //!
-//! Each mount is polled by a thread of its own, because a request to a paused mount blocks.
+//! Each mount is polled by a thread of its own, because a poll blocks for as long as the mount's process is
+//! stopped, for example by SIGSTOP.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::os::fd::OwnedFd;

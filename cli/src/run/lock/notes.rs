@@ -6,13 +6,15 @@
 //! back, the next `dqlite run` would have to wait for the lock to expire, because it cannot know that the old
 //! application is dead.
 //!
-//! So once all processes of its application are gone, the lock holder creates a *note*: an empty file in
-//! `/dev/shm` that is named after the holder's token. The token is the random number that identifies the
-//! holder in the lock. A later `dqlite run` on the same machine reads the token from the lock, finds the
-//! note, and releases the lock at once.
+//! Each `dqlite run` process has a random number, its *token*, which is stored in the lock while the process
+//! holds it. Once all processes of its application are gone, the holder creates a *note*: an empty file in
+//! `/dev/shm` whose name contains the token. If the release fails, the note remains. A later `dqlite run` on
+//! the same machine reads the token from the lock, and finds the note with that token. The note proves that
+//! the old application is dead, so the new process releases the lock at once.
 //!
-//! A note counts only if it belongs to the current user, so other users cannot forge one. A missing note only
-//! means that the lock has to expire, so all I/O errors are ignored.
+//! A forged note could release the lock of an application that still runs, so a note counts only if the
+//! current user owns the file. A missing note is harmless, because the lock then simply expires. All I/O
+//! errors are therefore ignored.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;

@@ -5,10 +5,10 @@
 //! *waiters*. If the holder stops responding, a waiter must take over. But the holder may merely be cut off
 //! from the cluster, so its application must be dead before the waiter starts another instance.
 //!
-//! The lock is therefore a lease. The holder keeps extending a *deadline*, at which it kills its application,
-//! and a waiter takes over only after that deadline. Each process measures durations on its own clock, so the
-//! clocks need not be synchronised. This module does no I/O and reads no clock, so that a simulator can test
-//! it.
+//! The lock is therefore a lease. The holder has a *deadline*, which it extends as long as it can reach the
+//! cluster. If the deadline passes, the holder kills its application. A waiter takes over only after that
+//! deadline. Each process measures durations on its own clock, so the clocks need not be synchronised. This
+//! module does no I/O and reads no clock, so that a simulator can test it.
 //!
 //! # The rules
 //!
@@ -23,13 +23,13 @@
 //!
 //! * It *renews* the row every T/10, which changes the version and clears the warning flag. If a renewal that
 //!   was sent at time s succeeds, the deadline becomes s + T.
-//! * It also reads the row. If a read that was sent at time s shows the holder's row without the warning
-//!   flag, the deadline becomes s + T/2. This keeps the application running while the cluster refuses all
-//!   writes, for example because its disks are full.
+//! * Between renewals, it reads the row. If a read that was sent at time s shows the holder's row without the
+//!   warning flag, the deadline becomes s + T/2.
 //! * If a read shows that the row is gone or has another holder, it kills its application.
 //! * It deletes the row after its application has ended.
 //!
-//! A waiter follows these rules. M is a margin of one second, which gives killed processes time to die.
+//! A waiter reads the row repeatedly, and follows these rules. M is a margin of one second, which gives
+//! killed processes time to die.
 //!
 //! * If there is no row, it inserts its own.
 //! * If it has seen the same version without the warning flag for T/2, it sets the flag.
@@ -37,6 +37,11 @@
 //!
 //! Setting the flag and replacing the row succeed only if the row still has the version that the waiter has
 //! seen.
+//!
+//! Reads extend the deadline so that the application keeps running while the cluster refuses all writes, for
+//! example because its disks are full. But a waiter cannot see the holder's reads. This is why a takeover has
+//! two steps: the waiter first sets the warning flag, which stops reads from extending the deadline, and then
+//! waits until the deadline from any earlier read has passed.
 //!
 //! # Example
 //!
@@ -58,31 +63,37 @@
 //!
 //! # Why this is safe
 //!
-//! We show that when a waiter replaces the row, the old holder's deadline has passed at least M earlier.
+//! We show that a *takeover*, the write with which a waiter replaces the row, comes at least M after the old
+//! holder's deadline. That deadline is either s + T for a renewal sent at s, or s + T/2 for a read sent at s.
 //!
 //! 1. A process whose row was replaced or deleted never holds the lock again. So every renewal and every read
-//!    that extended the deadline took effect before the takeover. Each of them also took effect after it was
-//!    sent. The deadline is counted from the sending, so a late reply does no harm.
-//! 2. Versions never repeat, and both writes of a waiter are conditional on the version. So the last two
-//!    changes before the takeover were a write by the holder that produced some version v, and the warning
-//!    against v. The holder's write was a renewal, or the write that took the lock. No renewal took effect
-//!    after v.
-//! 3. Hence every successful renewal was sent before v was committed, and so before any waiter saw v. The
-//!    warning came at least T/2 after a waiter saw v, and the takeover at least T/2 + M after the warning. So
-//!    a renewal sent at s is followed by the takeover no earlier than s + T + M.
-//! 4. A read that showed no warning flag took effect before that warning, and the takeover came at least
-//!    T/2 + M after the warning. So a read sent at s is followed by the takeover no earlier than s + T/2 + M.
+//!    that extended the deadline was executed by the cluster before the takeover. Each was also executed
+//!    after its time s. A late reply does no harm, because the deadline is counted from s.
+//! 2. The takeover replaces a row that has the warning flag. Call the write that set this flag the *warning*.
+//!    The warning in turn changed a row without the flag, with some version v. Only the holder writes such
+//!    rows, when it takes or renews the lock. Versions never repeat, and the warning and the takeover each
+//!    require an unchanged version. So the last three writes were the holder's write of v, the warning, and
+//!    the takeover, with no renewal between them.
+//! 3. Consider a successful renewal sent at s. By step 2, it was the write of v or an earlier write, so no
+//!    waiter saw v before s. The warning came at least T/2 after a waiter saw v, and the takeover at least
+//!    T/2 + M after the warning. So the takeover came no earlier than s + T + M.
+//! 4. Consider a read sent at s that showed no warning flag. The flag stayed set from the warning to the
+//!    takeover, so the read was executed before the warning. The takeover came at least T/2 + M after the
+//!    warning, and so no earlier than s + T/2 + M.
 //!
-//! Clocks may run at slightly different rates, so the holder really counts 1% less than T and T/2. In the
-//! example, A's application is killed at 109.9.
+//! Clocks may run at slightly different rates, so the holder shortens both T and T/2 by 1% when it computes a
+//! deadline. The example leaves this out: A's deadline would really be 109.9.
 //!
 //! # Limits
 //!
 //! A deadline cannot stop a write that is already in the network, and a frozen machine kills its application
-//! only when it wakes up. So the leader also refuses the writes of former holders, by means of fencing
-//! tokens. The argument for that is in `src/db/fencing.rs`. It requires that a new holder reads its own row
-//! before it starts its application. This is why taking the lock sets no deadline: the first deadline always
-//! comes from a read.
+//! only when it wakes up. So the application's writes also carry a fencing token that identifies the holder,
+//! and the cluster's leader refuses writes with the token of a former holder (see `src/db/fencing.rs`).
+//!
+//! A write of the old application may already have passed that check when the takeover happens. The leader
+//! therefore delays its reply to the new holder's next read of the row until all such writes have committed
+//! or failed. The new application must not start before that reply. This is why B, in the example, gets its
+//! first deadline from the read at 111.3, and not from the takeover at 111.2.
 
 use std::time::Duration;
 

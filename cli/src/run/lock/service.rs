@@ -1,12 +1,14 @@
 //! Lets an application use systemd's notifications and watchdog while it runs under `dqlite run --lock`.
 //!
 //! A service reports its state to systemd with messages such as `READY=1` (see sd_notify(3)). By default,
-//! systemd accepts these messages only from the process that it has started. With `--lock`, that process is
-//! `dqlite run`, and the application is one of its descendants. So systemd would ignore the application's
-//! messages.
+//! systemd accepts these messages only from the process that it has started. `dqlite run --lock` waits for a
+//! lock in the cluster, starts the application, and then stays alive to renew the lock. So the process that
+//! systemd has started is `dqlite run`, and the application is only one of its descendants. systemd would
+//! ignore the application's messages.
 //!
-//! `dqlite run` therefore gives the application a socket of its own in `NOTIFY_SOCKET`, and forwards the
-//! messages from that socket to systemd.
+//! `dqlite run` therefore creates a socket, and puts that socket's address into the application's
+//! `NOTIFY_SOCKET` variable. It forwards each message that arrives there to systemd, which then sees
+//! `dqlite run` as the sender.
 //!
 //! While `dqlite run` waits for the lock, the application has not been started, and so cannot send the
 //! keep-alive messages that systemd's watchdog expects. [`feed_watchdog`] sends them during that time.

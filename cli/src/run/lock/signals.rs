@@ -6,10 +6,12 @@
 //! for the application arrive here. A thread reads them from a signalfd, and handles them according to the
 //! phase:
 //!
-//! * While `dqlite run` waits for the lock, SIGTERM, SIGINT and SIGQUIT cancel the wait. So does SIGHUP if
-//!   standard error is a terminal. Other signals, such as requests to reload, are discarded.
-//! * Once the application runs, the thread sends each signal to the [`guard`], the helper process that is the
-//!   application's parent. From there the signal is delivered to the application.
+//! * While `dqlite run` waits for the lock, SIGTERM, SIGINT and SIGQUIT cancel the wait. SIGHUP cancels the
+//!   wait only if standard error is a terminal, because the signal then means that the terminal was closed.
+//!   All other signals are discarded, because there is no application to receive them yet.
+//! * Once the application runs, the thread reports each signal over a socket to the [`guard`], the helper
+//!   process that has started the application. The guard has the signal delivered to the application, unless
+//!   the application has received it directly, as with Ctrl-C.
 
 use std::io::{self, IsTerminal};
 use std::os::unix::net::UnixStream;

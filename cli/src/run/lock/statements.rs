@@ -6,9 +6,9 @@
 //! show them.
 //!
 //! Each change is a single statement, whose `WHERE` clause contains the condition for the change. A
-//! transaction of several requests would be dangerous: a process that froze in the middle would keep SQLite's
-//! write lock, and no other machine could take over. [`rules`](super::rules) decides which change to make,
-//! and when.
+//! transaction of several requests would be dangerous: a process that froze in the middle would leave its
+//! write transaction open. That transaction would block all other writers of the database, so no other
+//! machine could take the lock over. [`rules`](super::rules) decides which change to make, and when.
 
 use std::time::Duration;
 

@@ -1,18 +1,20 @@
 //! Runs the main process of `dqlite run --lock`, from the wait for the lock to the final exit status.
 //!
 //! `dqlite run --lock` is started on several machines, and runs an application only on the machine that holds
-//! a lock in the cluster. [`run`] connects the parts that this takes:
+//! a lock in the cluster. The lock is a lease: the application may run only until a deadline, and renewing
+//! the lock extends that deadline. [`run`] takes these steps:
 //!
-//! 1. It starts the [`guard`], a helper process that will start the application, and will kill it when a
-//!    deadline passes.
-//! 2. It waits for the lock, and then keeps renewing it. Each renewal extends the deadline, and the new
-//!    deadline is sent to the guard. Signals for the application are sent to the guard too.
-//! 3. It stops at the first of the events in [`End`], for example when the application exits or the lock is
-//!    lost.
+//! 1. It starts the [`guard`], a helper process that will start the application, and will kill it if the
+//!    deadline passes. The guard is a separate process so that it works even if this process hangs.
+//! 2. It waits for the lock, and then keeps renewing it. It sends each new deadline to the guard, and the
+//!    first deadline makes the guard start the application. Signals that this process receives are passed to
+//!    the application through the guard.
+//! 3. It stops renewing when the application exits, when the lock is lost, or at any other event that [`End`]
+//!    lists.
 //! 4. It makes sure that no process of the application is left, and only then releases the lock. Otherwise
 //!    another machine could start the application while the old one still runs.
-//! 5. It exits with the application's exit status. If the application had to be killed, the exit code is 75
-//!    (`EX_TEMPFAIL`).
+//! 5. It exits with the application's exit status. If `dqlite run` or the guard had to kill the application,
+//!    for example because the lock was lost, the exit code is instead 75 (`EX_TEMPFAIL`, "try again").
 
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};

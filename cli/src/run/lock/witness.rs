@@ -1,15 +1,16 @@
 //! Forwards signals from `dqlite run --lock` to its application, without delivering any signal twice.
 //!
-//! `dqlite run --lock` stays alive while its application runs, so it receives signals that are meant for the
-//! application. `kill PID` reaches only `dqlite run`, so that signal must be forwarded. Ctrl-C reaches every
-//! process of the process group, including the application, so that signal must not be forwarded. The same
-//! holds when systemd signals every process of a control group. But a process cannot tell whether a signal
-//! was sent to it alone or to its group.
+//! `dqlite run --lock` starts an application, and stays alive to renew a lock for it. So `dqlite run`
+//! receives signals that are meant for the application. `kill PID` reaches only `dqlite run`, so that signal
+//! must be forwarded. Ctrl-C reaches every process of the process group, including the application, so that
+//! signal must not be forwarded. The same holds when systemd signals every process of a control group. But a
+//! process cannot tell whether a signal was sent to it alone or to its group.
 //!
 //! We therefore keep a helper process, the *witness*, in the application's process group and control group.
-//! Nobody has a reason to signal the witness alone. So if the witness has received the same signal from the
-//! same sender as `dqlite run`, the application has received it too. This module is the main loop of the
-//! witness.
+//! The witness blocks all signals, so that they stay pending and can be examined. Users and service managers
+//! do not address the witness by its process ID, so a signal that reaches the witness was sent to the whole
+//! group. If the witness has received the same signal from the same sender as `dqlite run`, the application
+//! has therefore received it too. This module is the main loop of the witness.
 //!
 //! For example, `dqlite run` receives SIGTERM from process 500, and reports that to the witness. The witness
 //! waits until 50 ms after the signal arrived, because a sender may signal the processes one by one. Then the
