@@ -1,9 +1,19 @@
 //! Defines the arguments of `dqlite backup`, and runs the operation that they select.
 //!
-//! The command has five forms. It can copy one database into an SQLite file, back up continuously
-//! (`--continuous`), update a backup of all databases once (`--all` alone), and `list` or `verify` a
-//! continuous backup. `list` and `verify` are not clap subcommands, because a database may have one of these
-//! names. [`Arguments::inspection`] decides which meaning applies.
+//! The command has five forms. A *continuous backup* is a directory or S3 prefix (`PLACE`) with full copies
+//! of a database and all transactions since, from which an earlier state can be restored.
+//!
+//! | arguments | operation |
+//! |---|---|
+//! | `DATABASE FILE` | copies one database into an SQLite file |
+//! | `--continuous PLACE`, with `DATABASE` or `--all` | keeps a continuous backup up to date until stopped |
+//! | `--all PLACE` | brings a continuous backup of all databases up to date once, and exits |
+//! | `list PLACE` | shows which states a continuous backup can restore |
+//! | `verify PLACE` | checks all files of a continuous backup |
+//!
+//! `list` and `verify` are not clap subcommands, because a database may have one of these names. So
+//! `dqlite backup list x` can also mean "copy the database `list` into the file `x`".
+//! [`Arguments::inspection`] decides which meaning applies.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

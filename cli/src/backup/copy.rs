@@ -6,8 +6,11 @@
 //! starts over, since the next dump may be of a later state.
 //!
 //! The dump goes into a temporary file, which is renamed only after SQLite has checked it. So a failed backup
-//! never replaces an older one. With an encryption key, the plain copy is checked in `TMPDIR`, and only
-//! encrypted data is written to the user's file.
+//! never replaces an older one.
+//!
+//! If the user asks for an encrypted backup, SQLite still needs the plain database for its check. The dump
+//! then goes into a file in `TMPDIR`, and is encrypted into the user's directory after the check. So no
+//! plaintext is written to that directory.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};

@@ -1,35 +1,43 @@
 //! Encrypts and decrypts backups in the format of the tool age (<https://age-encryption.org/v1>).
 //!
-//! Because the format is standard, users can decrypt a backup without the `dqlite` command. The key file has
-//! one or more age *identities* (secret keys). Each file is encrypted to all of them, so any one identity can
-//! decrypt it. This allows keys to be rotated.
+//! Because the format is standard, users can decrypt a backup without the `dqlite` command. The user's key
+//! file has one or more age *identities* (secret keys). Each backup file is encrypted to the public keys of
+//! all these identities, so any one identity can decrypt it. To rotate keys, a user adds a new identity, and
+//! removes the old identity once the files that need it have expired.
 //!
 //! # Seals
 //!
-//! age detects changes to a file's content, but does not authenticate the file's author or name. Anybody who
-//! knows the public key can create a valid file. And anybody with write access to the storage can swap two
-//! files. A continuous backup consists of many files whose names say where they belong in the history, so
-//! either attack could make a restore return wrong data.
+//! A continuous backup consists of many files, whose names say which part of a database's history they hold.
+//! age detects changes to a file's content, but does not authenticate the file's author or name. So an
+//! attacker with write access to the storage could swap two files, or could add a forged file, for which the
+//! public key is enough. Either attack could make a restore return wrong data.
 //!
-//! So in a continuous backup, the plaintext of each file ends with a *seal*. The seal has an HMAC of the
-//! file's *label*, with the identity as the key. The label is the file's name, together with the database
-//! name if the file belongs to one database. A reader accepts the file only if the seal matches the label
-//! that the reader expects.
+//! So in a continuous backup, the plaintext of each file ends with a *seal*. For each identity, the seal has
+//! a *tag*: an HMAC of the file's *label*, with the identity as the key. The label is the file's name,
+//! together with the database name if the file belongs to one database. A reader computes the tags for the
+//! label that it expects, and accepts the file only if one of them is in the seal. A forger cannot compute a
+//! tag, and a swapped file has the tags of a different label.
 //!
-//! The HMAC need not cover the content. The seal is inside the encrypted data, so without an identity nobody
-//! can read a seal to reuse it, or change the content around it.
+//! The HMAC need not cover the content. The seal is inside the encrypted data, so an attacker without an
+//! identity cannot read a tag and copy it into a forged file. Nor can the attacker change the content of a
+//! sealed file, because age detects that.
+//!
+//! Two backups that use the same key can have files with the same label. So the seal ends with a random
+//! *backup id* ([`Mark`]), by which a reader recognizes a file from another backup.
+//!
+//! # Format
+//!
+//! Small text files, such as the list of databases, are stored in age's ASCII armor. Files with database
+//! pages are compressed with LZ4, and their seal is in an LZ4 skippable frame, which decompression tools
+//! ignore.
 //!
 //! ```text
-//! text file     content, seal                              in age's ASCII armor
-//! LZ4 file      content, u32 0x184d2a51, u32 size, seal    little-endian; LZ4 tools skip this frame
-//! seal          "\n", one tag for each identity, backup id
+//! text file     content, seal
+//! LZ4 file      content, u32 0x184d2a51, u32 size of the seal, seal    (little-endian)
+//! seal          "\n", one tag for each identity, optional backup id
 //! tag           first 16 bytes of HMAC-SHA256(identity as text, label), in hexadecimal
 //! backup id     "@", 31 random hexadecimal digits
 //! ```
-//!
-//! The backup id ([`Mark`]) distinguishes two backups that use the same key. It is optional, because release
-//! 0.1 does not write it. It has the same length as a tag, so that release takes it for the tag of some other
-//! identity.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
@@ -88,6 +96,9 @@ pub type Plaintext = Box<dyn Read + Send>;
 
 /// The random id of an encrypted continuous backup. It is part of each seal, and distinguishes the backup's
 /// files from those of another backup with the same key.
+///
+/// The id is optional, because release 0.1 does not write one. That release can still read a seal with an id:
+/// the id has the same length as a tag, so the release takes it for the tag of some other identity.
 pub type Mark = [u8; TAG_SIZE];
 
 /// Generates the id for a new backup.

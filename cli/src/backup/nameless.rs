@@ -5,13 +5,16 @@
 //! any data is written to it, and the kernel frees it when the process ends.
 //!
 //! SQLite, however, opens databases only by name. The caller therefore opens an SQLite connection while the
-//! file is still empty and has its name. [`Nameless`] keeps that connection unused until the file is
-//! complete.
+//! file is still empty and has its name, and then unlinks the file. The connection's file descriptor stays
+//! valid. [`Nameless`] keeps that connection unused until all data has been written.
 //!
-//! SQLite would also look for the database's write-ahead log (WAL) by name. So before the connection is used,
-//! this module sets the file's header to rollback-journal mode, which needs no second file. If the server
-//! sent a WAL together with the database, this module first copies the committed frames of that WAL into the
-//! database. (C dqlite, Canonical's original implementation, sends such a WAL.)
+//! One obstacle remains. The header of a dqlite database says that the database is in WAL mode, so on its
+//! first read SQLite would try to open a write-ahead log (WAL) by name. Before the connection is used, this
+//! module therefore changes the header to rollback-journal mode, in which a read needs no second file.
+//!
+//! A server that runs C dqlite, Canonical's original implementation, sends a database as a main file and a
+//! WAL. SQLite would not see that WAL, so this module first copies the WAL's committed frames into the main
+//! file.
 
 use std::fs::File;
 use std::io;

@@ -5,9 +5,10 @@
 //! *notice*) of what it has stored.
 //!
 //! A lost notice does not harm the backup, but makes the backup look older than it is, and can raise a false
-//! alert. A continuous backup sends a notice every 30 seconds in the background, and ignores failures because
-//! the next notice follows soon. A command that is about to exit has no later notice. So it waits for the
-//! reply for up to its full timeout, and prints a warning if the notice did not arrive.
+//! alert. A continuous backup, which keeps running, sends a notice every 30 seconds in the background. It
+//! ignores a failure, because the next notice follows soon. A command that is about to exit, such as a
+//! one-time backup, gets no second chance. So such a command waits until the leader replies or the request
+//! times out, and prints a warning if the notice may not have arrived.
 
 use std::pin::Pin;
 use std::time::{Duration, Instant, SystemTime};

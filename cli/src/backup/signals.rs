@@ -1,9 +1,11 @@
 //! Turns SIGTERM and SIGINT into a graceful stop of a continuous backup.
 //!
-//! A continuous backup collects transactions for several seconds before it stores them. If a signal killed
-//! the process at once, the backup would lack the last commits. So the first signal only sets a flag. The
-//! backup polls that flag with [`is_stopping`], stores what the cluster has committed, and then calls
-//! [`end`]. A second signal terminates the process immediately.
+//! A continuous backup is a long-running command that fetches every transaction from the cluster. It collects
+//! transactions for several seconds before it stores them, so if a signal killed the process at once, the
+//! backup would lack the last commits. The first signal therefore only sets a flag. The backup polls that
+//! flag with [`is_stopping`], and stores everything that the cluster has committed. It then calls [`end`],
+//! which terminates the process as if the signal had killed it. A second signal terminates the process
+//! immediately.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};

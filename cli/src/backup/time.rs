@@ -3,11 +3,6 @@
 //! A backup stores each time as milliseconds since 1970, and shows it in UTC. For `dqlite restore --at`,
 //! [`parse`] accepts `now`, a relative time such as `10 minutes ago`, ISO 8601 with or without an offset, `@`
 //! followed by Unix seconds, and a Julian day number as SQLite uses it.
-//!
-//! The Raft log contains no times, so a backup gets the time of each commit from the leader's memory. That
-//! time is unknown if the leader has restarted or changed before the backup fetches the transaction. It is
-//! also unknown if the backup lags by more than 4000 log entries and by more than about half an hour. Such
-//! transactions can be restored only by their log index.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -19,7 +19,8 @@
 //! The states from index 100 to 190 and from 300 to 320 can be restored. For index 160, [`Contents::plan`]
 //! selects the first base backup and both change files after it. Between 190 and 300 there is a *gap*,
 //! perhaps because the backup was stopped for so long that the cluster discarded those log entries. A request
-//! for index 250 fails, because the state at 190 might lack transactions that the user expects.
+//! for index 250 fails. We do not return the state at 190 instead, because transactions may have been
+//! committed between 190 and 250, and the user would silently lose them.
 
 use std::collections::HashSet;
 use std::fmt;

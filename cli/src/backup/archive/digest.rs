@@ -1,14 +1,18 @@
 //! Computes the digest of a database from the files of its backup, without keeping the database itself.
 //!
-//! The *digest* is a 64-bit checksum of a database's content, which the servers also compute and show in
-//! their status table `dqlite_digests`. A continuous backup compares its own digest with the leader's, to
-//! make sure that it appends to the history of the right cluster. It also writes the digest into its files,
-//! so that a restore can check its result.
+//! The *digest* is a 64-bit checksum of a database's content. The servers compute the same checksum for their
+//! databases. A continuous backup stores the pages that each transaction wrote, and these pages are useful
+//! only on top of the exact state that the transaction saw. So the backup compares its own digest with the
+//! leader's, to make sure that both have the same state. It also writes the digest into its files, so that a
+//! restore can check its result.
 //!
-//! The digest is a sum with one term for each page, and each term depends on the number and the content of
-//! its page. [`Digest`] keeps all terms, which needs 8 bytes of memory for each page. To apply a transaction,
-//! it subtracts the old term of each written page and adds the new term. [`DigestChange`] holds the new terms
-//! of one or more transactions, so that they can be applied later.
+//! The digest is the sum of one hash for each page, computed from the page's number and content. So the
+//! digest can be updated without reading the whole database again. [`Digest`] keeps the hash of every page,
+//! which needs 8 bytes of memory per page. For each page that a transaction writes, it subtracts the old hash
+//! from the sum and adds the new hash.
+//!
+//! Transactions can arrive while the backup is still reading the state that precedes them. [`DigestChange`]
+//! holds the new page hashes of one or more transactions until they can be applied to a `Digest`.
 
 use std::collections::BTreeMap;
 

@@ -4,13 +4,17 @@
 //! cluster and of a production cluster. A file of one backup would then decrypt without an error in the
 //! other, and a restore could return the wrong data.
 //!
-//! So each encrypted backup has a random id (a [`Mark`]), which is stored inside every encrypted file. The
-//! authoritative id is the one in the metadata file `database`. A backup of all databases uses the metadata
-//! file `databases` instead, and all its subdirectories share that id. A writer stores the id in this
-//! metadata file before it uses the id in any other file. A reader refuses a file that has a different id.
+//! So each encrypted backup has a random id (a [`Mark`]), which is stored inside every encrypted file. A
+//! reader learns the backup's id from the file `database`, the small file that holds the name of the
+//! database. The reader then refuses any file that has a different id. A writer stores a new id in `database`
+//! before it uses that id in any other file, so a crash cannot leave files with an id that the backup has not
+//! recorded.
 //!
-//! Release 0.1 writes no ids. For compatibility, a file without an id is accepted, and so is every file of a
-//! backup that has no id yet.
+//! A backup of all databases has a subdirectory for each database, and one id for all of them. That id is in
+//! the file `databases`, which lists the names of the databases.
+//!
+//! Backups written by release 0.1 of the `dqlite` command have no ids, and must stay readable. So a file is
+//! refused only if both the file and the backup have an id, and the two ids differ.
 
 use std::io;
 

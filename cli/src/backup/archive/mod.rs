@@ -8,28 +8,31 @@
 //!
 //! # Files
 //!
-//! The files are in one directory or under one S3 prefix, the *destination*. Their names say which part of
-//! the history they cover. `INDEX` and `TERM` identify an entry of the cluster's Raft log, and `TIME` is a
-//! moment at which that entry was the newest, in milliseconds since 1970. The three numbers together are
-//! called a *point*.
+//! The files are in one directory or under one S3 prefix, the *destination*. The name of a file says which
+//! part of the history the file covers. `INDEX` and `TERM` identify an entry of the cluster's Raft log, and
+//! `TIME` is a moment at which that entry was the newest, in milliseconds since 1970. The three numbers
+//! together are called a *point*. Only one process at a time, the *writer*, may change a destination.
 //!
 //! ```text
 //! copy-INDEX-TERM-TIME.db.lz4         base backup: the database as the servers had it at this point
 //! changes-AFTER-INDEX-TERM-TIME.lz4   change file: the transactions after index AFTER, up to this point
 //! deleted-INDEX-TERM-TIME             the database had been deleted by this point
 //! untimed-INDEX-TERM-TIME-INDEX-TERM-TIME
-//!                                     the commit times between these two points are unknown
+//!                                     the leader did not know when the transactions between these two
+//!                                     points were committed, so they can be restored only by index
 //! format                              format version: "2", or "3" if encrypted; missing in version 1
 //! database                            name of the database
 //! cluster                             the random id of the cluster that the data comes from
-//! writer                              lock file (in S3: lease) that excludes a second writer
-//! diverged                            exists if the cluster last contacted had a different history
-//! closed                              keeps out writers of older releases; see `naming::CLOSED`
+//! writer                              the writer's lock file; in S3, a lease that the writer keeps renewing
+//! diverged                            exists if the last cluster that a writer contacted did not have the
+//!                                     data in this backup, such as a new cluster at the same address
+//! closed                              makes a writer refuse the destination, and contains the reason
 //! *.partial                           a file that is still being written; useless after a crash
 //! ```
 //!
-//! Each change file starts where the previous file ends. For example, `copy-100-…`, `changes-100-150-…` and
-//! `changes-150-190-…` can restore every state from index 100 to index 190.
+//! The first change file starts at a base backup, and each further change file starts where the previous one
+//! ends. For example, `copy-100-…`, `changes-100-150-…` and `changes-150-190-…` can restore every state from
+//! index 100 to index 190.
 //!
 //! Base backups and change files are LZ4 frames with checksums. Each file gets its name only after it has
 //! been synced and read back, so a crash cannot leave an incomplete file under a final name.
@@ -38,23 +41,28 @@
 //!
 //! # Idle databases
 //!
-//! A backup also records that nothing was committed. Otherwise a restore could not tell an idle database from
-//! a backup that has stopped. The writer stores a change file without transactions for this purpose. As time
-//! passes, it stores another such file with the same start and a later end, and then removes the previous
-//! one. A crash in between leaves both files, so change files may overlap. In S3, a running writer saves
-//! these requests: it puts the same information into its lease, which it must rewrite regularly anyway.
+//! If the files end at 10:00, a restore cannot know the state at 10:05: the database may have been idle, or
+//! the backup may have stopped. So the writer also records that nothing was committed, by storing an empty
+//! change file that ends at 10:05. Later it stores an empty change file with the same start that ends at
+//! 10:10, and then removes the first one. A crash between these two steps leaves both files, so change files
+//! may overlap.
+//!
+//! S3 charges for each request. So in S3, a running writer does not upload empty change files, but puts the
+//! same information into the object `writer`, which it must rewrite regularly anyway to renew its lease.
 //!
 //! # Backups of all databases
 //!
-//! The destination of `dqlite backup --all` is called a *backup set*. It records that nothing was committed
-//! once for all idle databases, and not with a change file for each.
+//! `dqlite backup --all` backs up every database of a cluster into one destination, which is called a *backup
+//! set*. An empty change file for each of thousands of idle databases would be too expensive, so a backup set
+//! has one shared record for all of them.
 //!
 //! ```text
 //! format, writer      as above
 //! databases           names of the databases
-//! .progress, .idle    the point up to which each database is known to be unchanged
-//! NAME/               a subdirectory for each database, with the files above
-//! NAME/.created       a point up to which the database had no tables
+//! .progress, .idle    the shared record: the point up to which each database is known to be unchanged
+//! NAME/               a subdirectory for each database, with the files of a backup of one database
+//! NAME/.created       a point up to which the database had no tables; a restore of all databases to
+//!                     an earlier point skips this database
 //! ```
 //!
 //! # Submodules

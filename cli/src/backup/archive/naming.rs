@@ -1,13 +1,15 @@
 //! Defines the names of the files of a continuous backup, and how encryption changes those names.
 //!
-//! The rest of the code always uses a file's plain name, such as `database`. An encrypted backup stores that
-//! file as `database.age`, after the encryption tool age. This module converts between the two forms. Three
-//! names never change: `format` (the format version) and `writer` (the lock), which are not encrypted, and
-//! `.progress` (the record of idle databases), which is.
+//! A backup can be encrypted in the format of the tool age, and the names of its files then end in `.age`.
+//! For example, the file `database`, which holds the name of the database, is stored as `database.age`. The
+//! rest of the code always uses the plain name, and this module converts between the two forms.
 //!
-//! This module also detects a directory that mixes plain and encrypted files. Anybody who can write to the
-//! directory can create a plain file without the key, so an encrypted backup must not trust such a file. And
-//! silently ignoring files of the other kind could make a backup seem to end earlier than it does.
+//! This module also detects a directory that mixes plain and encrypted files:
+//!
+//! * An encrypted backup must not contain a plain file where an encrypted one belongs. Anybody with write
+//!   access to the directory could have created that file, without knowing the key.
+//! * A plain backup must not contain an encrypted file that covers later transactions than all its plain
+//!   files. A restore would ignore that file, and would return an old state as if it were the newest.
 
 use super::contents::Contents;
 use crate::backup::storage::{Entry, LOCK, SET_NOTE_FILE};
@@ -57,6 +59,9 @@ pub fn is_secret(name: &str, is_set: bool) -> bool {
 }
 
 /// Returns the name under which an encrypted backup stores the file `name`.
+///
+/// Three names get no suffix. [`FORMAT`] (the format version) and [`LOCK`] (the writer's lock) are not
+/// encrypted. [`SET_NOTE_FILE`] (the record of idle databases) is encrypted, but keeps its name.
 pub fn encrypted(name: &str) -> String {
     if [FORMAT, LOCK, SET_NOTE_FILE].contains(&name) { name.into() } else { format!("{name}{AGE}") }
 }

@@ -1,8 +1,9 @@
 //! Reads and writes the two kinds of data file of a continuous backup.
 //!
 //! A *base backup* is a compressed copy of a whole database. A *change file* has the pages that a series of
-//! later transactions wrote. Both are standard LZ4 frames with checksums, so the readers here detect a file
-//! that is corrupt or truncated.
+//! later transactions wrote. A restore decompresses a base backup, and writes the pages of the change files
+//! over it. Both kinds of file are standard LZ4 frames with checksums, so the readers here detect a file that
+//! is corrupt or truncated.
 //!
 //! ```text
 //! base backup   LZ4 frame of an SQLite file
@@ -15,10 +16,6 @@
 //! milliseconds since 1970. The digest is a checksum of the whole database after the last change, with which
 //! a restore checks its result. The trailer has the form of an LZ4 skippable frame, so other LZ4 tools ignore
 //! it.
-//!
-//! Change files of format version 1 have no trailer. A reader must still notice if a newer file has lost its
-//! trailer, and tells the two apart by a flag in the LZ4 header. Version 1 compresses each LZ4 block
-//! independently. Later versions use linked blocks, so a change file with linked blocks must have a trailer.
 
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::PathBuf;
@@ -154,6 +151,11 @@ impl PieceReader {
 
     /// Checks the rest of the file after the last transaction. Returns the digest from the trailer, or `None`
     /// for a file of format version 1.
+    ///
+    /// Change files of format version 1 have no trailer, but a newer file without a trailer has been
+    /// truncated and must be refused. A flag in the LZ4 header tells the two cases apart. Version 1
+    /// compresses each LZ4 block independently, whereas later versions use linked blocks. So a change file
+    /// with linked blocks must have a trailer.
     pub fn finish(mut self) -> io::Result<Option<u64>> {
         // The decoder verifies the checksum of the content only when asked for more than the last byte.
         let is_whole = self.from.fill_buf()?.is_empty();

@@ -1,20 +1,23 @@
 //! Opens and locks the destination of a continuous backup, and stores files in it safely.
 //!
-//! A *destination* ([`Place`]) is a directory or an S3 prefix. It holds the backup of one database, or a
-//! backup of all databases, whose subdirectories are destinations too. The module `storage` only lists,
-//! reads, adds and removes files. This module adds the rules that every destination needs:
+//! A *destination* ([`Place`]) is a directory or an S3 prefix. It holds either the backup of one database, or
+//! a backup of all databases. In the second case, each database has a subdirectory, which is a `Place` of its
+//! own. The module `storage` only lists, reads, adds and removes files. This module adds the rules that every
+//! destination needs:
 //!
 //! * **Format.** Opening fails if the backup has a newer format version than this release knows. It also
-//!   fails if an encrypted backup is opened without a key, or a plain backup with a key. A writer refuses a
-//!   directory that holds something other than the kind of backup that it wants to write, so a mistyped path
-//!   does no harm.
-//! * **One writer.** Two writers would interleave their files and prune each other's data. So a writer takes
-//!   a file lock, or in S3 a lease. It makes sure that it still holds the lease before it adds or removes a
-//!   file.
-//! * **Complete files.** The writer may crash at any time. So a file is first written to a local work
-//!   directory and synced, and only then renamed or uploaded.
-//! * **Encryption.** Callers use plain file names. If the backup has a key, this module translates the names,
-//!   encrypts and decrypts the small metadata files, and decrypts the data files.
+//!   fails if an encrypted backup is opened without a key, or a plain backup with a key.
+//! * **No unrelated data.** A writer refuses a directory that holds unrelated files, so a mistyped path does
+//!   no harm. A writer of one database also refuses a backup of all databases, and vice versa.
+//! * **One writer.** Two writers would interleave their files and delete each other's data. So a writer takes
+//!   a file lock. S3 has no locks, so there the writer takes a lease, which another process may take over if
+//!   the writer stops renewing it. The writer therefore makes sure that it still holds the lease before it
+//!   adds or removes a file.
+//! * **Complete files.** The writer may crash at any time. So a file is first written locally under a
+//!   temporary name and synced, and only then renamed or uploaded.
+//! * **Encryption.** The names of encrypted files end in `.age`. Callers never see that suffix, because this
+//!   module adds and strips it. This module also decrypts files when they are read, and encrypts small text
+//!   files such as the list of databases. Files with database pages arrive here already encrypted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;

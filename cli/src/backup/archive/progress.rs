@@ -1,25 +1,32 @@
-//! Records how far a continuous backup of all databases has got with the databases that do not change.
+//! Records up to which Raft log index each idle database is unchanged, in a continuous backup of all
+//! databases.
 //!
-//! If the last file of a database ends at Raft log index 40, a restore needs to know whether the database has
-//! been idle since then or whether the backup has stopped. A restarted backup also needs a recent index to
-//! continue from, because the cluster discards old log entries. So the writer records every few seconds up to
-//! which index each database is known to be unchanged. With thousands of databases, a file for each, or even
-//! one full list, would be too expensive to write that often.
+//! A continuous backup stores the transactions of each database in a series of files. Suppose that the last
+//! file of a database ends at log index 40, and the cluster is now at index 900. To restore index 900, we
+//! must know that the database has been idle since 40, and not that the backup has stopped. A restarted
+//! backup needs the same knowledge: it can then continue from 900, whereas the cluster may have discarded the
+//! log entries after 40. So the backup process records every few seconds up to which index each database is
+//! unchanged. With thousands of databases, a file for each, or even one full list, would be too expensive to
+//! write that often.
 //!
 //! The record therefore has two parts, each a [`Record`] in JSON:
 //!
-//! * The *table* is the file `.idle`. For each database, it has the index at which the database's files end,
-//!   and a checksum of the database's content. The table is rarely rewritten.
-//! * The *note* is rewritten every time. It has one index up to which all databases of the table are
-//!   unchanged, and a list of the exceptions. The note is the file `.progress`. In S3 it is part of the
-//!   writer's lease, which must be rewritten regularly anyway.
+//! * The *table* is large and rarely rewritten. For each database, it has the index at which the database's
+//!   files end, and a checksum of the database's content at that index. The table is the file `.idle`.
+//! * The *note* is small and rewritten every few seconds. It has one index up to which the databases of the
+//!   table are unchanged. It also lists the *exceptions*: databases that have changed, appeared or
+//!   disappeared since the table was written, or whose backup has not reached that index. The note is the
+//!   file `.progress`. In S3 the note is instead part of the lease object that keeps out a second backup
+//!   process, because that object must be rewritten regularly anyway.
 //!
-//! For example, the table lists 1,000 databases, and only `shop` has changed since the table was written. The
-//! note then says: "All databases are unchanged up to index 900. For `shop`, the files now end at index 870,
-//! and not where the table says." When there are more than [`NOTED_MAX`] exceptions, the writer stores a new
-//! table, and the note becomes short again.
+//! For example, the table lists 1,000 databases, and says that the files of `shop` end at index 40. Then
+//! `shop` commits a transaction at index 870, which the backup stores in a new file. The next note says: "Up
+//! to index 900, no database has changed since the end of its files. The files of `shop` end at 870, and all
+//! others end where the table says." When there are more than [`NOTED_MAX`] exceptions, the backup stores a
+//! new table, and the note becomes short again.
 //!
-//! Losing either part loses no transaction. The backup of an idle database merely appears to end earlier.
+//! Losing either part loses no transaction. The backup of an idle database then merely appears to end with
+//! its last file.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;

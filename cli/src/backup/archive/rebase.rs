@@ -1,25 +1,31 @@
 //! Frees space in a continuous backup whose disk is full, by merging old changes into a new base backup.
 //!
 //! A backup consists of *base backups* (full copies of a database) and *change files* (the pages that later
-//! transactions wrote). A change file that is older than the retention period can be removed only when a base
-//! backup follows it, because later states are restored by applying all change files in order. But a full
-//! disk has no space for a new base backup. Without this module, the backup would be stuck.
+//! transactions wrote). A state is restored from a base backup and all change files since. So even a change
+//! file that is older than the retention period is still needed, until there is a newer base backup. But a
+//! full disk has no space for a new base backup. Without this module, nothing could be removed, and the
+//! backup would be stuck.
 //!
-//! [`Archive::rebase`] therefore computes the new base backup from the backup's own files, in a directory
-//! under `TMPDIR` (the *stash*), which must be on another disk. For example, there is a base backup at log
-//! index 100, and the change files from 100 to 500 are older than the retention period:
+//! [`Archive::rebase`] therefore computes the new base backup from the backup's own files, and keeps it in a
+//! directory under `TMPDIR` (the *stash*) until there is room. `TMPDIR` must be on another disk. For example,
+//! there is a base backup at Raft log index 100. The change files from 100 to 500 are older than the
+//! retention period, and those after 500 must be kept.
 //!
-//! 1. Restore the state at index 500, and compress it into the stash. Give up if the result needs more space
-//!    than those change files occupy.
+//! 1. Restore the state at index 500, and compress it into the stash. Give up if this new base backup is
+//!    larger than the change files from 100 to 500, because removing those files could not make room for it.
 //! 2. Sync the stash.
 //! 3. Remove change files, starting with the one that ends at 500 and going backwards, until the new base
-//!    backup fits on the disk.
-//! 4. Store the new base backup in the backup, and remove the stash.
-//! 5. Remove the base backup at 100 and its remaining change files.
+//!    backup fits on the backup's disk.
+//! 4. Copy the new base backup to the backup's disk, and remove the stash.
+//! 5. Remove the base backup at 100, and the remaining change files before 500.
 //!
-//! During steps 3 and 4, the states from 500 on depend on the stash. If the process crashes then, the next
-//! start finds the stash and completes the work. If the stash is lost too, the backup has a gap. But the old
-//! base backup is removed last and the change files newest first, so the oldest states can still be restored.
+//! Step 3 breaks the chain of change files. Until step 4 is complete, the states from 500 on can therefore be
+//! restored only with the base backup in the stash. If the process crashes in that window, the next run finds
+//! the stash and completes the work.
+//!
+//! If the stash is lost in the crash too, the backup has a gap up to its next base backup. The order of the
+//! removals limits the damage. Suppose that step 3 has removed the change files from 400 to 500. The base
+//! backup at 100 and the change files up to 400 still exist, so the states from 100 to 400 can be restored.
 
 use std::fs::{self, File};
 use std::io;

@@ -3,16 +3,22 @@
 //! A backup consists of *base backups* (full copies of a database) and *change files* (the pages that later
 //! transactions wrote). Files cannot be removed by their age alone, because a recent state is restored from
 //! an older base backup and all change files since. So we keep the newest base backup that is older than the
-//! retention period, and everything after it. For example, take a daily base backup at midnight and a
-//! retention of 7 days. At noon on the 10th, the oldest state to keep is that of noon on the 3rd, so all
-//! files before the base backup of the 3rd are removed.
+//! retention period, and everything after it. Removing the files before that base backup is called *pruning*.
 //!
-//! The writer prunes when it starts, and after each attempt to take a base backup. Pruning never removes a
-//! state within the retention period, nor the last base backup of a database that still exists.
+//! For example, take a daily base backup at midnight and a retention of 7 days. At noon on the 10th, the
+//! oldest state to keep is that of noon on the 3rd. That state needs the base backup from the start of the
+//! 3rd, so only the files before that base backup are removed.
 //!
-//! Pruning must also not leave the backup with only a corrupt base backup. Right after a new base backup has
-//! been stored and read back, that cannot happen. At any other time, we first read the oldest base backup
-//! that would remain. If that file is corrupt, we also keep the base backup before it.
+//! The backup process prunes when it starts, and after each attempt to take a base backup. Pruning never
+//! removes a state within the retention period, nor the last base backup of a database that still exists.
+//!
+//! An old base backup may have become corrupt on disk, and pruning must not remove the last intact one. There
+//! are two cases:
+//!
+//! * A new base backup has just been stored, and its checksums have been verified. An intact base backup is
+//!   then certain to remain, so [`Archive::prune`] needs no further check.
+//! * At any other time, [`Archive::prune_checked`] first verifies the oldest base backup that would remain.
+//!   If that file is corrupt, the base backup before it is kept too, and is verified in the same way.
 
 use anyhow::Result;
 

@@ -5,12 +5,14 @@
 //! character, such as `/`, so the name of the subdirectory is percent-encoded: the database `eu/shop` is in
 //! `eu%2Fshop`.
 //!
-//! The file `databases` lists the names. The writer ([`DatabaseSet`]) adds a name before it creates the
+//! Readers learn which databases the set contains from the file `databases`, a list of their names. The
+//! process that writes the backup ([`DatabaseSet`]) adds a name to the list before it creates the
 //! subdirectory, and removes a name only after it has removed the subdirectory. So even after a crash, the
 //! list covers every database that has data. If the list is lost, it is rebuilt from the subdirectories.
 //!
-//! Readers start with [`archives`] or [`open_one`], which find out whether a location holds a backup set or
-//! the backup of one database.
+//! A path or S3 URL that the user gives to a command can name either a backup set or the backup of one
+//! database. [`archives`] accepts both, and returns the backups of all databases that it finds. [`open_one`]
+//! accepts only the backup of one database.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -4,11 +4,16 @@
 //! the backup is needed. This module reads all *base backups* (full copies of the database) and all *change
 //! files* (the pages that later transactions wrote), and verifies their checksums.
 //!
-//! It also checks that the files form one history. Starting from a base backup, it applies the change files
-//! in order, and keeps a checksum of the resulting database. That checksum must equal the value stored at the
-//! end of each change file, and the checksum of each later base backup that the replay passes. After a
-//! missing or corrupt file, the replay resumes at the next intact base backup. The change files before that
-//! base backup are only checked one by one.
+//! Intact files could still fail to fit together, for example if one of them was copied from the backup of
+//! another cluster. So this module also replays the history. Starting from the oldest base backup, it goes
+//! through the change files in order, and computes the *digest* of each resulting state, a checksum of the
+//! whole database. Each change file ends with the digest that the database had when the file was written, and
+//! the computed digest must equal that value. When the replay reaches the log index of a later base backup,
+//! the computed digest must also equal the digest of that base backup.
+//!
+//! A missing or corrupt file interrupts the replay, because the states after that file cannot be computed.
+//! The replay resumes at the next intact base backup. For the change files in between, only the checksums of
+//! each file are verified.
 
 use std::collections::BTreeMap;
 

@@ -1,11 +1,13 @@
 //! Runs a continuous backup of all databases of a cluster, including databases that are created later.
 //!
-//! A cluster can have thousands of databases, most of them idle. A separate backup for each would need
+//! A continuous backup stores a full copy of a database from time to time, and every transaction in between.
+//! A cluster can have thousands of databases, most of them idle, and a separate backup for each would need
 //! thousands of threads, connections and open files. Instead, one thread (the [`feed`]) receives the
 //! transactions of all databases over one connection, and buffers them in memory. The scheduler in this
-//! module then starts a thread for a database only when there is something to do. One such run is called a
-//! *turn*. In a turn, the database's backup stores the buffered transactions, takes a full copy of the
-//! database, or removes old files. Between turns, a database has no thread, socket or file descriptor.
+//! module starts a thread for a database only when that database has work, and the thread ends when the work
+//! is done. One such run of a thread is called a *turn*. A turn stores the database's buffered transactions,
+//! takes a full copy of the database, or removes expired files. Between turns, a database has no thread,
+//! socket or file descriptor.
 //!
 //! The scheduler loops over three steps:
 //!
@@ -13,13 +15,13 @@
 //! 2. Start queued turns, up to [`TURNS_MAX`] at a time.
 //! 3. Collect the results of finished turns.
 //!
-//! A turn that only stores transactions takes milliseconds, whereas a full copy can take minutes. Such slow
-//! turns may use at most half of the threads, so that large or failing databases cannot keep the transactions
-//! of other databases from being stored.
+//! A turn that only stores transactions takes milliseconds, whereas a turn that takes a full copy can last
+//! minutes. Slow turns may occupy at most half of the [`TURNS_MAX`] threads. So a few large or failing
+//! databases cannot delay the transactions of all other databases.
 //!
-//! A restore must also know how far the backup of an idle database reaches. Every few seconds, the scheduler
-//! therefore stores one record for all idle databases, which says up to which Raft log index they are
-//! unchanged.
+//! An idle database gets no new files, so a restore could not tell whether nothing was committed or whether
+//! the backup had stopped. Every few seconds, the scheduler therefore stores one record for all idle
+//! databases, which says up to which Raft log index they are unchanged.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -1,10 +1,13 @@
 //! Holds the settings and handles that all parts of a continuous backup need, and prints the backup's
 //! progress messages.
 //!
-//! [`Settings`] has the command-line options. [`Context`] adds the clients for the cluster and the open
-//! backup of one database, and is cloned into each thread that works for that database.
+//! A continuous backup is a long-running command that fetches every transaction of a database from the
+//! cluster, and stores it in a directory or an S3 bucket. [`Settings`] has the command-line options.
+//! [`Context`] adds the clients for the cluster and a handle for the backup files of one database, and is
+//! cloned into each thread that works for that database.
 //!
-//! A continuous backup runs unattended, so it reports what it does as *events*, such as `copied` or `gap`.
+//! The command runs unattended, so it reports what it does as *events*. For example, `copied` says that a
+//! full copy of the database was stored, and `gap` says that some transactions could not be fetched any more.
 //! Each event is one line, either as text or as JSON for monitoring. `docs/backup.md` lists the events.
 
 use std::sync::Arc;

@@ -1,16 +1,20 @@
 //! Takes a base backup (a full copy of a database) in a background thread, for a continuous backup.
 //!
-//! Copying a large database can take minutes, and the cluster keeps only its most recent log entries. If the
-//! backup stopped receiving transactions during the copy, the entries that it needs next could be gone
-//! afterwards. So this thread downloads the database, lets SQLite check the copy, compresses and stores it,
-//! and then removes old files. Meanwhile the calling thread goes on receiving transactions, and learns of
-//! each step through a channel of [`Report`]s.
+//! A continuous backup stores a base backup from time to time, and fetches every later transaction from the
+//! leader's Raft log. Copying a large database can take minutes, and the cluster keeps only its most recent
+//! log entries. If the backup stopped fetching transactions during the copy, the entries that it needs next
+//! could be gone afterwards. So a background thread downloads the database, lets SQLite check the copy,
+//! compresses and stores it, and then removes expired files. Meanwhile the calling thread goes on fetching
+//! transactions, and learns of each step through a channel of [`Report`]s.
 //!
-//! If the backup is already storing transactions, the thread waits for the caller's approval before it stores
-//! the copy. For example, the copy has log index 500, but the stored transactions end at 480. If the copy
-//! were stored first and the process then crashed, the states from 481 to 499 would be missing, because the
-//! next run continues from the newest file. So the caller first stores the transactions up to 500, and then
-//! approves.
+//! A restarted backup continues from the highest log index in its files, so the copy must not be stored ahead
+//! of the transactions before it. For example, the copy has index 500, but the stored transactions end
+//! at 480. If the copy were stored now and the process then crashed, the next run would continue from 500,
+//! and the states from 481 to 499 would be missing for good. So the background thread waits for the caller's
+//! approval, which the caller gives after it has stored the transactions up to 500.
+//!
+//! No such wait is needed if the copy starts a new backup, or restarts a backup whose next log entries are
+//! already gone. There are then no earlier transactions to store.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::SystemTime;

@@ -6,13 +6,15 @@
 //! queue for each database (see the module `mailboxes`). The backup of each database later takes its
 //! transactions from its queue.
 //!
-//! After a reconnect, the feed might be talking to a different cluster at the same address. So for each new
-//! connection, the feed also fetches the leader's current checksum of every database. Each backup compares
-//! that checksum with its own state before it stores transactions from the new connection.
+//! After a reconnect, the same address might lead to a different cluster, whose transactions would corrupt
+//! the backups. So for each new connection, the feed also fetches the leader's current checksum of every
+//! database. The backup of each database computes the same checksum from the data that it has, and stores
+//! transactions from the new connection only if the two checksums are equal.
 //!
-//! A leader of release 0.1.0 or 0.1.1 cannot send the transactions of all databases together. The feed then
-//! polls those checksums once a second to see which databases have changed, and the backups of these
-//! databases fetch their transactions themselves.
+//! A leader that runs release 0.1.0 or 0.1.1 can send the transactions of only one database per request. With
+//! such a leader, the feed receives no transactions. It polls the checksums once a second to see which
+//! databases have changed, and the backup of each changed database fetches its transactions over a connection
+//! of its own.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};

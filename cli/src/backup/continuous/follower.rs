@@ -4,22 +4,25 @@
 //! The name refers to following a database's changes, and has nothing to do with Raft followers.
 //!
 //! A backup consists of *base backups* (full copies) and *change files* (the pages of later transactions).
-//! Each change file records a checksum of the whole database, which is also compared with the leader's
-//! checksum. So before any change file can be stored, the state that precedes it must be in the backup, and
-//! its checksum must be known. A background thread provides that state. For a new backup, the thread takes a
-//! base backup. For an existing backup, it reads the stored files.
+//! Each change file ends with a *digest*, a checksum of the whole database after the file's last transaction.
+//! We compute that digest by updating the previous digest with the written pages. So before the first change
+//! file of a run can be stored, two things are needed: the preceding state must be in the backup, and the
+//! digest of that state must be known. A background thread provides both. For a new backup, the thread takes
+//! a base backup. For an existing backup, the thread computes the digest from the stored files.
 //!
-//! Both can take minutes, and the cluster keeps only its most recent log entries. So [`Follower`] starts
-//! receiving transactions at once, and collects them in a temporary file until the background thread is done.
-//! For example, a base backup starts at log index 100. While it is downloaded, the transactions 101 to 900
-//! arrive. When the base backup is stored, they become the first change file.
+//! That thread can take minutes, and meanwhile the cluster could discard the Raft log entries that the backup
+//! needs next. So [`Follower`] starts receiving transactions at once, and collects them in a temporary file
+//! until the thread is done. For example, a base backup has the state at log index 100. During its download,
+//! the transactions 101 to 900 arrive. Once the base backup is stored, these transactions become the first
+//! change file.
 //!
 //! After that, a new base backup is taken in three cases:
 //!
 //! * The interval `--copy-every` has passed. Transactions continue to be stored meanwhile.
-//! * The cluster no longer has the log entries that the backup needs next. The states up to the new base
-//!   backup are then missing from the backup.
-//! * A file that the newest state needs is missing or corrupt.
+//! * The cluster no longer has the log entries that the backup needs next. The states between the last change
+//!   file and the new base backup then cannot be restored.
+//! * The newest state cannot be restored, because one of the backup's files is missing or corrupt. Further
+//!   change files would be useless without a new base backup.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};

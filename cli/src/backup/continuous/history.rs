@@ -8,12 +8,15 @@
 //! term with different data.
 //!
 //! So the backup compares *digests*, which are checksums of a database's whole content. The backup computes
-//! the digest of its own state, and updates it with each transaction. For each new connection, it asks which
-//! digest the leader had at the backup's index. The leader's reply is called a *claim*. Nothing received over
-//! that connection is stored until the claim has been found equal to the backup's own digest.
+//! the digest of its own state, and updates that digest with each transaction. On each new connection, the
+//! backup asks which digest the leader had at the last log index that the backup has received. The leader's
+//! reply, an index and a digest, is called a *claim*. The backup stores nothing from that connection until
+//! its own digest at that index has matched the claim. If the two digests differ, the backup stops with an
+//! error.
 //!
-//! A leader remembers the digest for each of the last 16,384 entries that it has applied since it started. If
-//! the backup is further behind, the claim is for the next index at which the leader does know a digest.
+//! A leader remembers digests only for the last 16,384 entries that it has applied, and forgets them when it
+//! restarts. If the leader does not know the digest at the requested index, the claim is for the next later
+//! index at which the leader knows one.
 //!
 //! # Example
 //!
@@ -24,9 +27,14 @@
 //! # When nothing can be compared
 //!
 //! If the leader has also discarded the log entries after 500, the backup cannot compute its digest at 620.
-//! It then starts over with a full copy of the database, which does not depend on the earlier files. It
-//! refuses to do so if an earlier run found a different history, or if the cluster's random id differs from
-//! the id stored in the backup.
+//! The backup then continues with a new full copy of the database. That cannot corrupt anything, because
+//! later transactions are applied to the new copy and not to the earlier files. But the copy might come from
+//! the wrong cluster, and the earlier files would expire in time. So the backup stops with an error if it has
+//! evidence of a wrong cluster:
+//!
+//! * An earlier run has recorded in the backup that it found a different history.
+//! * The *cluster id*, a random number that identifies a cluster, differs from the id that the backup has
+//!   recorded.
 
 use std::time::SystemTime;
 
@@ -188,8 +196,11 @@ impl Leader {
     /// Returns whether the time in `transaction`, as reported by this leader, can be trusted as the commit
     /// time. The commit is known to have happened after `earliest_ms`.
     ///
-    /// The Raft log contains no times. A server reports when it applied the entry, which can be much later
-    /// than the commit.
+    /// The Raft log contains no times. A server remembers in memory when it applied an entry, which can be
+    /// much later than the commit. So the commit time is unknown if the leader has restarted or changed
+    /// before the backup fetches the transaction. It is also unknown if the backup lags both by more than
+    /// [`TIMED_ENTRIES`] log entries and by more than [`TIMED_MS`], about half an hour, because the leader
+    /// has then forgotten the time. Such transactions can be restored only by their log index.
     pub fn knows_time(&self, transaction: Point, earliest_ms: u64) -> bool {
         let index = transaction.index();
         let time_ms = transaction.time_ms;

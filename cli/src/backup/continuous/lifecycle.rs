@@ -12,9 +12,9 @@
 //!   whatever could not be written. If the disk is full again within a minute and nothing can be removed, the
 //!   backup fails.
 //!
-//! A backup of a single database stays in this loop until a signal arrives. A backup of all databases shares
-//! a few threads among them, so there [`Backup::run`] returns whenever its database has nothing to do, and is
-//! called again later.
+//! When the command backs up a single database, [`Backup::run`] stays in this loop until SIGTERM or SIGINT
+//! arrives. With `--all`, many databases share a few threads. `Backup::run` then returns whenever its
+//! database has nothing to do, and a scheduler calls it again when there is new work.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};

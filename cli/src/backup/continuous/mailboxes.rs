@@ -1,18 +1,22 @@
 //! Buffers received transactions for each database, in a continuous backup of all databases.
 //!
 //! One thread, the *feed*, receives the transactions of all databases from the leader, in the order of the
-//! Raft log. The backup of each database runs only from time to time. So the feed puts each transaction into
-//! a queue for its database, a *mailbox*, from which the backup later takes it by calling
+//! Raft log. Each database has its own *backup*, the task that writes its transactions to files. Thousands of
+//! backups share a few threads, so each runs only from time to time. The feed therefore puts each transaction
+//! into a queue for its database, a *mailbox*, from which the backup later takes the transaction by calling
 //! [`Mailboxes::next`].
 //!
-//! A backup must never skip a transaction. So each mailbox has a *low watermark*, a log index, and accounts
-//! for every transaction of its database from there up to the feed's position. An empty mailbox therefore
-//! proves that the database has not changed in that range. A backup that is still before the low watermark is
-//! told to fetch its transactions from the leader itself.
+//! A backup must never skip a transaction, but a mailbox may lack old ones, such as those from before the
+//! feed started. So each mailbox has a *low watermark*, the log index after which the mailbox is complete.
+//! Every transaction of the database between the low watermark and the feed's current index is covered by an
+//! item in the mailbox. An empty mailbox therefore proves that the database has not changed in that range. If
+//! a backup needs transactions from before the low watermark, `next` tells the backup to fetch them from the
+//! leader over a connection of its own.
 //!
-//! A mailbox may also hold a placeholder without pages, which tells the backup to fetch that range from the
-//! leader. The feed leaves placeholders for very large transactions, for transactions that it drops when the
-//! mailboxes use too much memory, and when an older leader cannot send the transactions of all databases.
+//! An item normally holds the pages that the transaction wrote. It can also be a *placeholder* without pages,
+//! which again tells the backup to fetch the transaction from the leader. A transaction becomes a placeholder
+//! if the feed did not receive its pages, as for a very large transaction, or if the pages are dropped
+//! because the mailboxes use too much memory.
 //!
 //! For example, the mailbox of `shop` has the low watermark 100, the transaction 120, and a placeholder
 //! for 150. The feed is at 200. A backup at index 100 gets transaction 120 from memory, fetches 150 from the
@@ -20,10 +24,11 @@
 //!
 //! # Reconnects
 //!
-//! After a reconnect, the feed might be talking to a cluster with a different history, whose pages would
-//! corrupt the backup. So the feed numbers its connections, and each number is called an *epoch*. At the
-//! start of an epoch, each mailbox gets the new leader's checksum of its database. A backup stores
-//! transactions of the new epoch only after its own state has matched that checksum.
+//! After a reconnect, the same address might lead to a different cluster, whose pages would corrupt the
+//! backups. So the feed numbers its connections, and each item carries the number of its connection, the
+//! *epoch*. At the start of an epoch, the feed fetches the leader's checksum of each database, and puts it
+//! into the database's mailbox. A backup computes the same checksum from the data that it has, and stores
+//! transactions of the new epoch only after the two checksums have matched.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -54,6 +59,9 @@ pub struct Idle {
 
 /// An element of a mailbox: the transaction at `index`. If `change` is `None`, this is a placeholder for all
 /// of the database's transactions after the point `after` and up to `index`.
+///
+/// A leader before release 0.1.2 cannot send the transactions of all databases together. With such a leader,
+/// the feed only learns which databases have changed, and so every element is a placeholder.
 struct Mail {
     /// The database did not change between the previous element and this point.
     after: Point,

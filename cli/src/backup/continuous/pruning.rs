@@ -1,18 +1,22 @@
 //! Removes the expired files of a continuous backup in a background thread, also when the disk is full.
 //!
-//! Normally, old files are removed right after a new base backup (a full copy of the database) has been
-//! stored. But a full disk has no space for a new base backup, and so would never be freed. [`Pruner`]
-//! therefore also prunes when a backup is resumed, when a base backup has failed, and when the disk is full.
-//! On a full disk, it additionally merges expired changes into the oldest base backup (see
-//! `Archive::rebase`).
+//! A backup consists of *base backups* (full copies of a database) and files with the transactions after
+//! them. *Pruning* removes the files that are no longer needed to restore any state within the retention
+//! period. Normally, the backup prunes right after it has stored a new base backup. But a full disk has no
+//! space for a new base backup, and so would never be freed. [`Pruner`] therefore also prunes when the
+//! command restarts on an existing backup, when a base backup has failed, and when the disk is full. On a
+//! full disk, `Pruner` also calls `Archive::rebase`, which replaces the oldest base backup and the expired
+//! transactions after it with one later base backup.
 //!
-//! Pruning first reads the oldest base backup that would remain, to make sure that the file is intact. That
-//! can take long, and the cluster keeps only its most recent log entries. So pruning has its own thread, and
-//! the backup goes on receiving transactions.
+//! Before `Pruner` removes anything, it reads the oldest base backup that would remain, to make sure that
+//! this file is intact. That can take long. If the backup stopped fetching transactions meanwhile, the
+//! cluster could discard the Raft log entries that the backup needs next. So `Pruner` works in its own
+//! thread.
 //!
-//! In a backup of all databases, one database may run into the full disk while another has the expired files.
-//! So the process counts "disk full" errors in one global counter, and the `Pruner` of every database runs
-//! when that counter changes.
+//! In a backup of all databases, each database has its own `Pruner`, but all share one disk. A write for one
+//! database may fail because the disk is full, while the expired files belong to another database. So the
+//! process counts "disk full" errors in one global counter, and the `Pruner` of every database runs when that
+//! counter changes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;

@@ -6,17 +6,22 @@
 //! stores that file when it is old enough (`--store-every`) or large enough. A crash loses only the temporary
 //! file. The next run fetches those transactions again, as long as the leader's Raft log still has them.
 //!
-//! Any new connection might lead to a cluster with a different history, whose pages would corrupt the backup.
-//! So the stream asks each new leader for a checksum of the database, and stores nothing from that connection
-//! until its own checksum has matched (see the module `history`).
+//! Any new connection might lead to a different cluster at the same address, whose pages would corrupt the
+//! backup. So the stream maintains a checksum of the database's content, which it updates with each received
+//! transaction. On each new connection, it asks the leader for the leader's checksum at the same log index,
+//! and stores nothing from that connection until the two checksums have matched. The module `history` does
+//! this comparison.
 //!
-//! If nothing is committed, the stream still records how far it has got, with an empty change file or a note
-//! in the writer's S3 lease. Otherwise a restore could not tell an idle database from a backup that has
-//! stopped.
+//! If nothing is committed, the stream still records up to which log index and time the database is
+//! unchanged. Otherwise a restore could not tell an idle database from a backup that has stopped. In a
+//! directory, that record is an empty change file. In S3, the record goes into the lease object that keeps
+//! out a second backup process, because that object is rewritten regularly anyway. With `--all`, the module
+//! `all` writes one such record for all idle databases.
 //!
-//! The backup of a single database has its own connection to the leader. In a backup of all databases, one
-//! shared connection buffers the transactions in memory. A stream then opens its own connection only for
-//! transactions that are missing from that buffer.
+//! When the command backs up a single database, the stream has its own connection to the leader. With
+//! `--all`, another thread receives the transactions of all databases over one connection, and buffers them
+//! in memory. Each stream then reads from that buffer. It opens its own connection only for transactions that
+//! the buffer lacks, such as very large ones.
 
 use std::io::ErrorKind;
 use std::time::{Duration, Instant, SystemTime};

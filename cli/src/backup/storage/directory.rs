@@ -3,9 +3,10 @@
 //! Readers must never see an incomplete file, even after a crash. So the writer creates each file under a
 //! temporary name in the same directory, and [`Directory`] renames the finished file and syncs the directory.
 //!
-//! Only one process may write to a backup. The writer holds an `flock` on the file `writer`, which the kernel
-//! releases if the process dies. We lock a file because NFS forwards the lock of a file to its server, but
-//! not the lock of a directory. So the lock also excludes writers on other machines.
+//! Only one process may write to a backup. That process holds an `flock` on a file named `writer`, and the
+//! kernel releases the lock if the process dies. We do not lock the directory itself, because NFS keeps the
+//! lock of a directory local to one machine. NFS does forward the lock of a file to its server, so our lock
+//! also excludes writers on other machines.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

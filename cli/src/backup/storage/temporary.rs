@@ -1,8 +1,9 @@
 //! Creates private working directories for a continuous backup in `TMPDIR`.
 //!
-//! A backup needs local space outside its destination, for example for files that it is about to upload to
-//! S3. If the process is killed, the next run must find those files to clean them up or to finish the work.
-//! So the name of such a directory is not random, but a hash of the backup's location.
+//! A backup needs local space for temporary files, for example for files that it is about to upload to S3. If
+//! the process is killed, the next run must find those files, in order to remove them or to complete the
+//! interrupted operation. So the name of a working directory is not random, but a hash of the path or URL of
+//! the backup.
 //!
 //! Because the name is predictable, another user could create the directory first. So a directory is used
 //! only if it belongs to the current user and is not a symbolic link. New directories get the mode 0700.

@@ -2,9 +2,9 @@
 //!
 //! The module `identity` chooses one source of credentials, such as fixed keys or an IAM role. Many sources
 //! issue temporary credentials, whereas a continuous backup runs for months. So [`Credentials`] fetches new
-//! credentials shortly before the cached ones expire, and also when the server rejects them. If such a
-//! refresh fails, the cached credentials stay in use until they actually expire, unless the server has
-//! rejected them.
+//! credentials shortly before the cached ones expire. If that refresh fails, the cached credentials stay in
+//! use until they actually expire. If the S3 server rejects the cached credentials, new credentials are
+//! fetched at once, and a failure of that fetch is an error.
 //!
 //! The crate `reqsign` implements the signatures and the protocols of the sources, but does no I/O and no
 //! hashing itself. The rest of this file implements the traits through which `reqsign` reads files, runs

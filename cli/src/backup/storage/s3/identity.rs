@@ -10,8 +10,8 @@
 //! 4. The role of the container, as in ECS.
 //! 5. The role of the EC2 instance.
 //!
-//! The profile comes before the web identity if the profile assumes a role, or if the user has selected it
-//! with `AWS_PROFILE`.
+//! Sources 2 and 3 swap places if the profile specifies a role to assume, or if the user has selected the
+//! profile explicitly with `AWS_PROFILE`.
 //!
 //! If the chosen source fails, the user sees its error, and no later source is tried. Otherwise a mistake in
 //! the configuration could make the backup silently run as a different identity.

@@ -5,15 +5,16 @@
 //! module `profile` interprets the result.
 //!
 //! ```text
-//! [section]
+//! [default]
 //! # A comment must be on a line of its own.
-//! name = value
-//! block =
-//!   name = value
+//! region = eu-west-1
+//! s3 =
+//!   addressing_style = path
 //! ```
 //!
-//! A line that is indented further than the preceding setting continues that setting. This is how a *block*
-//! of nested settings is written.
+//! A line that is indented further than the preceding setting is part of that setting's value. A value that
+//! consists of such lines is called a *block*, and holds nested settings. In the example, `s3` is a block
+//! with the nested setting `addressing_style`.
 
 use std::collections::BTreeMap;
 

@@ -1,20 +1,23 @@
 //! Makes sure that only one process at a time writes to a continuous backup in S3.
 //!
-//! Two writers would interleave their files and prune each other's data. They may run on different machines,
-//! and S3 has no locks. So the writer holds a lease: the object `writer` ([`LOCK`]) names the current writer,
-//! which rewrites that object every 10 seconds, each time with different content.
+//! Two writers would interleave their files and delete each other's data. They may run on different machines,
+//! and S3 has no locks. So the writer holds a lease, which is an S3 object named `writer` ([`LOCK`]). This
+//! *lease object* identifies the current writer. The writer renews the lease by rewriting the object every 10
+//! seconds, each time with different content.
 //!
-//! A process that wants to write and finds the object in use watches it for 12 seconds. If the object
-//! changes, the writer is alive, and the new process fails. If the object does not change, the new process
-//! takes over by writing its own name. Each process only measures durations on its own clock, so the clocks
-//! need not agree.
+//! A new process that finds another writer in the lease object watches the object for 12 seconds. If the
+//! object changes, that writer is alive, and the new process exits with an error. If the object does not
+//! change, the new process takes over by writing its own name. Each process only measures durations on its
+//! own clock, so the clocks need not agree.
 //!
-//! Every write of the object is conditional: the server accepts it only if the object is still the version
-//! that the sender last saw. So of two processes that try to take over together, only one succeeds. And a
-//! writer that has been replaced finds out at its next renewal.
+//! Every write of the lease object is conditional: the server accepts the write only if the object still has
+//! the ETag that the sender last saw. So of two processes that try to take over together, only one succeeds.
+//! And a writer that has been replaced finds out at its next renewal.
 //!
-//! Before a writer adds or removes a file, it renews the lease unless its last renewal started less than 8
-//! seconds ago. So the operation starts at least 4 seconds before another process can take over.
+//! The writer must not change the backup after a takeover. So before it adds or removes a file, it renews the
+//! lease, unless its last successful renewal started less than 8 seconds ago. A takeover needs 12 seconds
+//! without a renewal, so the request for the file starts at least 4 seconds before another process can take
+//! over.
 //!
 //! # Example
 //!
@@ -23,16 +26,19 @@
 //! first. The server refuses that conditional write, P1 reads the name of P2 in the object, and P1 exits
 //! without storing the file.
 //!
-//! # Notes
+//! # Idle databases
 //!
-//! S3 charges for each request. So each renewal also stores the writer's [`Notes`], short texts that record
-//! that databases are still unchanged. The renewal is then the only request that an idle backup sends.
+//! While nothing is committed, a backup must still record regularly that its databases are unchanged, or else
+//! a restore could not tell an idle database from a backup that has stopped. S3 charges for each request, so
+//! these short records ([`Notes`]) are stored inside the lease object. The renewal is then the only request
+//! that an idle backup sends.
 //!
 //! # Servers without conditional writes
 //!
-//! Some S3 servers reject or ignore conditions. There, the writer reads the object before each renewal, and
-//! fails if the object names another writer. The guarantee is weaker: two processes that start at the same
-//! moment can both take the lease, and notice each other only at their first renewal.
+//! Some S3 servers reject or ignore conditional writes. With such a server, the writer reads the lease object
+//! before each renewal, and fails if the object names another writer. The guarantee is weaker: two processes
+//! that start at the same moment can both take the lease, and the process whose name was overwritten notices
+//! only at its first renewal.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
