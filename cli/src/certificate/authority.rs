@@ -2,16 +2,22 @@
 //! `dqlite certificate client`.
 //!
 //! The operator may have created the cluster's files with another tool, such as OpenSSL. This module
-//! therefore loads them with the same rustls-based code as a node, so every file format and key type that a
-//! node accepts can also sign. The new certificate is built by the `rcgen` crate, which gets the rustls key
-//! through a small adapter.
+//! therefore loads them with the same rustls-based code as a node, so that it accepts the same file formats
+//! and key types. The `rcgen` crate builds the new certificate, and a small adapter lets `rcgen` sign with
+//! the key that rustls has loaded.
 //!
-//! A few fields of the cluster certificate are needed as well: its subject, which becomes the issuer of the
-//! new certificate, and the extensions with its CA flag, its DNS names and its key identifier. This module
-//! reads those fields directly from the DER encoding (RFC 5280, section 4.1):
+//! This module also needs four fields of the cluster's certificate:
+//!
+//! * the subject, which becomes the issuer of the new certificate;
+//! * the CA flag, without which the certificate may not sign others;
+//! * the DNS names, the first of which is repeated in the new certificate;
+//! * the key identifier, by which a verifier finds the key that has signed the new certificate.
+//!
+//! The last three fields are X.509 extensions. This module reads the subject and the extensions directly from
+//! their DER encoding (RFC 5280, section 4.1):
 //!
 //! ```text
-//! Name        SEQUENCE OF SET { SEQUENCE { OID, text } }
+//! subject     SEQUENCE OF SET { SEQUENCE { OID, text } }
 //! extensions  [3] { SEQUENCE OF SEQUENCE { OID, critical (optional), OCTET STRING { value } } }
 //! ```
 

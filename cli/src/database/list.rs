@@ -1,12 +1,18 @@
 //! Implements `dqlite database list`, and lets other commands find out which databases a cluster has.
 //!
-//! Each server reports its databases and their sizes in a virtual table, `dqlite_databases`. That table shows
-//! the server's local state at once, without a linearizable read. A newly elected leader may not have applied
-//! its whole Raft log yet, so its table could lack a database whose creation is committed.
+//! Each server reports its databases and their sizes in a virtual table, `dqlite_databases`. A query of that
+//! table returns the server's local state immediately, even if that state is stale. A newly elected leader
+//! may not have applied its whole Raft log yet, so its table could lack a database whose creation is
+//! committed.
 //!
-//! This module therefore first sends the leader an ordinary SQL query, which a new leader answers only after
-//! it has applied its log. Then the module checks that the leader is still the same server, and reads that
-//! server's table. If the leader has changed, the module starts again.
+//! This module therefore uses an ordinary SQL query as a barrier, because a new leader answers such a query
+//! only after it has applied its log:
+//!
+//! 1. It asks the cluster which server is the leader.
+//! 2. It sends the ordinary query to the leader, and waits for the reply.
+//! 3. It asks again which server is the leader. If the leader has changed, the reply in step 2 may have come
+//!    from another server, so the module returns to step 1.
+//! 4. It reads `dqlite_databases` from the leader.
 
 use std::time::Duration;
 

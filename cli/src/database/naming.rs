@@ -1,19 +1,21 @@
 //! Decides whether a word on the command line is a subcommand or the name of a database.
 //!
 //! The `dqlite` command is also an SQL shell: `dqlite shop -s ADDRESS "SELECT 1"` runs a query in the
-//! database `shop`. Any word can be the name of a database, including "database". So the subcommand
-//! `dqlite database` must not break scripts that open a database with that name.
+//! database `shop`. Any word can be the name of a database, including "database". So a command line that
+//! starts with `dqlite database` could mean either the subcommand `database` or the shell.
 //!
-//! The next word after "database", ignoring options, decides. If that word is one of the *verbs* `list`,
-//! `copy`, `limit`, `reset` and `drop`, the subcommand is meant:
+//! To decide, this module looks at the next argument that is not an option. If that argument is one of the
+//! *verbs* `list`, `copy`, `limit`, `reset` and `drop`, the subcommand is meant:
 //!
 //! ```text
 //! dqlite database -s ADDRESS list          lists the databases
 //! dqlite database -s ADDRESS "SELECT 1"    runs a query in the database "database"
 //! ```
 //!
-//! No verb is a valid SQL statement, so the rule changes the meaning of no working script. This module also
-//! prints hints for users who have mistyped a verb or a subcommand.
+//! The shell would execute that argument as SQL, and no verb on its own is a valid SQL statement. So the rule
+//! cannot break a working script that uses the shell.
+//!
+//! This module also prints hints for users who have mistyped a verb or a subcommand.
 
 use std::ffi::OsString;
 

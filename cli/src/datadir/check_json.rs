@@ -1,10 +1,11 @@
 //! Builds the JSON report of `dqlite check --json`, which describes the data directory of a stopped node to
 //! scripts.
 //!
-//! The structs in this file mirror the JSON object, so their field names are a stable interface. Two
-//! functions also serve the text report of `dqlite check`. [`kind`] classifies each file in the directory.
-//! [`c_obstacle`] says whether the directory can be handed back to C dqlite, Canonical's original C
-//! implementation.
+//! The structs in this file mirror the JSON object, so their field names are a stable interface.
+//!
+//! Two functions also serve the text report of `dqlite check`. [`kind`] says what each file in the directory
+//! is, such as a snapshot or a part of the Raft log. [`c_obstacle`] says whether the operator can safely
+//! downgrade the node, by starting C dqlite (Canonical's original implementation) with this directory.
 
 use std::path::Path;
 

@@ -16,15 +16,17 @@
 //! # Can transactions be lost?
 //!
 //! A committed entry is stored on a majority of the voters. If the operator supplies the directories of at
-//! least half of the voters, then every majority includes one of those voters. The newest of their logs
-//! therefore has all committed entries, by the same argument as in a Raft election. This assumes that each
-//! directory still holds everything that its server has acknowledged. With fewer directories than half of the
-//! voters, the plan warns that transactions may be lost.
+//! least half of the voters, then every majority includes one of those voters, so at least one supplied log
+//! has the entry. By the same argument as in a Raft election, the newest supplied log then has the entry too.
+//! With fewer directories, the plan warns that transactions may be lost.
+//!
+//! The argument requires that each directory still holds every entry that its server has acknowledged. So a
+//! directory that shows signs of an earlier data loss does not count toward the half.
 //!
 //! For example, a cluster has the voters S1 to S5, and the disks of S1, S2 and S3 are destroyed. The log of
 //! S4 ends at index 510 in term 7, and the log of S5 ends at index 505 in term 8. The command chooses S5,
 //! because of its higher term. It warns of possible loss, because two directories are fewer than half of
-//! five: an entry that only S1, S2 and S3 had stored was committed, and is gone.
+//! five: S1, S2 and S3 may have committed an entry that never reached S4 or S5.
 
 use std::path::{Path, PathBuf};
 

@@ -1,13 +1,14 @@
 //! Implements `dqlite repair`, which makes a damaged data directory usable again.
 //!
-//! A node refuses to start if it cannot load its snapshot or its log. A repair keeps the part of the data
-//! that is intact, and moves the damaged files into a subdirectory `removed-N`. Nothing is deleted. The
-//! library plans and performs these steps (`src/store/repair.rs`), and this module is the dialogue with the
-//! operator.
+//! A node that cannot load its snapshot or its log refuses to start, unless the other servers have a leader
+//! from which it can fetch the data again. A repair keeps the part of the data that is intact, and moves the
+//! damaged files into a numbered subdirectory such as `removed-1`. Nothing is deleted. The library plans and
+//! performs these steps in `src/store/repair.rs`, and this module is the dialogue with the operator.
 //!
-//! A repair can drop log entries that the server has acknowledged. The server could then help to elect a
-//! leader that lacks committed transactions. So the command first prints its plan, with a warning if entries
-//! would be lost, and asks for confirmation. After the repair, it checks the directory again.
+//! A repair can drop log entries that the server has acknowledged, and Raft's safety depends on servers
+//! keeping such entries. With its shorter log, the server could vote for a candidate that lacks committed
+//! transactions. So the command first prints its plan, with a warning if entries would be lost, and asks for
+//! confirmation. After the repair, it checks the directory again.
 
 use std::path::PathBuf;
 

@@ -6,13 +6,8 @@
 //!
 //! * At least one server is a voter.
 //! * No two servers have the same id or the same address, and no id is 0.
-//! * No newly introduced address is a wildcard such as `0.0.0.0:9001`, at which other machines cannot reach a
-//!   server.
-//! * Each newly introduced address has the form `HOST:PORT`, or `@NAME` for an abstract Unix socket.
-//!
-//! The last rule has an exception, because an application may open the connections itself and use its own
-//! address syntax. If none of the addresses in the old configuration has one of the two standard forms, the
-//! new addresses need not have one either.
+//! * Each address that the old configuration did not have is in a form that other servers can connect to. For
+//!   example, [`check_addresses`] rejects `10.0.0.2`, which lacks a port, and the wildcard `0.0.0.0:9001`.
 
 use anyhow::{Context, Result, bail};
 use dqlite::tooling::data_directory::{Configuration, Role, Server, ServerId, canonical, is_wildcard};
@@ -61,7 +56,9 @@ pub fn configuration(servers: Vec<Server>) -> Result<Configuration> {
     Ok(configuration)
 }
 
-/// Validates each address in `new` that does not already occur in the `old` configuration.
+/// Validates each address in `new` that does not already occur in the `old` configuration. Such an address
+/// must have the form `HOST:PORT`, or `@NAME` for an abstract Unix socket. It must not be a wildcard such as
+/// `0.0.0.0:9001`, at which other machines cannot reach a server.
 ///
 /// An application that supplies its own connect function may give any meaning to an address. Such an
 /// application is recognised by an `old` configuration in which no address has the form `HOST:PORT` or

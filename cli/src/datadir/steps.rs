@@ -1,16 +1,18 @@
 //! Prints the steps that an operator must take after `dqlite recover` to restart the cluster.
 //!
-//! `dqlite recover` writes a new Raft configuration into only one data directory. Every server of the new
-//! cluster must start from a copy of that directory, but with its own id and address. For each server that
-//! needs a copy, this module builds a shell command that does the following:
+//! `dqlite recover` revives a cluster that has lost its quorum. It writes a new Raft configuration into only
+//! one of the surviving data directories, the *recovered directory*. Every other server of the new cluster
+//! must start from a copy of that directory, but with its own id and address. For each such server, this
+//! module builds a shell command that does the following:
 //!
-//! 1. It renames the server's old directory, if there is one, to `<directory>.before-recovery`.
-//! 2. It copies the recovered directory into the old directory's place, or else to a new path.
-//! 3. It copies server-specific files, such as the TLS key, back from the old directory.
-//! 4. If the directory has a file with the server's id and address, such as `info.yaml`, it rewrites that
-//!    file.
+//! 1. It renames the server's old directory to `<directory>.before-recovery`.
+//! 2. It copies the recovered directory to the path of the old directory.
+//! 3. It copies server-specific files, such as the TLS key, from the renamed directory into the copy.
+//! 4. It writes the server's id and address into the copy, if the copy has a file for them, such as
+//!    `info.yaml`.
 //!
-//! The commands are only printed, and the operator runs them.
+//! If the server has no old directory, steps 1 and 3 are left out, and the copy gets a new path beside the
+//! recovered directory. The commands are only printed, and the operator runs them.
 
 use std::path::Path;
 

@@ -1,18 +1,21 @@
 //! Inspects a table that already exists in a database, before `dqlite load` adds the rows of an SQLite file
 //! to it.
 //!
-//! A load must not destroy existing rows by accident. It must also be able to recognise the rows that it has
-//! added, so that a repeated load does not add them twice. The load recognises a row by its values, so a row
-//! that was stored with other values counts as missing. The definition of an existing table can get in the
-//! way of both goals, and this module detects three such cases:
+//! A load has two goals for such a table. It must not destroy existing rows by accident. And if the user runs
+//! the same load again, it must not add the file's rows twice. For the second goal, a load skips each row of
+//! the file for which the table has a row with equal values.
+//!
+//! This module detects three situations that would defeat one of these goals:
 //!
 //! * An existing row may already use a row id of the file. [`row_ids`] decides whether the load sends the
 //!   file's row ids or lets SQLite choose new row ids.
-//! * If the table is declared with ON CONFLICT REPLACE, a plain INSERT deletes conflicting rows.
-//!   [`replaces_on_conflict`] detects that clause, so that the load can override it and follow the user's
-//!   option `--conflicts` instead.
-//! * SQLite may replace a NULL by a default value or a generated id, and a repeated load would not recognise
-//!   the changed row. [`check_nulls`] refuses such a file before anything is loaded.
+//! * The table may be declared with ON CONFLICT REPLACE, so that a plain INSERT deletes existing rows that
+//!   have the same key. [`replaces_on_conflict`] detects that clause. The load then overrides the clause, and
+//!   stops at a conflict unless the user has asked to skip or replace conflicting rows.
+//! * The file may have NULL in a column that is NOT NULL or the INTEGER PRIMARY KEY in the existing table.
+//!   SQLite may then store a default value or a generated id instead. The stored row would differ from the
+//!   file's row, so a second run would add the row again. [`check_nulls`] refuses such a file before anything
+//!   is loaded.
 
 use anyhow::anyhow;
 use dqlite::{Transaction, params};

@@ -5,9 +5,10 @@
 //! reduces each table to a [`Fingerprint`]: the number of rows and the sum of the row hashes. A sum does not
 //! depend on the order of the rows, so neither table needs to be sorted.
 //!
-//! A fingerprint also has a second hash, which does depend on the order. An interrupted import resumes by
-//! skipping the rows that it has already sent, and uses this hash to make sure that the file still has the
-//! same rows in the same order.
+//! A fingerprint also has a second hash, which does depend on the order. `dqlite load` needs this hash to
+//! resume an interrupted import. If the first run has sent 1000 rows of a table, the second run skips the
+//! first 1000 rows of that table in the file. Skipping is correct only if the file still has the same rows in
+//! the same order, which the second hash verifies.
 
 use ring::digest::{Context, SHA256};
 use rusqlite::types::ValueRef;

@@ -2,12 +2,14 @@
 //!
 //! `dqlite load` merges the tables of an SQLite file into a database that may already have data. An FTS4 or
 //! FTS5 table with the option `content=docs` stores only an index, which refers by row id to the rows of its
-//! *content table*, here `docs`. A load can make such an index wrong in two ways:
+//! *content table*, here `docs`. SQLite does not update the index when `docs` changes. A load can therefore
+//! make such an index wrong in two ways:
 //!
-//! * The index comes from the file, but `docs` already existed in the database. The index then lacks the
-//!   database's rows, and the loaded rows may have received other row ids.
-//! * The index already existed in the database, and the load has added rows to `docs`. The index may then
-//!   lack the loaded rows.
+//! * The load has copied the index from the file, but `docs` already existed in the database. The index then
+//!   lacks the rows that `docs` had before. And if the file's row ids were taken, the loaded rows have
+//!   received new row ids, while the index still has the old row ids.
+//! * The index already existed in the database, and the load has added rows to `docs`. Unless a trigger
+//!   maintains the index, the index lacks the loaded rows.
 //!
 //! Searches would silently return wrong results. So in its last transaction, the load runs the FTS command
 //! `rebuild` on each index to which one of these cases applies.

@@ -5,15 +5,15 @@
 //! long time, so the load uses many short transactions. It is therefore not atomic, and must be safe to run
 //! again after an interruption.
 //!
-//! An empty database is a simpler case: the command uploads the file's raw pages if the leader accepts them
-//! (see [`super::pages`]). The rest of this text describes the load through SQL.
+//! If the database is empty, the command first tries to upload the file's raw pages, which [`super::pages`]
+//! implements. In all other cases it sends SQL statements, as described here.
 //!
 //! # Steps
 //!
 //! 1. One transaction creates the missing tables with their indexes. It also creates the table `dqlite_load`,
-//!    which counts the finished rows of each table.
+//!    which records for each table how many of the file's rows have been processed.
 //! 2. The rows are inserted in batches. Each batch is one transaction, which also advances the count in
-//!    `dqlite_load`. The size of the batches adapts, so that each holds the write lock for about 50 ms.
+//!    `dqlite_load`. The size of the batches adapts, so that each batch blocks other writers for about 50 ms.
 //! 3. The command reads the rows back and compares them with the file. It also checks the foreign keys, which
 //!    are not enforced in step 2 because a row may refer to a row that is loaded later.
 //! 4. A last transaction creates the new views and triggers, and drops `dqlite_load`. The triggers come last
@@ -23,10 +23,16 @@
 //!
 //! If a load was interrupted, the next run finds `dqlite_load`, and resumes after the last committed batch.
 //!
-//! A finished load leaves no record, so a second run cannot know of the first. To avoid duplicates, a load
-//! scans the existing tables, and skips each row of the file for which the table has an equal row. A second
-//! run therefore adds nothing. If only some of the file's rows are present, they may be equal by chance, so
-//! the user must choose between skipping them (`--conflicts`) and adding them (`--duplicates`).
+//! A finished load has dropped `dqlite_load`, so a second run can recognise the first run only by its rows.
+//! Before a load changes anything, it therefore searches the existing tables for rows that equal rows of the
+//! file. By default, it then acts as follows:
+//!
+//! * If no row of the file is present, the load adds all rows.
+//! * If all rows are present, the load adds nothing.
+//! * If only some rows are present, the load refuses to start. Those rows may come from loading an older
+//!   version of the file, and should then be skipped. Or they may be equal by chance, and should then be
+//!   added. The user decides by running the command again with `--conflicts skip` to skip them, or with
+//!   `--duplicates` to add them.
 
 use std::borrow::Cow;
 use std::cell::Cell;

@@ -4,9 +4,8 @@
 //! of a cluster, all its databases, or an SQLite file. Users name both with options such as `--from-file` and
 //! `--to-database`, and this module turns the options into a [`Job`].
 //!
-//! Releases 0.1.0 and 0.1.1 took two positional arguments instead, and scripts that use them must keep
-//! working. `--help` does not show this form, because the meaning of each argument depends on the rest of the
-//! line:
+//! Releases 0.1.0 and 0.1.1 took two positional arguments instead. This module still accepts those forms, so
+//! that existing scripts keep working:
 //!
 //! ```text
 //! restore -s ADDRESS DATABASE FILE                           from a file into a database
@@ -14,7 +13,9 @@
 //! restore PLACE --at TIME FILE                               from a backup into a file
 //! ```
 //!
-//! `-s` gives the addresses of the cluster's servers, and PLACE is the directory or S3 bucket of the backup.
+//! `-s` gives the addresses of the cluster's servers, PLACE is the directory or S3 bucket of the backup, and
+//! `--replace` allows overwriting a database that has tables. `--help` hides the positional forms because
+//! they are easy to confuse: FILE is read in the first form, but written in the last.
 
 use std::path::{Path, PathBuf};
 

@@ -1,27 +1,24 @@
 //! Records the progress of `dqlite load` in the destination database, so that an interrupted load can resume.
 //!
 //! `dqlite load` adds the rows of an SQLite file to a database of a cluster, in many short transactions. The
-//! command may be killed between two transactions. It may also lose the leader during a commit, and then not
-//! know whether the commit succeeded. In both cases, no row may be lost or inserted twice.
+//! command may be killed between two transactions. It may also lose its connection to the leader during a
+//! commit, and then not know whether the commit succeeded. In both cases, no row may be lost or inserted
+//! twice.
 //!
 //! So the load's first transaction creates the table `dqlite_load`, and its last transaction drops that
-//! table. `dqlite_load` has one row for each table that receives rows:
+//! table. `dqlite_load` has one row for each table that receives rows, with these columns:
 //!
 //! ```text
 //! file     hash of the file's content in hexadecimal, so that only the same file can resume the load
 //! name     name of the table
 //! is_new   whether the load has created the table
-//! rows     number of the table's rows in the file that the load has processed
+//! rows     how many of the file's rows for this table the load has processed
 //! ```
 //!
-//! Each transaction that inserts rows also advances `rows`, so the count is committed if and only if the rows
-//! are. For example, a transaction inserts the rows 1001 to 1500, sets `rows` from 1000 to 1500, and gets no
-//! reply to its commit. The retry reads `rows`. If the count is 1500, the commit has succeeded. If the count
-//! is 1000, the retry inserts the rows again.
-//!
-//! One more row, named `sqlite_master`, describes the load as a whole. Its `is_new` says whether the database
-//! was empty. Its `rows` is 1 if the user gave `--duplicates`, which adds rows even if the table has equal
-//! rows.
+//! Each transaction that inserts rows also advances the count in `rows`, so the count is committed if and
+//! only if the inserted rows are. For example, a transaction inserts the rows 1001 to 1500, changes the count
+//! from 1000 to 1500, and gets no reply to its commit. The command then reads the count in a new transaction.
+//! If the count is 1500, the commit has succeeded. If the count is 1000, the command inserts the rows again.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -41,7 +38,10 @@ use crate::quoting::identifier;
 
 /// Name of the table that holds the plan and the progress of an unfinished load.
 pub const TABLE: &str = "dqlite_load";
-/// Value of the column `name` in the row that describes the load as a whole.
+/// Value of the column `name` in one extra row of `dqlite_load`, which describes the load as a whole.
+///
+/// In that row, `is_new` says whether the database was empty. `rows` is 1 if the user gave `--duplicates`,
+/// which adds rows even if the table has equal rows, and is 0 otherwise.
 const DATABASE: &str = "sqlite_master";
 const OTHER_FILE: &str = "the load of another file has not ended, or this file has changed since its load \
     began. Continue with the file as it was, or load into a new database. To give up, enter DROP TABLE \

@@ -1,15 +1,18 @@
 //! Reads the schema and the exact values of a database from a cluster, using only plain SQL queries.
 //!
 //! `dqlite restore` and `dqlite load` use this module to verify what they have imported, and the SQL shell
-//! uses it to dump a database. They need every value bit for bit, but dqlite's client protocol alters some
-//! values. It cuts a text off at the first NUL byte, and it converts the values of columns with certain
-//! declared types.
+//! uses it to dump a database. They need every value bit for bit, but dqlite's client protocol alters values
+//! in two ways. It converts the values of columns that are declared with a type such as DATETIME or BOOLEAN.
+//! And it cuts a text off at the first NUL byte.
 //!
-//! So [`each_row`] does not select a column directly. It selects an expression, which has no declared type,
-//! and which turns each text or blob into a blob whose first byte gives the original type. For example, the
-//! text `abc` travels as the blob `tabc`, and the blob `abc` as the blob `babc`. The client removes the first
-//! byte and restores the type. This needs no special support in the server, so it works with every release of
-//! dqlite.
+//! So [`each_row`] does not select a column directly, but wraps it in an expression. An expression has no
+//! declared type, which avoids the conversion. The expression also casts each text to a blob, which may
+//! contain NUL bytes.
+//!
+//! To keep texts and real blobs apart, the expression prefixes a text with the byte `t`, and a blob with the
+//! byte `b`. For example, the text `abc` travels as the blob `tabc`, and the blob `abc` as the blob `babc`.
+//! This module removes the prefix and restores the type. The method needs no special support in the server,
+//! so it works with every release of dqlite.
 
 use dqlite::{Error, RowStream, Transaction, Value, params};
 use rusqlite::types::ValueRef;

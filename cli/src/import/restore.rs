@@ -4,8 +4,8 @@
 //! Clients keep reading the database meanwhile, and the command may be interrupted at any time. So the
 //! replacement is atomic: clients see the old content until one commit makes all of the new content visible.
 //!
-//! [`Destination::fill`] first tries to upload the file's raw pages (see [`super::pages`]), which gives an
-//! exact copy. That is not always possible. For example, a leader that runs C dqlite, Canonical's original
+//! [`Destination::fill`] first tries to upload the file's raw pages with [`super::pages`], which gives an
+//! exact copy. Not every leader accepts pages. For example, a leader that runs C dqlite, Canonical's original
 //! implementation, accepts only SQL. The fallback is a single SQL transaction, which:
 //!
 //! 1. drops all tables and views of the database;
@@ -13,11 +13,11 @@
 //! 3. creates the file's indexes, views and triggers;
 //! 4. reads everything back, and commits only if the result equals the file.
 //!
-//! One transaction must fit into one Raft message, so the fallback is limited to 480 MB.
+//! The fallback is limited to 480 MB, which is just below the largest transaction that C dqlite accepts.
 //!
-//! The source can also be a backup instead of a file. [`run`] passes those forms of the command to
-//! [`Recovery`] for one database, to [`AllDatabases`] for a whole cluster, and to [`state`] if the
-//! destination is a local file.
+//! The command can also restore an earlier state from a backup instead of a file. [`run`] passes that work to
+//! other modules. [`Recovery`] restores one database of the cluster, [`AllDatabases`] restores all databases,
+//! and the module [`state`] writes the restored state to a local SQLite file.
 
 use std::collections::HashSet;
 use std::fs::File;

@@ -4,18 +4,21 @@
 //! row id besides its columns. This module has the types and the queries for these facts.
 //!
 //! Virtual tables need more work. A virtual table such as an FTS5 index keeps its data in ordinary tables,
-//! its *shadow tables*. A copy must transfer either the rows of the virtual table or the rows of its shadow
-//! tables, but not both. So it must know which tables are shadow tables.
+//! its *shadow tables*. Inserting rows into the virtual table fills its shadow tables, so a copy that
+//! transferred the rows of both would store the data twice. The copy must therefore know which tables are
+//! shadow tables.
 //!
-//! `PRAGMA table_list` is not reliable for that, because it judges by names. In this example, the pragma
-//! wrongly reports the user's own table `pages_content` as a shadow table:
+//! `PRAGMA table_list` is not reliable for that, because it judges by names. For example, an FTS5 table
+//! `pages` normally stores its texts in a shadow table `pages_content`. But the following statement makes
+//! `pages` read its texts from a table that the user has created under that name:
 //!
 //! ```text
 //! CREATE VIRTUAL TABLE pages USING fts5(body, content = pages_content)
 //! ```
 //!
-//! So [`virtual_tables`] runs an experiment instead. It creates each virtual table in a temporary in-memory
-//! database, and observes which other tables appear.
+//! The pragma wrongly reports the user's table as a shadow table. So [`virtual_tables`] runs an experiment
+//! instead. It creates each virtual table in a temporary in-memory database, and observes which other tables
+//! appear.
 
 use std::collections::{HashMap, HashSet};
 

@@ -4,15 +4,18 @@
 //! objects only need their CREATE statement from the file.
 //!
 //! Virtual tables, such as full-text indexes, are harder. A virtual table keeps its data in ordinary tables,
-//! its *shadow tables*. Copying the rows of the virtual table does not always work: for example, a
-//! contentless full-text index does not return the texts that were inserted. So there are two methods:
+//! its *shadow tables*. There are two methods to copy it:
 //!
-//! * [`Method::Storage`] is exact. The shadow tables are copied like ordinary tables. Then the definition of
-//!   the virtual table is written directly into `sqlite_master`, because CREATE VIRTUAL TABLE would try to
-//!   create the shadow tables again.
-//! * [`Method::Rows`] is the fallback if the leader does not let this client write to `sqlite_master`. The
-//!   virtual table is created normally and receives the rows, from which its module builds new shadow tables.
-//!   With this method, the import fails for a virtual table that does not return its rows.
+//! * [`Method::Storage`] gives an exact copy, and is preferred. The shadow tables are copied like ordinary
+//!   tables. Then the definition of the virtual table is written directly into `sqlite_master`, because
+//!   CREATE VIRTUAL TABLE would try to create the shadow tables again.
+//! * [`Method::Rows`] creates the virtual table with its CREATE statement, and inserts the rows that a SELECT
+//!   from the file's virtual table returns. SQLite then builds new shadow tables.
+//!
+//! The second method is the fallback for a leader that refuses writes to `sqlite_master`, for example because
+//! the client's certificate lacks the right `admin`. It cannot copy every virtual table. For example, a
+//! contentless full-text index does not store its texts, so a SELECT cannot return them. The import then
+//! fails with an error.
 
 use anyhow::anyhow;
 use dqlite::{Database, Error, Transaction, Value, params};

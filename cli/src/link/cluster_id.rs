@@ -1,9 +1,10 @@
 //! Waits until a new cluster has an id, so that `dqlite link` can write that id into a link file.
 //!
 //! A link file stands in place of an application's SQLite file, and names a database and the addresses of its
-//! servers. Those addresses may later belong to a different cluster, and the application would then write to
-//! the wrong database. So the link file also stores the *cluster id*, a random number that identifies the
-//! cluster, and the application's client refuses servers with another id.
+//! servers. An SQLite extension in the application reads the link file and connects to those servers. The
+//! addresses may later belong to a different cluster, and the application would then write to the wrong
+//! database. So the link file also stores the *cluster id*, a random number that identifies the cluster, and
+//! the extension refuses servers that have another cluster id.
 //!
 //! Usually the command learns the id when it first connects. But the servers of a new cluster need a moment
 //! to agree on their id, so this module polls the leader for up to 10 seconds. If there is still no id, the

@@ -9,18 +9,20 @@
 //! it. The leader maintains a checksum of each database's content, called its *digest*, by which the command
 //! detects such a commit:
 //!
-//! 1. Unless `--yes` is given, the command refuses to start while other clients are connected to the
-//!    database.
+//! 1. The command refuses to start while other clients are connected to the database, unless `--yes` is
+//!    given.
 //! 2. It reads the digest, downloads the database into a temporary file, and checks that the file has that
 //!    digest.
-//! 3. It takes the database's write lock, and checks that the digest is still the same.
+//! 3. It takes the database's write lock on the leader, which keeps all other clients from committing. Then
+//!    it checks that the digest is still the same.
 //! 4. While it holds the lock, it renames the temporary file over the link file.
 //!
-//! If the command fails or is interrupted before the rename, the link file stays in place.
+//! If a check fails, or the command is interrupted before the rename, the link file stays in place.
 //!
-//! An idle application may have no connection to the cluster, so step 1 can miss it. But that application
-//! cannot commit to the cluster after the move. Whenever the extension has taken the write lock, it checks
-//! whether a database file has replaced the link file. If so, the write fails with `SQLITE_READONLY_DBMOVED`.
+//! A running application may close its network connections while it is idle, so step 1 can miss it. After the
+//! move, that application would still send its writes to the cluster. The extension prevents this: each time
+//! that it has taken the write lock, it checks whether an SQLite file has replaced the link file. If so, the
+//! write fails with `SQLITE_READONLY_DBMOVED`.
 
 use std::fs::File;
 use std::io::{self, Write};

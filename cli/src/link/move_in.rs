@@ -1,19 +1,19 @@
 //! Implements `dqlite link --move`, which moves an application's SQLite file into a cluster.
 //!
 //! The command copies the file's content into a database of the cluster. Then it replaces the file with a
-//! *link file*, a small text file that names that database and redirects the application to it. No committed
-//! transaction may be lost, even if the application is started meanwhile or the command is interrupted. The
-//! steps are:
+//! *link file*, a small text file that names that database. An SQLite extension in the application reads the
+//! link file and connects to the cluster. No committed transaction may be lost, even if the application is
+//! started during the move or the command is interrupted. The steps are:
 //!
 //! 1. Take SQLite's exclusive lock on the file, and hold it to the end, so that nobody can commit to the
 //!    file.
-//! 2. Make a local copy of the file, which the user keeps as `FILE.before-dqlite`.
+//! 2. Make a local copy of the file, which remains as a backup under the name `FILE.before-dqlite`.
 //! 3. Upload that copy into the cluster, and verify the result.
 //! 4. Rename the link file over the original file.
 //!
 //! Until the rename, the original file remains the application's database, so an interruption loses nothing.
-//! If the command is run again, it recognises the pages that the cluster already has, and continues from
-//! there.
+//! If the command is run again, it compares checksums to find out how much of the file the cluster already
+//! has, and uploads only the rest.
 
 use std::path::{Path, PathBuf};
 

@@ -6,9 +6,10 @@
 //!
 //! * It holds SQLite's exclusive lock for the whole move. Under that lock, it rolls back a hot journal and
 //!   checkpoints the WAL, so that the main file alone has exactly the committed transactions.
-//! * It refuses the move if `/proc` shows that another process has the file open. An idle SQLite connection
-//!   may hold no lock, so the lock alone would not reveal such a process. It also refuses a file with other
-//!   hard links, because those names would still lead to the old file.
+//! * It refuses the move if another process could still reach the old file afterwards. That is so if the file
+//!   has another hard link, or if `/proc` shows that a process has the file open. The lock alone does not
+//!   exclude such a process: an idle SQLite connection may hold no lock, and could commit through its open
+//!   descriptor after the move.
 //! * After the file has been replaced, it overwrites the header of the old, unlinked file. A process that
 //!   `/proc` did not show, for example in another container, may still have that file open. That process then
 //!   gets the error "file is not a database", instead of committing to a file that nobody will read again.

@@ -1,14 +1,16 @@
 //! Writes a link file and its hidden backup copy to disk, each of them atomically.
 //!
 //! A *link file* is a small text file that stands in place of an application's SQLite file, and names a
-//! database in a cluster. The application may open that path at any moment. If it found the link file still
-//! empty, SQLite would take the file for a new local database, and the application's writes would not be
-//! replicated. So [`Prepared::new`] writes and syncs the file under a temporary name, and
-//! [`Prepared::publish`] renames it into place.
+//! database in a cluster. An SQLite extension in the application reads the link file and connects to the
+//! cluster. The application may open the path at any moment. If it found the link file still empty, SQLite
+//! would take the file for a new local database, and the application's writes would not be replicated. So
+//! [`Prepared::new`] writes and syncs the file under a temporary name, and [`Prepared::publish`] renames it
+//! into place.
 //!
-//! Applications sometimes delete or truncate what they believe to be their database. So the same steps also
-//! write a hidden copy of the link file, called its *record*, from which dqlite's SQLite extension can
-//! restore the link file. The record of `app.db` is `.app.db.dqlite`.
+//! Applications sometimes delete or truncate what they believe to be their database, which destroys the link
+//! file. So the two functions also write a hidden copy of the link file, called its *record*. For `app.db`,
+//! the record is `.app.db.dqlite`. If the extension finds the link file missing or empty, it restores the
+//! link file from the record.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};

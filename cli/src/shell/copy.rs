@@ -1,13 +1,15 @@
 //! Implements the SQL shell's `.dump ADDRESS DATABASE`, which saves a database as an SQLite file in the
 //! working directory.
 //!
-//! The command exists for compatibility with the shell of go-dqlite (Canonical's Go library). `ADDRESS` is
-//! accepted but ignored: the data is read through the shell's existing client, like any query.
+//! The command exists for compatibility with the shell of go-dqlite (Canonical's Go library). `ADDRESS` names
+//! a server, but is ignored: the data comes from the cluster to which the shell is connected.
 //!
-//! The file gets the name of the database, which could also be the name of an unrelated file. So an
-//! interactive shell asks before it replaces any file. A script may replace only an SQLite file, because
-//! scripts written for go-dqlite rely on overwriting their previous copy. The download goes to a temporary
-//! file first, so a failed download leaves the previous copy intact.
+//! The file gets the name of the database, and an unrelated file with that name may exist. So an interactive
+//! shell asks before it replaces any file. A script cannot be asked, but scripts written for go-dqlite rely
+//! on overwriting their previous copy. In a script, the command therefore replaces an SQLite file, and fails
+//! for any other file.
+//!
+//! The download goes to a temporary file first, so a failed download leaves the previous copy intact.
 
 use std::fs;
 use std::io::Read;

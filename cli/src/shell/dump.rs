@@ -1,20 +1,12 @@
 //! Implements the SQL shell's `.dump`, which prints a database as an SQL script.
 //!
-//! Running the script in this shell or in SQLite's `sqlite3` shell must recreate exactly the same content.
+//! Running the script in this shell or in SQLite's `sqlite3` shell should recreate exactly the same content.
 //! Plain `CREATE` and `INSERT` statements would not be enough for that. So the script also preserves row ids,
 //! the exact values of floating-point numbers, the bytes of text that is not valid UTF-8, virtual tables,
 //! `AUTOINCREMENT` counters, the statistics of `ANALYZE`, `user_version` and `application_id`.
 //!
 //! The script is a single transaction with foreign keys turned off, so the order of the tables does not
 //! matter. Triggers are created after the rows are inserted, so they do not fire while the script runs.
-//!
-//! # Limits
-//!
-//! The recreated content differs from the original in two cases:
-//!
-//! * If `sqlite3` runs the script, it converts CR LF within a `CREATE` statement to LF.
-//! * If the script is loaded into a database whose encoding is UTF-16, text bytes that are not valid UTF-8
-//!   become U+FFFD.
 
 use std::collections::HashSet;
 use std::io::Write;
@@ -38,6 +30,12 @@ impl Reader for Connection {
 /// Writes the SQL script that recreates the database. If `tables` is not empty, the script covers only those
 /// tables and views, with their indexes and triggers. An element of `tables` that is not an exact name is
 /// treated as a `LIKE` pattern.
+///
+/// The recreated content differs from the original in two cases:
+///
+/// * If `sqlite3` runs the script, it converts CR LF within a `CREATE` statement to LF.
+/// * If the script is loaded into a database whose encoding is UTF-16, text bytes that are not valid UTF-8
+///   become U+FFFD.
 pub async fn dump(reader: &mut impl Reader, out: &mut impl Write, tables: &[String]) -> Result<(), Failure> {
     let all = reading::objects(reader).await?;
     let chosen = if tables.is_empty() { None } else { Some(choose(reader, &all, tables).await?) };

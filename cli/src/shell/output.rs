@@ -4,9 +4,14 @@
 //! result of any size can be printed. Only the modes that align columns buffer their first rows, in order to
 //! measure the column widths.
 //!
-//! SQLite allows text values that are not valid UTF-8, and an export must not corrupt them. Most modes write
-//! such bytes unchanged, and the modes that produce SQL write an expression for them. JSON cannot contain raw
-//! bytes, so the mode `json` writes the byte 0xff as `\udcff`, like Python's `surrogateescape` error handler.
+//! SQLite allows text values that are not valid UTF-8, and an export must not corrupt them. For example, take
+//! a text that consists of the byte 0xff:
+//!
+//! * Most modes write the byte unchanged.
+//! * The modes that produce SQL, `insert` and `quote`, write an expression that contains
+//!   `CAST(X'FF' AS TEXT)`.
+//! * JSON must be valid UTF-8, so the mode `json` writes the escape `\udcff`. Python's `surrogateescape`
+//!   error handler uses the same convention, and can convert the escape back to the byte.
 
 use std::borrow::Cow;
 use std::io::{self, Write};

@@ -5,11 +5,13 @@
 //! SQLite's function `sqlite3_complete` can decide this, but it always scans the statement from the start.
 //! Calling it at every semicolon would take quadratic time for a long statement.
 //!
-//! This module keeps the time linear in two ways. First, a small tokenizer tracks quotes and comments, and
-//! `sqlite3_complete` is called only for semicolons outside of them. Second, within a trigger,
-//! `sqlite3_complete` sees only the text since the previous semicolon. Everything before that text is
-//! replaced by the fixed prefix `CREATE TRIGGER t;`, which puts the function's state machine into the same
-//! state.
+//! This module keeps the time linear in two ways:
+//!
+//! * A small tokenizer tracks quotes and comments, and `sqlite3_complete` is called only for semicolons
+//!   outside of them.
+//! * Within a trigger, the text up to the previous semicolon is not scanned again. All that
+//!   `sqlite3_complete` needs to know about that text is that a trigger is open and a semicolon came last. So
+//!   the text is replaced by the short prefix `CREATE TRIGGER t;`, which says the same.
 //!
 //! For example, this statement leads to three calls:
 //!

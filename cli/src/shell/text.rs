@@ -3,15 +3,15 @@
 //! Such files come from many editors and spreadsheets. They may be in UTF-16 or a legacy encoding, may start
 //! with a byte order mark, and may end their lines with LF, CR LF or CR. [`Text`] handles these variants in
 //! one place. By default it expects UTF-8, or UTF-16 with a byte order mark, and the user can name another
-//! encoding. An invalid byte is an error with a line number. It is never replaced, because that would
-//! silently corrupt the data.
+//! encoding. A byte that is invalid in the encoding causes an error with a line number, because substituting
+//! another character would silently corrupt the data.
+//!
+//! SQL scripts that were exported with `.dump`, in this shell or in `sqlite3`, are an exception. SQLite can
+//! store text that is not valid UTF-8, and such a script may contain that text. So [`Text`] recognises a dump
+//! by its first bytes, and passes all its bytes on unchanged.
 //!
 //! The input is streamed, and a long line is returned in several pieces. Memory use therefore depends neither
 //! on the size of the file nor on the length of a line.
-//!
-//! An SQL dump from the `.dump` command, of this shell or of `sqlite3`, is recognised by its first bytes and
-//! is not converted. A dump can contain text values that are not valid UTF-8, and their bytes must be
-//! preserved.
 
 use std::io::{self, ErrorKind, Read};
 

@@ -5,15 +5,16 @@
 //! The command must refuse the first kind of file, and accept the second.
 //!
 //! So this module executes the statements from `sqlite_master` one by one in an empty in-memory database, to
-//! see which statements fail and why. The file counts as damaged if:
+//! see which statements fail and why. The file counts as damaged in any of these cases:
 //!
-//! * a row of `sqlite_master` has a form that no release writes, such as an index whose SQL does not start
-//!   with CREATE;
-//! * a statement fails with an error that new syntax does not explain, such as "duplicate column name"; or
-//! * the object that SQLite rejected in the file is not among the failing statements.
+//! * A row of `sqlite_master` has a form that no release writes, such as an index whose SQL does not start
+//!   with CREATE.
+//! * A statement fails with an error that new syntax does not explain, such as "duplicate column name".
+//! * SQLite's error about the file names a table or other object, but the statement of that object does not
+//!   fail in memory. Unknown syntax is then not the reason why SQLite has rejected the file.
 //!
-//! Otherwise the failing statements are assumed to come from a newer SQLite, and the caller reports their
-//! objects as unchecked.
+//! Otherwise the failing statements are assumed to come from a newer SQLite. The command accepts the file,
+//! and tells the user which objects it could not check.
 
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;

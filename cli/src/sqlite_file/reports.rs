@@ -4,14 +4,16 @@
 //! pragmas also report problems in some intact files, which the user could then neither back up nor import.
 //! This module recognises three kinds of such reports:
 //!
-//! * A row is "missing from" an index whose keys are computed by an expression. The application's SQLite may
-//!   compute other keys than the command's SQLite, so the index is listed as unchecked.
-//! * SQLite is "unable to validate" a full-text index that does not store its texts. That table is listed as
-//!   unchecked too.
-//! * A column is said to hold a NULL or a value of the wrong type, because of a bug in SQLite 3.40. This
-//!   module searches the column with a query, and ignores the report if there is no such value.
+//! * A row is "missing from" an index whose keys are computed by an expression. The pragma evaluates the
+//!   expression again, and may get another result than the application did, for example because the
+//!   application has overridden a built-in function.
+//! * SQLite is "unable to validate" a full-text index that does not store its texts, because there is nothing
+//!   to compare the index with.
+//! * A column is said to hold a NULL or a value of the wrong type, because of a bug in SQLite 3.40.
 //!
-//! Every other report counts as damage.
+//! In the first two cases, the file is accepted, and the command tells the user that the index could not be
+//! checked. In the third case, this module searches the column with a query, and ignores the report if there
+//! is no such value. Every other report counts as damage.
 
 use std::collections::{BTreeSet, HashSet};
 

@@ -1,14 +1,13 @@
 //! Keeps a deeply nested schema from overflowing the stack while the `dqlite` command checks an SQLite file.
 //!
-//! SQLite resolves views and generated columns recursively, without a limit on their nesting. A backup has
-//! whatever schema the cluster's clients have written, so a malicious client could crash the command that
-//! checks the backup.
+//! A view can select from another view, and a generated column can depend on another generated column. SQLite
+//! resolves such chains recursively, without a limit on their length. A backup has whatever schema the
+//! cluster's clients have written, so a malicious client could crash the command that checks the backup.
 //!
-//! [`with_safe_schema`] therefore uses the same two protections as a server. First it reads the CREATE
-//! statements directly from the file's pages, without SQLite, and rejects the file if they exceed the
-//! server's limit on nesting. Then it runs the check on a thread whose stack is large enough for any schema
-//! within that limit. Commands that copy a database into a cluster open the file with SQLite too, and so run
-//! on such a thread as a whole ([`with_large_stack`]).
+//! The servers of a cluster face the same danger, and [`with_safe_schema`] reuses their two protections.
+//! First it reads the CREATE statements directly from the file's pages, without SQLite, and rejects the file
+//! if they are nested more deeply than a server allows. Then it runs the check on a thread whose stack is
+//! large enough for any schema within that limit.
 
 use std::fs::File;
 use std::io;
@@ -40,6 +39,9 @@ pub fn with_safe_schema<T: Send>(path: &Path, check: impl FnOnce() -> Result<T> 
 
 /// Calls `work` on a thread whose stack is large enough for every schema that a server accepts. Fails only if
 /// the thread cannot be started.
+///
+/// Commands that copy a database into a cluster open the file with SQLite outside of a check too, so they run
+/// entirely on such a thread.
 pub fn with_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     thread::scope(|scope| {
         let thread = large_stack_thread().spawn_scoped(scope, work)?;

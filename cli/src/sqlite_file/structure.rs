@@ -5,10 +5,20 @@
 //! only for the b-trees whose CREATE statements SQLite can parse. A file from a newer SQLite may have
 //! statements that the local SQLite cannot parse.
 //!
-//! So this module temporarily rewrites `sqlite_master`. It keeps the root page of each table and index, but
-//! declares each b-tree to be a partial index (`WHERE 0`) on an empty dummy table. The quick check then walks
-//! all pages of every b-tree, and never decodes their rows. The rewrite happens in a transaction that is
-//! rolled back, so the file does not change.
+//! So this module temporarily gives every table and index a definition that any SQLite can parse. It creates
+//! an empty dummy table, and rewrites each row of `sqlite_master` that has a root page to a statement of this
+//! form:
+//!
+//! ```text
+//! CREATE INDEX tree1 ON dummy (a) WHERE 0
+//! ```
+//!
+//! The root pages stay the same, so the quick check still walks all pages of every b-tree. The false
+//! definitions cause no errors, because the quick check does not decode the entries of an index. And
+//! `WHERE 0` makes each index partial, so SQLite does not expect it to have as many entries as the dummy
+//! table has rows.
+//!
+//! The rewrite happens in a transaction that is rolled back, so the file does not change.
 
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, MAIN_DB, ffi};

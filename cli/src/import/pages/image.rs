@@ -1,16 +1,17 @@
 //! Reads the raw pages of an SQLite file, so that the `dqlite` command can upload them into a cluster.
 //!
-//! The pages must form one consistent state, although an application may be using the file. The caller
-//! therefore holds an SQLite read transaction on the file. Usually the pages can then be read straight from
-//! the file, because the transaction's lock keeps other processes from modifying it.
+//! The pages must form one consistent state, although an application may be writing to the database. The
+//! caller therefore holds an SQLite read transaction. Usually the pages can then be read straight from the
+//! main file, because that transaction keeps the file from changing. With a rollback journal, its shared lock
+//! blocks writers. In WAL mode with an empty WAL, writers append to the WAL, but the transaction keeps
+//! checkpoints from copying their pages into the main file.
 //!
-//! In two cases, the file itself does not have the right pages, and this module reads a temporary copy
-//! instead:
+//! In two cases, the main file does not have the right pages, and this module reads a temporary copy instead:
 //!
-//! * The file has a non-empty WAL, so some committed pages may be only in the WAL. SQLite's backup API then
-//!   writes a copy of the state that the read transaction sees.
-//! * The file's page size is not 4096 bytes, the only size that a cluster supports. `VACUUM INTO` then
-//!   converts such a copy to that page size.
+//! * The WAL is not empty, so some committed pages may be only in the WAL. SQLite's backup API then writes a
+//!   copy of the state that the read transaction sees.
+//! * The file's page size is not 4096 bytes, the only size that a cluster supports. This module then makes a
+//!   copy with the backup API too, and converts that copy to 4096-byte pages with `VACUUM INTO`.
 
 use std::fs::File;
 use std::io;

@@ -3,28 +3,33 @@
 //! `dqlite restore` and `dqlite load` try this method first. The alternative, replaying the file as SQL
 //! statements, fails if the schema uses functions, collations or virtual table modules that the servers lack.
 //! Pages can be copied whatever the schema uses. They arrive unchanged, except for a few fields of the file
-//! header in page 1. If the pages cannot be uploaded, for example because the leader does not support that,
+//! header in page 1. If the pages cannot be uploaded, for example because the leader runs an older release,
 //! this module returns [`Copied::NeedsSql`], and the caller falls back to SQL.
 //!
 //! # Committing the pages
 //!
-//! A database that has tables is replaced by a single commit with all pages.
+//! If the destination database has tables, a single commit replaces all its pages, so that clients see either
+//! the old or the new content.
 //!
-//! An empty database receives a large file in several commits, so that an interrupted copy can resume. Until
-//! the last commit, the uploaded pages are on SQLite's freelist, so clients still see an empty database.
+//! If the destination is empty, a large file is uploaded in several commits, so that an interrupted upload
+//! can resume. Until the last commit, the uploaded pages are on SQLite's freelist, so clients still see an
+//! empty database.
 //!
-//! Each commit names the state of the database that it builds on, and the leader rejects the commit if
-//! another client has written since. The copy then examines the database again, and retries.
+//! Another client may write to the database between two commits, and overwrite uploaded pages. So each commit
+//! tells the leader which state of the database it expects, and the leader rejects the commit if the database
+//! has changed. This module then examines the database again, and decides anew what to upload.
 //!
 //! # Verifying and resuming
 //!
 //! The leader maintains a *digest* of each database, which is a checksum of all its pages. This module
-//! computes the same digest from the file. If the two digests are equal after the last commit, the copy is
-//! correct, and nothing has to be read back.
+//! computes the same digest over the pages that it uploads. If the two digests are equal after the last
+//! commit, the copy is correct, and nothing has to be read back.
 //!
-//! The digest also makes a record of the progress unnecessary. From the size of the database, a later run
-//! infers how many commits an interrupted run would have made. It computes the digest that those commits
-//! would have produced. If the database has that digest, the run continues with the next commit.
+//! The digest also lets an upload resume without a record of its progress. Each commit before the last
+//! appends 900 pages, so the size of the database shows how far an interrupted run has come. For example, a
+//! second run finds a database without tables that has 1801 pages: page 1, and two commits of 900 pages. The
+//! run computes from the file which digest the database would have after those two commits. If the leader
+//! reports that digest, the run continues with the third commit. Otherwise it starts from the beginning.
 //!
 //! # Submodules
 //!

@@ -5,24 +5,28 @@
 //! With a single commit, an interrupted upload would have to start again from the beginning. But an arbitrary
 //! prefix of a file is a corrupt database, and clients may open the database at any time.
 //!
-//! So each commit appends a run of pages, called a *piece*, and puts these pages on SQLite's freelist. SQLite
-//! ignores the content of free pages, so the database stays valid and empty. However, the freelist is itself
-//! stored in free pages: each *trunk page* has the number of the next trunk page and the numbers of other
-//! free pages (SQLite file format, section 1.5). The first page of each piece therefore serves as a trunk
-//! page for the rest of the piece, and gets its real content later.
+//! So each commit except the last appends a range of consecutive pages, called a *piece*, and puts these
+//! pages on SQLite's freelist. SQLite ignores the content of free pages, so the database stays valid and
+//! empty.
 //!
-//! The last commit writes the real page 1, the real content of all trunk pages, and the pages after the last
-//! piece. That commit makes the whole file visible at once.
+//! The freelist itself needs space, however. It is a linked list of *trunk pages*, each of which has the
+//! number of the next trunk page and the numbers of other free pages (SQLite file format, section 1.5). The
+//! first page of each piece is therefore uploaded as a trunk page that lists the rest of the piece, and not
+//! with its content from the file.
+//!
+//! The last commit writes everything that is still missing from the file: page 1, the pages that have served
+//! as trunk pages, and the pages after the last piece. The file's page 1 brings the file's schema and
+//! replaces the temporary freelist, so the whole content becomes visible at once.
 //!
 //! # Example
 //!
 //! A piece has 900 pages, so a file of 2000 pages takes three commits:
 //!
-//! | commit | pages with their real content | temporary trunk page | page 1 |
+//! | commit | pages copied from the file | temporary trunk page | temporary page 1 |
 //! |---|---|---|---|
 //! | 1 | 3 to 901 | 2, which lists 3 to 901 | no tables; the freelist starts at 2 |
 //! | 2 | 903 to 1801 | 902, which lists 903 to 1801 and points to 2 | no tables; the freelist starts at 902 |
-//! | 3 | 2, 902, and 1802 to 2000 | none | that of the file |
+//! | 3 | 1, 2, 902, and 1802 to 2000 | none | none |
 
 use std::io;
 

@@ -8,10 +8,12 @@
 //! # Separator
 //!
 //! The user can name the separator with `--separator`, and a file from Excel can name it in a first line such
-//! as `sep=;`. Otherwise the first rows are parsed four times: with commas, tabs, semicolons and `|`. The
-//! best separator gives the expected number of fields in the largest share of the rows. The expected number
-//! is the column count of the target table or, if the import creates the table, the number of fields in the
-//! first row. For example:
+//! as `sep=;`. Otherwise the first rows are parsed four times: with commas, tabs, semicolons and `|`. A
+//! separator fits if it usually splits a row into as many fields as the table has columns. If the import
+//! creates the table, the first row supplies the column names, and so determines the number of columns. Among
+//! several separators that fit, the one that fits the most rows wins.
+//!
+//! For example, this file with decimal commas is imported into a new table:
 //!
 //! ```text
 //! id;price
@@ -19,14 +21,16 @@
 //! 2;3,75
 //! ```
 //!
-//! Semicolons give 2, 2 and 2 fields, while commas give 1, 2 and 2 fields, so semicolons win. Without the
-//! line `id;price`, both separators would give two fields in every row, and the file would be refused.
+//! With semicolons, the table gets two columns, and both other rows have two fields. With commas, the table
+//! gets one column, but both other rows have two fields. So semicolons win. Without the line `id;price`, both
+//! separators would give two fields in every row, and the file would be refused.
 //!
 //! # Titles
 //!
-//! A first row looks like a title if, for example, it has fewer fields than the rows below it and would
-//! become the header of a new table. Such a file is refused too. The user then passes `--skip` to drop the
-//! title, or `--no-title` to keep the row.
+//! A report may start with a line such as `Sales in March`, which must not be taken for the column names. If
+//! the first row looks like such a title, for example because it has fewer fields than the rows below it, the
+//! file is refused. The user then passes `--skip 1` to drop the row, or `--no-title` to confirm that the row
+//! is not a title.
 
 use std::collections::BTreeMap;
 

@@ -6,8 +6,9 @@
 //! opened a transaction with `BEGIN`, the rows join that transaction instead, and the user commits them.
 //!
 //! A row that violates a constraint must be reported and skipped, without losing the other rows of its
-//! statement. Each multi-row statement therefore runs inside a savepoint. If the table rejects the statement,
-//! the savepoint is rolled back, and the same rows are inserted one at a time.
+//! statement. So if a multi-row statement fails, the same rows are inserted again one at a time. With ON
+//! CONFLICT FAIL, a failed statement keeps its earlier rows, which would then be inserted twice. Each
+//! multi-row statement therefore runs inside a savepoint, which is rolled back after a failure.
 //!
 //! For example, a statement inserts lines 1 to 64 of the file, and line 40 has a duplicate key. The statement
 //! is undone, and 64 single-row statements follow. Line 40 is reported as not imported, and the other 63 rows
