@@ -65,10 +65,7 @@ pub enum Order {
 pub enum Report {
     /// The application has exited by itself. `status` is its raw wait status, and `leftovers` is the number
     /// of its processes that remained and were killed.
-    Ended {
-        status: i32,
-        leftovers: usize,
-    },
+    Ended { status: i32, leftovers: usize },
     /// The deadline has passed. The application was killed, or was never started.
     Expired,
     /// The application could not be started. Contains the `errno`.
